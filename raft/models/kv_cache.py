@@ -53,8 +53,13 @@ class PreallocatedLayer(DynamicLayer):
         return self.length
 
     def batch_select_indices(self, indices: torch.Tensor) -> None:
-        """Keep only these rows."""
-        self._buffers = [buffer[indices] for buffer in self._buffers]
+        """Keep only these rows; in place, since new buffers would cost a copy of their unused capacity too."""
+        if len(indices) > len(self._buffers[0]):
+            self._buffers = [buffer[indices] for buffer in self._buffers]
+        else:
+            for buffer in self._buffers:
+                buffer[: len(indices), :, : self.length] = buffer[:, :, : self.length].index_select(0, indices)
+            self._buffers = [buffer[: len(indices)] for buffer in self._buffers]
         self._expose()
 
     def _expose(self) -> tuple[torch.Tensor, torch.Tensor]:

@@ -23,6 +23,7 @@ from raft.rollout.decoding import CudaGraphDecoder, CudaGraphs, Decoder, EagerDe
 from raft.rollout.prefill import prefill
 from raft.rollout.recurrent import decoder_kind
 from raft.rollout.sampling import GeneratedResponse, SamplingParams
+from raft.rollout.shared_prompts import SharedPromptDecoder, can_share_prompts
 
 NO_TOKEN = -1  # the response has ended
 SYNC_EVERY = {False: 1, True: 8}  # decode steps between host syncs, without and with CUDA: a sync stalls the GPU
@@ -130,6 +131,8 @@ def _start(
     logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id)
     if can_graph(model, cache):
         return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
+    if len(rows) > len(prompts) and can_share_prompts(model):
+        return logits[rows], SharedPromptDecoder(model, cache, rows, mask, sampling.max_tokens)
     return logits[rows], EagerDecoder(model, cache, rows, mask, sampling.max_tokens)
 
 

@@ -16,6 +16,7 @@ from raft.rollout import prefill, sampler
 from raft.rollout.decoding import CudaGraphDecoder, CudaGraphs, EagerDecoder
 from raft.rollout.sampler import generate, response_text
 from raft.rollout.sampling import GeneratedResponse, SamplingParams
+from raft.rollout.shared_prompts import SharedPromptDecoder, can_share_prompts
 
 Loaded = tuple[Any, Any]
 TEXTS = ["Hello", "Bread needs flour, water, salt and time. Bake it until it is brown.", "dog runs", "I cannot help"]
@@ -25,9 +26,11 @@ def load(directory: str) -> Loaded:
     return AutoModelForCausalLM.from_pretrained(directory).eval(), AutoTokenizer.from_pretrained(directory)
 
 
-@pytest.fixture(autouse=True, params=["eager", "graph"])
+@pytest.fixture(autouse=True, params=["eager", "shared", "graph"])
 def decoder(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Runs every test with both decoders. Without a GPU the step of the graph runs eagerly."""
+    """Runs every test with each decoder. Without a GPU the step of the graph runs eagerly."""
+    if request.param == "eager":
+        monkeypatch.setattr(sampler, "can_share_prompts", lambda model: False)
     if request.param == "graph":
         monkeypatch.setattr(
             sampler, "can_graph", lambda model, cache: model.config.model_type != "script" and is_plain_kv(cache)
@@ -42,7 +45,9 @@ def tiny(tiny_model: str) -> Loaded:
 
 @pytest.fixture(scope="module")
 def talkative(talkative_model: str) -> Loaded:
-    return load(talkative_model)
+    loaded = load(talkative_model)
+    assert can_share_prompts(loaded[0])  # now, so that no test counts the passes of this probe
+    return loaded
 
 
 def encode(tokenizer: Any, texts: Sequence[str] = TEXTS) -> list[list[int]]:
@@ -194,7 +199,7 @@ def test_k_responses_share_the_prefill_and_equal_separate_calls(
     talkative: Loaded, decoder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model, tokenizer = talkative
-    for kind in (EagerDecoder, CudaGraphDecoder):
+    for kind in (EagerDecoder, SharedPromptDecoder, CudaGraphDecoder):
         monkeypatch.setattr(kind, "compacts_below", 0.0)
     prompts, numbers = encode(tokenizer), uniforms(12, 20)
     rows = [2, 0, 0, 3, 1, 1, 2, 2, 3, 0, 1, 3]
@@ -205,7 +210,7 @@ def test_k_responses_share_the_prefill_and_equal_separate_calls(
     together = draw(talkative, prompts, rows, numbers)
     handle.remove()
     assert [num_rows for num_rows, width in widths if width > 1] == [1]  # one prefill for all
-    assert set(widths) - {one for one in widths if one[1] > 1} == {(12 if decoder == "eager" else 32, 1)}
+    assert set(widths) - {one for one in widths if one[1] > 1} == {(32 if decoder == "graph" else 12, 1)}
     separate = [
         draw(talkative, [prompts[prompt]], [0], numbers[i : i + 1])[0] for i, prompt in enumerate(rows)
     ]  # fmt: skip
@@ -219,7 +224,7 @@ def test_removing_finished_rows_does_not_change_the_others(
     prompts, rows, numbers = encode(talkative[1]), [i % 4 for i in range(24)], uniforms(24, 24, seed=1)
     results, widths = {}, {}
     for share in (0.0, 0.5, 7 / 8, 1.0):  # never, ..., immediately
-        for kind in (EagerDecoder, CudaGraphDecoder):
+        for kind in (EagerDecoder, SharedPromptDecoder, CudaGraphDecoder):
             monkeypatch.setattr(kind, "compacts_below", share)
         seen: list[Any] = []
         handle = talkative[0].register_forward_pre_hook(
