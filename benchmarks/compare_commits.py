@@ -265,6 +265,7 @@ class Run:
 
 def preload() -> None:
     """Import the libraries that runs need once, before forking. Nothing here starts a thread."""
+    gc.disable()
     import torch
 
     torch.set_num_threads(1)
@@ -272,6 +273,7 @@ def preload() -> None:
                    "transformers.models.llama.modeling_llama"):  # fmt: skip
         importlib.import_module(module)
     gc.freeze()  # ZeRO-3 often triggers a garbage collection, which would scan all of this
+    gc.enable()
 
 
 def run_module(tree: Path, arguments: Sequence[str]) -> int:

@@ -17,6 +17,7 @@ if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/test_gpu.py needs a GPU
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads do not speed up tiny models, and ranks would compete for cores
 
+from raft.core.environment import lasting_objects
 from tests.balance import pytest_collection_modifyitems as pytest_collection_modifyitems
 from tests.balance import pytest_xdist_make_scheduler as pytest_xdist_make_scheduler
 from tests.processes import ROOT as ROOT  # after the environment is set, since forked processes inherit it
@@ -24,6 +25,12 @@ from tests.processes import run_forked, spare_time
 
 hypothesis.settings.register_profile("any machine", deadline=None)  # examples have no time limit
 hypothesis.settings.load_profile("any machine")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    with lasting_objects():
+        return (yield)
 
 
 def pytest_collection_finish() -> None:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import importlib
 import io
 
+from raft.core.environment import lasting_objects
+
 MODULES = [
     "datasets", "deepspeed", "deepspeed.module_inject.auto_ep_layer", "deepspeed.ops.op_builder.all_ops", "jinja2",
     "numpy.ctypeslib", "peft", "setuptools", "torch.utils.tensorboard", "transformers.models.llama.modeling_llama",
@@ -15,8 +17,9 @@ MODULES = [
     "raft.stages.ppo", "raft.stages.reward_modeling", "raft.stages.sft",
 ]  # fmt: skip
 
-for module in MODULES:
-    importlib.import_module(module)
+with lasting_objects():
+    for module in MODULES:
+        importlib.import_module(module)
 
 
 def compute_once() -> None:

@@ -162,6 +162,7 @@ def spare_time() -> None:
     curves.save = lambda figure, path: write_text(path, str([one.get_xydata() for x in figure.axes for one in x.lines]))
     os.fsync = os.fstat  # type: ignore[assignment]  # which also fails for a closed file
     gc.freeze()
+    gc.set_threshold(50_000)
 
 
 @dataclass(frozen=True)

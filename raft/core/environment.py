@@ -1,24 +1,45 @@
-"""Environment variables that libraries read when they are imported."""
+"""Prepare the process for the import of libraries, which read environment variables."""
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from raft.core.errors import UserError
 
 ACCELERATOR_TOOLS = ("nvidia-smi", "xpu-smi", "hl-smi", "npu-smi")
+HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
 
 
 def set_defaults() -> None:
-    """Set what the user has not set. Call it before transformers and DeepSpeed are imported."""
+    """Set what the user has not set. Call it before torch, transformers and DeepSpeed are imported."""
     # Tokenizers warn or deadlock if a process that used them forks.
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     # Without an accelerator, DeepSpeed searches for one and warns before it uses the CPU.
     if sys.platform == "linux" and not Path("/dev/kfd").exists() and not any(map(shutil.which, ACCELERATOR_TOOLS)):
         os.environ.setdefault("DS_ACCELERATOR", "cpu")
+        # Every large tensor gets fresh memory, whose page faults take a fifth of a training step with pages of 4 KiB.
+        if HUGE_PAGES.exists():
+            os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+
+
+@contextmanager
+def lasting_objects() -> Iterator[None]:
+    """Exempt everything that exists after this block from garbage collection; only for a process of one's own.
+
+    Importing torch and transformers creates millions of objects, and searching them takes a quarter of its time.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def refuse_separate_copies() -> None:

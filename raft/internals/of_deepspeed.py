@@ -2,6 +2,7 @@
 
 * Its table of ops and its compiler hook: to start without compiling.
 * The optimizer wrappers of each stage: master weights, the norm and finiteness of a gradient, and dropping one.
+* Its reduction of gradients without ZeRO: to save memory and copies.
 * Its hooks, and the ``ds_*`` attributes of partitioned parameters: to sample from a model in training.
 * The layout of ZeRO checkpoints: to resume on another number of ranks, or at another stage.
 * Its checkpoint engine: to hash files while they are written, and to write them later.
@@ -112,9 +113,12 @@ def set_master_weights(optimizer: Any, parameters: Sequence[nn.Parameter], value
 def reduce_in_small_buckets(engine: Any, num_elements: int = UNSHARDED_AT_ONCE) -> None:
     """Average gradients over the ranks in buckets of ``num_elements``, if ZeRO is off; a larger gradient has its own.
 
-    DeepSpeed's default bucket of 500 million elements duplicates all gradients of a small model, even on one process.
+    DeepSpeed's default bucket of 500 million elements duplicates all gradients of a small model. It even copies them to
+    the buckets and back on one process, which has nothing to average.
     """
     engine.allreduce_gradients = partial(engine.allreduce_gradients, bucket_size=num_elements)
+    if engine.world_size == 1:
+        engine._reduce_non_expert_gradients = lambda *arguments, **options: None
 
 
 def enable_overflow_check(optimizer: Any) -> None:

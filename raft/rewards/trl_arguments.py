@@ -7,8 +7,9 @@ decides, by what it does with the lists of its first call.
 from __future__ import annotations
 
 import inspect
+import linecache
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -63,8 +64,9 @@ def mentioned_services(function: Callable[..., Any], names: Sequence[str] = SERV
     inner = inspect.unwrap(getattr(function, "func", function))
     code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
     text = f"{inspect.signature(function)} {code and code.co_consts}"
-    with suppress(OSError, TypeError):
-        text += "".join(inspect.findsource(code or inner)[0])
+    if code:  # inspect.findsource would first look at every imported module
+        linecache.checkcache(code.co_filename)
+        text += "".join(linecache.getlines(code.co_filename, getattr(inner, "__globals__", None)))
     return [name for name in names if name in text]
 
 
