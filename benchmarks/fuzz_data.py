@@ -24,8 +24,9 @@ from raft.cli.main import COMMANDS
 from raft.cli.schema import schema_of
 from raft.core.argument import to_dict
 from raft.core.errors import UserError
-from raft.data.encoding import encode_pairs, encode_rows
+from raft.data.encoding import encode_rows
 from raft.data.loading import load_rows
+from raft.data.preferences import encode_scored_pairs
 from raft.data.templates import ConversationTemplate
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.config import RewardConfig
@@ -130,7 +131,7 @@ def data_targets(material: Path) -> list[Target]:
 
     def pairs(plan: Any, directory: Path) -> None:
         data = load_rows(str(write_rows(plan, directory)), kinds={"preference"})
-        encode_pairs(data.rows, strict if plan[3] else template, max_length=64)
+        encode_scored_pairs(data.rows, strict if plan[3] else template, max_length=64)
 
     def score(plan: Any, directory: Path) -> None:
         run("score", ["--dataset_path", str(write_rows(plan, directory)), "--reward", "rule:length,unit=words,max=3",

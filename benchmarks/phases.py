@@ -18,7 +18,7 @@ PHASES: Places = {
     ("raft.onpolicy.run", "OnPolicyRun", "evaluate"): "evaluating",
     ("raft.onpolicy.run", "OnPolicyRun", "finish"): "finishing",
     ("raft.onpolicy.run", "OnPolicyRun", "reading"): "reading",
-    ("raft.models.preferences", "", "with_reference_logprobs"): "reading",
+    ("raft.engine.preferences", "", "with_reference_logprobs"): "reading",
     ("raft.engine.engine", "Engine", "accumulate"): "training",
     ("raft.engine.engine", "Engine", "take_step"): "stepping",
     ("raft.engine.engine", "Engine", "evaluate"): "evaluating",

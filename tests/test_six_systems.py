@@ -20,7 +20,7 @@ from raft.data.encoding import encode_pairs
 from raft.data.loading import load_rows
 from raft.data.preferences import encode_preferences
 from raft.data.templates import ConversationTemplate
-from raft.models.preferences import pair_logprobs
+from raft.engine.preferences import pair_logprobs
 from tests import families
 from tests.processes import ROOT
 

@@ -8,8 +8,7 @@ from raft.algorithms.online_dpo import OnlineDpo
 from raft.algorithms.policy_gradient import PolicyGradient
 from raft.algorithms.raft import Raft
 from raft.algorithms.switch import Switch
-from raft.core.errors import UserError
-from raft.core.suggestions import nearest
+from raft.core.errors import UserError, nearest
 from raft.functional.advantages import ESTIMATORS
 from raft.onpolicy.algorithm_config import ONLINE_DPO
 from raft.onpolicy.config import AlignConfig

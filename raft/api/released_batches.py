@@ -1,12 +1,13 @@
-"""The batches of pairs and prefixes that 0.2.0 offered to programs: see ``raft.core.moves``. No command uses them.
+"""Pairs, and batches of pairs and prefixes, as in 0.2.0: see ``raft.core.moves``. No command uses them.
 
 Shapes: N pairs, B rows, L positions, K columns with targets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import accumulate
 from typing import Any
 
@@ -15,8 +16,12 @@ from transformers import Cache, DynamicLayer
 
 from raft.core.memory import is_out_of_memory
 from raft.data.batching import PACKED, Batch, collate, collate_packed, pad_right
-from raft.data.encoding import PairRow, TokenRow
-from raft.data.preferences import PreferencePair
+from raft.data.encoding import Overlong, TokenRow
+from raft.data.preferences import PreferencePair, encode_scored_pairs
+from raft.data.prefix_tree import common_prefix_length
+from raft.data.rows import Row
+from raft.data.tally import Tally
+from raft.data.templates import ConversationTemplate
 from raft.functional.branches import CHOSEN, PADDING, REJECTED, SHARED, branch_attention, branch_positions
 from raft.internals.of_transformers import attention_name, cache_argument, cache_of
 from raft.models.forward import target_logits
@@ -144,6 +149,53 @@ def chosen_tokens(pair: PreferencePair) -> list[int]:
 def separate_length(pair: PreferencePair) -> int:
     """Number of tokens of the longer row of a pair."""
     return max(len(pair.chosen.tokens), len(pair.rejected.tokens))
+
+
+@dataclass(frozen=True)
+class PairRow:
+    """A preference pair: two token rows with the same prompt, and an optional margin."""
+
+    chosen: list[int]
+    rejected: list[int]
+    margin: float = 0.0
+    row: Row | None = None  # source of the pair
+    chosen_start: int = 0  # index of the response's first token
+    rejected_start: int = 0
+
+    @property
+    def rows(self) -> tuple[TokenRow, TokenRow]:
+        """The chosen and the rejected row."""
+        return TokenRow.scored(self.chosen), TokenRow.scored(self.rejected)
+
+    @property
+    def values(self) -> dict[str, float]:
+        """The margin, for the loss."""
+        return {"margin": self.margin}
+
+    @cached_property
+    def num_shared(self) -> int:
+        """Length of the shared prefix, never including the last token of either row, where the score is read."""
+        return common_prefix_length([self.chosen[:-1], self.rejected[:-1]])
+
+
+def _pair_rows(pairs: Sequence[PreferencePair]) -> list[PairRow]:
+    return [PairRow(one.chosen.tokens, one.rejected.tokens, one.margin or 0.0, one.row, *one.starts) for one in pairs]
+
+
+def encode_pairs(
+    rows: Iterable[Row], template: ConversationTemplate, *, max_length: int, overlong: Overlong = "truncate"
+) -> tuple[list[PairRow], Tally]:
+    """See :func:`raft.data.preferences.encode_scored_pairs`."""
+    pairs, counts = encode_scored_pairs(rows, template, max_length=max_length, overlong=overlong)
+    return _pair_rows(pairs), counts
+
+
+def encode(data: Any, config: Any, template: ConversationTemplate) -> tuple[list[PairRow], list[PairRow]]:
+    """See :func:`raft.stages.reward_modeling.encode_data`."""
+    from raft.stages.reward_modeling import encode_data
+
+    train, held_out = encode_data(data, config, template)
+    return _pair_rows(train), _pair_rows(held_out)
 
 
 @dataclass(frozen=True)

@@ -18,9 +18,8 @@ from raft.cli.command_help import help_text
 from raft.cli.flag import FALSE_WORDS, TRUE_WORDS, Flag, convert, convert_texts, of_caller, shown, underscored
 from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
-from raft.core.errors import UserError
+from raft.core.errors import UserError, closest, nearest
 from raft.core.resources import located
-from raft.core.suggestions import closest, nearest
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.runs import formats
 

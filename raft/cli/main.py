@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
@@ -20,8 +21,7 @@ from raft.cli.arguments import UnknownFlags, parse
 from raft.cli.help_page import help_page
 from raft.cli.inputs import check_inputs
 from raft.core import environment, signals
-from raft.core.errors import AlreadyComplete, UserError, place
-from raft.core.suggestions import nearest
+from raft.core.errors import AlreadyComplete, UserError, nearest, place
 from raft.core.terminal import escape_unprintable, visible, without_passwords
 
 ABOUT = """Align a language model by reward-ranked fine-tuning (arXiv 2304.06767).
@@ -157,7 +157,9 @@ def _run(argv: Sequence[str] | None) -> int:
         check_inputs(config)
         if argv is None and command.hides_torch and "--trust_remote_code" not in rest:
             _hide_torch()
-        importlib.import_module(command.module).main(config)
+        with environment.lasting_objects() if argv is None else nullcontext():
+            module = importlib.import_module(command.module)
+        module.main(config)
     except UnknownFlags as error:
         translated = importlib.import_module(COMMANDS["migrate"].module).translated_command(arguments[0], arguments[1:])
         _print_error(f"{prog}: error: {error}{translated}")

@@ -88,6 +88,6 @@ def to_yaml(config: Any) -> str:
 
     mapping = to_dict(config)
     text = yaml.safe_dump(mapping, sort_keys=False, allow_unicode=True, width=110)
-    if yaml.safe_load(text) != mapping:  # PyYAML folds unescaped U+0085 and U+2028 into spaces
+    if not text.isascii() and yaml.safe_load(text) != mapping:  # PyYAML folds unescaped U+0085 and U+2028 into spaces
         text = yaml.safe_dump(mapping, sort_keys=False, allow_unicode=False, width=110)
     return text

@@ -1,9 +1,11 @@
-"""User errors: reported in one sentence, without a traceback; and the place of a process, for messages."""
+"""User errors: reported in one sentence, without a traceback, with a suggestion for a misspelt name or path."""
 
 from __future__ import annotations
 
+import difflib
 import os
 import socket
+from collections.abc import Iterable
 
 
 class UserError(ValueError):
@@ -30,3 +32,28 @@ def place() -> str:
 def reason_of(error: BaseException) -> str:
     """Put a library's message on one line; its remedy often follows the first line."""
     return " ".join(str(error).split())[:700] or type(error).__name__
+
+
+def closest(name: str, choices: Iterable[str]) -> str | None:
+    """Return the choice most similar to ``name``, else the first that starts with it, else None."""
+    known = {choice.lower(): choice for choice in choices}
+    close = difflib.get_close_matches(name.lower(), known, n=1)
+    if not close and name:
+        close = [choice for choice in known if choice.startswith(name.lower())]
+    return known[close[0]] if close else None
+
+
+def nearest(name: str, choices: Iterable[str]) -> str:
+    """Return ' Did you mean "x"?' for the most similar choice, or '' if none is similar."""
+    close = closest(name, choices)
+    return f' Did you mean "{close}"?' if close else ""
+
+
+def nearest_path(path: str) -> str:
+    """Return " (did you mean PATH?)" for the most similar path in the same directory, or '' if none is similar."""
+    directory, name = os.path.split(path.rstrip(os.sep))
+    try:
+        near = difflib.get_close_matches(name, os.listdir(directory or os.curdir), n=1)
+    except OSError:
+        return f" (directory {directory} not found)"
+    return f" (did you mean {os.path.join(directory, near[0])}?)" if near else ""

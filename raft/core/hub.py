@@ -15,8 +15,7 @@ from typing import Literal
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from raft.core.errors import UserError, reason_of
-from raft.core.suggestions import nearest_path
+from raft.core.errors import UserError, nearest_path, reason_of
 
 MAX_SECONDS = 10.0  # the default of huggingface_hub.constants
 TIMEOUT = "HF_HUB_ETAG_TIMEOUT"

@@ -9,8 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from raft.core.errors import UserError
-from raft.core.suggestions import nearest
+from raft.core.errors import UserError, nearest
 
 PREFIX = "raft:"
 FILES = {

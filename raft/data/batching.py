@@ -11,24 +11,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
 
 from raft.data.encoding import TokenRow, unpack
+from raft.data.preferences import PreferencePair
 from raft.data.prefix_tree import Segment, common_prefix_length, prefix_tree
 
 IGNORED = -100
-
-
-class Pair(Protocol):
-    """The chosen and the rejected row, and the values that a loss needs of the pair, by name."""
-
-    @property
-    def rows(self) -> tuple[TokenRow, TokenRow]: ...
-    @property
-    def values(self) -> dict[str, Any]: ...
 
 
 @dataclass(frozen=True)
@@ -66,7 +58,7 @@ class Batch:
         values: name -> (B, L), the rows' values per token; 0 at padding.
         owners: (B, L), the index of each token's row among the R; one of them for shared tokens.
         ends: (2, R), the place in ``input_ids`` of each row's last token.
-        of_pairs: name -> (N, ...), see :class:`Pair`.
+        of_pairs: name -> (N, ...), the pairs' ``values``.
     """
 
     input_ids: torch.Tensor
@@ -209,12 +201,12 @@ def padded(pad_token_id: int) -> Batching:
 def of_pairs(batching: Batching) -> Batching:
     """Batch N pairs as 2N rows, the chosen ones first; each pair has a weight of 1."""
 
-    def collate_both(pairs: Sequence[Pair]) -> Batch:
+    def collate_both(pairs: Sequence[PreferencePair]) -> Batch:
         batch = batching.collate([pair.rows[side] for side in (0, 1) for pair in pairs])
         values = {name: torch.tensor([pair.values[name] for pair in pairs]) for name in pairs[0].values}
         return replace(batch, weight=len(pairs), of_pairs=values)
 
-    def length(pair: Pair) -> int:
+    def length(pair: PreferencePair) -> int:
         rows = [row.tokens for row in pair.rows]
         return sum(map(len, rows)) - common_prefix_length(rows) if batching.order else max(map(len, rows))
 

@@ -6,13 +6,11 @@ from array import array
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from itertools import pairwise
 from typing import Literal
 
 from raft.core.errors import UserError
 from raft.data.compact import array_fields, compacted
-from raft.data.prefix_tree import common_prefix_length
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
 from raft.data.templates import MERGED, ConversationTemplate, Segment, joined
@@ -20,6 +18,7 @@ from raft.data.turns import answer_text
 
 Overlong = Literal["drop", "truncate"]
 TOO_LONG, TRUNCATED = "dropped: too long", "truncated"
+IDENTICAL = "dropped: chosen and rejected are identical within the length limit"
 FOREIGN_TOKENS = "token IDs of another tokenizer: encoded the text instead"
 
 
@@ -64,34 +63,6 @@ class TokenRow:
         """Number of tokens with a loss. The first token of a document is never predicted."""
         positions = range(len(self.tokens)) if self.positions is None else self.positions
         return sum(has_loss and position > 0 for has_loss, position in zip(self.loss_mask, positions, strict=True))
-
-
-@array_fields(chosen="int32", rejected="int32")
-@dataclass(frozen=True)
-class PairRow:
-    """A preference pair: two token rows with the same prompt, and an optional margin."""
-
-    chosen: list[int]
-    rejected: list[int]
-    margin: float = 0.0
-    row: Row | None = None  # source of the pair
-    chosen_start: int = 0  # index of the response's first token
-    rejected_start: int = 0
-
-    @property
-    def rows(self) -> tuple[TokenRow, TokenRow]:
-        """The chosen and the rejected row."""
-        return TokenRow.scored(self.chosen), TokenRow.scored(self.rejected)
-
-    @property
-    def values(self) -> dict[str, float]:
-        """The margin, for the loss."""
-        return {"margin": self.margin}
-
-    @cached_property
-    def num_shared(self) -> int:
-        """Length of the shared prefix, never including the last token of either row, where the score is read."""
-        return common_prefix_length([self.chosen[:-1], self.rejected[:-1]])
 
 
 @dataclass
@@ -281,43 +252,3 @@ def encode_scored(
     pieces = template.encode_segments([Segment(prompt), Segment(text, is_response=True)])
     tokens, is_response = joined(pieces)
     return tokens, len(tokens) - sum(is_response)
-
-
-IDENTICAL = "dropped: chosen and rejected are identical within the length limit"
-
-
-def encode_pairs(
-    rows: Iterable[Row],
-    template: ConversationTemplate,
-    *,
-    max_length: int,
-    overlong: Overlong = "truncate",
-    compact: bool = False,
-) -> tuple[list[PairRow], Tally]:
-    """Encode both responses of preference pairs by :func:`encode_scored`; UserError if no pair is left.
-
-    Args:
-        overlong: drop pairs over ``max_length``, or truncate the start of their prompt, equally for both responses.
-    """
-    pairs, counts = [], Tally()
-    for row in rows:
-        if is_rejected(row, template, counts):
-            continue
-        with row.named():
-            sides = [encode_scored(template, *side) for side in row.sides()]
-        cuts = [max(0, len(tokens) - max_length) for tokens, _ in sides]
-        if any(cuts) and overlong == "drop":
-            counts.add(TOO_LONG, row.source)
-            continue
-        # Both responses keep the same part of the prompt: a fair comparison, and training encodes that part only once.
-        cuts = [max(cut, min(max(cuts), start)) for (_, start), cut in zip(sides, cuts, strict=True)]
-        chosen, rejected = (tokens[cut:] for (tokens, _), cut in zip(sides, cuts, strict=True))
-        if chosen == rejected:
-            counts.add(IDENTICAL, row.source)
-            continue
-        counts.remark(*template.remarks(row.messages), *([TRUNCATED] if any(cuts) else []), source=row.source)
-        starts = [max(0, start - cut) for (_, start), cut in zip(sides, cuts, strict=True)]
-        pairs.append(compacted(PairRow(chosen, rejected, row.margin or 0.0, row, *starts), compact))
-    if not pairs:
-        raise UserError(f"--max_length {max_length}: no pair is left to train on ({dict(counts)}).")
-    return pairs, counts

@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from raft.core import hub
-from raft.core.errors import UserError, reason_of
-from raft.core.suggestions import nearest_path
+from raft.core.errors import UserError, nearest_path, reason_of
 from raft.core.terminal import note
 from raft.data.columns import plain_name
 from raft.data.files import FORMATS, SUFFIXES, in_memory, is_local, iter_values, suffix_of

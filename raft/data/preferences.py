@@ -1,14 +1,25 @@
-"""Preference pairs to train a policy on: each response as ``raft sft`` would train on it, after the same prompt."""
+"""Preference pairs as two token rows, for a policy or for a reward model."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from raft.core.errors import UserError
 from raft.data.compact import compacted
 from raft.data.dialogues import Message
-from raft.data.encoding import IDENTICAL, Overlong, TokenRow, encode_conversation
+from raft.data.encoding import (
+    IDENTICAL,
+    TOO_LONG,
+    TRUNCATED,
+    Overlong,
+    TokenRow,
+    encode_conversation,
+    encode_scored,
+    is_rejected,
+)
+from raft.data.prefix_tree import common_prefix_length
 from raft.data.rows import Row
 from raft.data.tally import Tally
 from raft.data.templates import ConversationTemplate
@@ -16,20 +27,26 @@ from raft.data.templates import ConversationTemplate
 
 @dataclass(frozen=True)
 class PreferencePair:
-    """Two responses to one prompt, as token rows with a loss on the response.
+    """Two responses to one prompt, as token rows: with a loss on the response, or none for a reward model.
 
     Attributes:
         chosen, rejected: begin with the same prompt tokens.
         reference_logprobs: log-probabilities of both responses under the reference policy, in nats; None without one.
         row: source of the pair, if it was read from a file.
+        margin: by which a reward model should prefer the chosen response; None for a policy's pair.
+        starts: of the responses in a reward model's rows.
     """
 
     chosen: TokenRow
     rejected: TokenRow
     reference_logprobs: tuple[float, float] | None = None
     row: Row | None = field(default=None, compare=False)
+    margin: float | None = None
+    starts: tuple[int, int] = (0, 0)
 
     def __post_init__(self) -> None:
+        if self.margin is not None:  # truncation may leave a reward model's rows different parts of the prompt
+            return
         length = self.prompt_length
         assert length == self.rejected.loss_mask.index(True), "chosen and rejected need the same prompt"
         assert self.chosen.tokens[:length] == self.rejected.tokens[:length], "chosen and rejected need the same prompt"
@@ -40,9 +57,15 @@ class PreferencePair:
         return self.chosen, self.rejected
 
     @property
-    def values(self) -> dict[str, tuple[float, float]]:
-        """The reference policy's log-probabilities, for the loss."""
-        return {"reference": self.reference_logprobs} if self.reference_logprobs else {}
+    def values(self) -> dict[str, Any]:
+        """The values that a loss needs besides the rows, by name."""
+        values = {"reference": self.reference_logprobs, "margin": self.margin}
+        return {name: value for name, value in values.items() if value is not None}
+
+    @property
+    def num_shared(self) -> int:
+        """Length of the shared prefix, never including the last token of either row, where a score is read."""
+        return common_prefix_length([self.chosen.tokens[:-1], self.rejected.tokens[:-1]])
 
     @property
     def prompt_length(self) -> int:
@@ -58,7 +81,7 @@ def encode_preferences(
     overlong: Overlong = "truncate",
     compact: bool = False,
 ) -> tuple[list[PreferencePair], Tally]:
-    """Encode preference pairs; UserError if none is left.
+    """Encode pairs for a policy, each response as ``raft sft`` would train on it; UserError if none is left.
 
     Overlong conversations are truncated at their end or dropped. A pair is also dropped if truncation removes all of a
     response, or leaves two identical ones.
@@ -95,3 +118,41 @@ def _with_response(row: Row, before: tuple[Message, ...], response: str, tokens:
     return replace(
         row, messages=messages, chosen=None, rejected=None, margin=None, response_tokens=tokens, no_loss=earlier
     )
+
+
+def encode_scored_pairs(
+    rows: Iterable[Row],
+    template: ConversationTemplate,
+    *,
+    max_length: int,
+    overlong: Overlong = "truncate",
+    compact: bool = False,
+) -> tuple[list[PreferencePair], Tally]:
+    """Encode pairs for a reward model, by :func:`raft.data.encoding.encode_scored`; UserError if no pair is left.
+
+    Args:
+        overlong: drop pairs over ``max_length``, or truncate the start of their prompt, equally for both responses.
+    """
+    pairs, counts = [], Tally()
+    for row in rows:
+        if is_rejected(row, template, counts):
+            continue
+        with row.named():
+            sides = [encode_scored(template, *side) for side in row.sides()]
+        cuts = [max(0, len(tokens) - max_length) for tokens, _ in sides]
+        if any(cuts) and overlong == "drop":
+            counts.add(TOO_LONG, row.source)
+            continue
+        # Both responses keep the same part of the prompt: a fair comparison, and training encodes that part only once.
+        cuts = [max(cut, min(max(cuts), start)) for (_, start), cut in zip(sides, cuts, strict=True)]
+        chosen, rejected = (tokens[cut:] for (tokens, _), cut in zip(sides, cuts, strict=True))
+        if chosen == rejected:
+            counts.add(IDENTICAL, row.source)
+            continue
+        counts.remark(*template.remarks(row.messages), *([TRUNCATED] if any(cuts) else []), source=row.source)
+        first, second = (max(0, start - cut) for (_, start), cut in zip(sides, cuts, strict=True))
+        better, worse = (compacted(TokenRow.scored(tokens), compact) for tokens in (chosen, rejected))
+        pairs.append(PreferencePair(better, worse, row=row, margin=row.margin or 0.0, starts=(first, second)))
+    if not pairs:
+        raise UserError(f"--max_length {max_length}: no pair is left to train on ({dict(counts)}).")
+    return pairs, counts

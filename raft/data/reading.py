@@ -9,8 +9,7 @@ from typing import Any, Literal
 
 from raft.core.argument import argument
 from raft.core.config import require
-from raft.core.errors import UserError
-from raft.core.suggestions import nearest
+from raft.core.errors import UserError, nearest
 from raft.data.columns import NAMES, REPLIES, plain_name
 from raft.data.other_columns import as_text
 from raft.runs.formats import FORMAT

@@ -16,7 +16,7 @@ from typing import Any
 from raft.core import distributed
 from raft.core.errors import AlreadyComplete, UserError
 from raft.engine.engine import Engine
-from raft.engine.state_files import StateFiles
+from raft.engine.state import StateFiles
 from raft.runs import manifest
 from raft.runs.files import disk_full_as_oserror, sync_directory, write_json
 from raft.runs.run_directory import RunDirectory

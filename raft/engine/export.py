@@ -21,7 +21,7 @@ from raft.core.errors import UserError
 from raft.core.precision import EXACT
 from raft.data.turns import end_tokens
 from raft.engine.engine import Engine
-from raft.engine.state_files import host_copy
+from raft.engine.state import host_copy
 from raft.models.lora import write_base_record
 from raft.models.portable import complete_config
 from raft.models.sharding import full_weights, is_sharded

@@ -1,4 +1,4 @@
-"""The training loop that all stages share: rows -> micro-batches -> optimizer steps."""
+"""The training loop that all stages share: rows -> micro-batches -> optimizer steps, of one or several engines."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from raft.core import distributed, signals
 from raft.core.config import TrainingConfig
 from raft.data.batching import Batching, plan_epoch
 from raft.engine.engine import Engine
-from raft.engine.joint import Trained, train_step_jointly
 from raft.engine.losses import next_token_loss
 from raft.engine.micro_batches import micro_batches
 from raft.engine.nonfinite import NonfiniteHandler, StepRows
 from raft.engine.replay import Replay
-from raft.engine.sums import LossFn, NonfiniteStep, Sums
+from raft.engine.sums import LossFn, NonfiniteStep, Sums, WeightedBatch
+from raft.internals.of_deepspeed import has_finite_gradient
 
 RowT = TypeVar("RowT")
+Trained = dict[str, tuple[Engine, LossFn]]
+"""Engines and their losses by name; the first one's metrics have no prefix."""
 
 
 def rows_per_step(training: TrainingConfig) -> int:
@@ -58,7 +60,7 @@ def train_steps(
         skip_steps: number of initial steps to skip, because an interrupted run has taken them.
         steps_per_epoch: None: as many as batch size and accumulation steps need.
         replay: supervised rows to mix into each step of ``engine``.
-        partners: further engines that take every step together with ``engine``: see ``raft.engine.joint``.
+        partners: further engines that take every step together with ``engine``: see ``raft.engine.loop``.
 
     Raises:
         Stopped: on all ranks after saving, if one of them was asked to stop.
@@ -92,3 +94,37 @@ def train_steps(
             save()
         if stop:
             raise signals.Stopped(stop)
+
+
+def train_step_jointly(trained: Trained, micro_batches: Sequence[WeightedBatch], *, factor: float = 1.0) -> Sums:
+    """Take one optimizer step with every engine, or with none if a loss or gradient of any is not finite.
+
+    Args:
+        factor: multiplies the first engine's gradient, but not its reported loss.
+
+    Returns:
+        The metrics of the first engine, and those of the others as ``NAME/loss`` and so on.
+
+    Raises:
+        NonfiniteStep: on all ranks, for the first engine at fault; the others count the step as skipped.
+    """
+    accumulated = {
+        name: engine.accumulate(micro_batches, loss_fn, factor=factor if i == 0 else 1.0)
+        for i, (name, (engine, loss_fn)) in enumerate(trained.items())
+    }
+    at_fault = [
+        name
+        for name, one in accumulated.items()
+        if not (one.is_finite and has_finite_gradient(trained[name][0].optimizer))
+    ]
+    own: dict[str, Sums] = {}
+    # The first engine last: it clips and clears all gradients of its module, in which a critic's adapter may lie.
+    for name, (engine, _) in reversed(trained.items()):
+        own[name], _ = engine.take_step(accumulated[name], drop=bool(at_fault))
+        if at_fault and name != at_fault[0]:
+            engine.skip_step()
+    first, *others = trained
+    metrics = own[first] | {f"{name}/{key}": own[name][key] for name in others for key in own[name] if key != "weight"}
+    if at_fault:
+        raise NonfiniteStep(trained[at_fault[0]][0].num_steps + 1, metrics, at_fault[0])
+    return metrics

@@ -7,9 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 from raft.core import distributed
-from raft.core.errors import UserError
+from raft.core.errors import UserError, nearest
 from raft.core.resources import named
-from raft.core.suggestions import nearest
 from raft.data.batching import Batching
 from raft.data.encoding import TokenRow, encode_rows, refuse_unknown_ids
 from raft.data.loading import listed, load_rows, load_split

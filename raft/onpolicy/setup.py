@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
 from raft.core import distributed
+from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
 from raft.core.resources import named
@@ -24,7 +25,7 @@ from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase
-from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.config import ENVIRONMENT_REWARD, AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import (
     check_texts,
     input_digests,
@@ -32,9 +33,9 @@ from raft.onpolicy.data import (
     load_replayed_rows,
     replay_of,
 )
-from raft.onpolicy.helpers import Helpers
 from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
+from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig
 from raft.onpolicy.reporter import Reporter
 from raft.onpolicy.rounds import check_rounds
 from raft.onpolicy.run import Algorithm, Configured, OnPolicyRun
@@ -42,12 +43,19 @@ from raft.onpolicy.sampler_setup import (
     check_policy_supported,
     load_sampler,
 )
+from raft.onpolicy.skills import Benchmarks
+from raft.rewards.function import FunctionSource
+from raft.rewards.http_client import RemoteSettings
 from raft.rewards.loading import load_judges, load_rewards
+from raft.rewards.registered import source_code
 from raft.rewards.reward_model import RewardModel
-from raft.rewards.rewards import Rewards
-from raft.rewards.source import check_needs, with_all_columns
+from raft.rewards.rewards import NamedSource, Rewards
+from raft.rewards.source import check_needs, of_environment, with_all_columns
+from raft.rollout.candidates import load_writers
 from raft.rollout.episodes import Agent
+from raft.rollout.prompts import Guide, Prompt
 from raft.runs.journal import Journal
+from raft.runs.provenance import digest, digest_of_code
 from raft.runs.run_directory import RunDirectory
 
 C = TypeVar("C", bound=OnPolicyConfig)
@@ -76,11 +84,7 @@ def load_run(
         check(config, max(len(prompt.tokens) for prompt in prompts))
         helpers = Helpers(config, template, prompts, agent)
         replayed = load_replayed_rows(config, template)
-        num_steps = algorithm.num_steps(config.training, num_iterations=config.raft.num_raft_iteration)
-        seed, per_step = config.run.seed, micro_batches_per_step(config, algorithm, distributed.world_size())
-        engine = build_policy(
-            config.model, config.lora, config.training, seed=seed, total_steps=num_steps, num_micro_batches=per_step
-        )
+        engine = load_policy(config, algorithm)
         check_policy_supported(config, engine, tokenizer, [*prompts, *held_out])
         engines = {"policy": engine, **algorithm.build_engines(engine)}
         batching = text_batching([*engines.values()], tokenizer)
@@ -120,6 +124,15 @@ def load_run(
         source=SampledFrom(sampling.temperature, ends, sampling.output_min_length),
         made_from=made_from | helpers.digests(),
         **helpers.parts,
+    )
+
+
+def load_policy(config: OnPolicyConfig, algorithm: Algorithm) -> Engine:
+    """Build the policy's engine, with a schedule over all steps of the algorithm."""
+    num_steps = algorithm.num_steps(config.training, num_iterations=config.raft.num_raft_iteration)
+    seed, per_step = config.run.seed, micro_batches_per_step(config, algorithm, distributed.world_size())
+    return build_policy(
+        config.model, config.lora, config.training, seed=seed, total_steps=num_steps, num_micro_batches=per_step
     )
 
 
@@ -191,3 +204,66 @@ def load_reference(config: OnPolicyConfig, engine: Engine, *, every_rank: bool) 
     model = load_frozen(config.model, config.training)
     on_device = every_rank and not config.sharing.offload_reference_model
     return model.to(distributed.device()) if on_device else model
+
+
+class Helpers:
+    """The optional parts of a run: help while sampling, candidates, benchmarks, and the rewards of environments.
+
+    They are loaded before the policy, so that mistakes show early.
+
+    Attributes:
+        parts: fields of ``OnPolicyRun``.
+        num_tokens: that the help adds to a prompt.
+    """
+
+    def __init__(
+        self, config: OnPolicyConfig, template: ConversationTemplate, prompts: Sequence[Prompt], agent: Agent | None
+    ) -> None:
+        guidance, pool = (
+            (config.guidance, config.pool) if isinstance(config, AlignConfig) else (GuidanceConfig(), PoolConfig())
+        )
+        self.config, self.agent, reward = config, agent, config.reward
+        self.guide = Guide.load(guidance.sampling_system, guidance.sampling_examples)
+        longest = max(prompts, key=lambda prompt: len(prompt.tokens))
+        self.num_tokens = max(0, len(self.guide.applied(longest, template).context) - len(longest.tokens))
+        if agent:
+            agent.max_prompt_length = config.sampling.prompt_max_length + self.num_tokens
+            require(
+                agent.has_reward or ENVIRONMENT_REWARD not in reward.reward,
+                "--environment: it has no get_reward. Add that method, or pass --reward.",
+            )
+        settings = RemoteSettings(reward.reward_timeout, reward.reward_retries, 1, reward.reward_requests)
+        self.writers = load_writers(pool.candidates, prompts, config.model, settings)
+        self.parts: dict[str, Any] = {"guide": self.guide, "agent": agent, "benchmarks": Benchmarks(config, template)}
+        self.parts |= {"writers": self.writers, "candidates_per_prompt": pool.candidates_per_prompt}
+
+    def connect(self, rewards: Rewards, judges: Rewards) -> Rewards:
+        """Let reward functions see the environments, and add ``get_reward`` to the rewards."""
+        if not (self.agent and self.agent.factories):
+            return rewards
+        for scorer in (*rewards.sources, *judges.sources):
+            if isinstance(source := scorer.source, FunctionSource) and source.reads_environments:
+                self.agent.scorers[source.flag] = source.score_ending
+        if not self.agent.has_reward or ENVIRONMENT_REWARD in self.config.reward.reward:
+            return rewards
+        own = FunctionSource(of_environment, flag="--environment", batch_size=1024)
+        return Rewards([*rewards.sources, NamedSource("environment", own, flag=own.flag)], rewards.combination)
+
+    def digests(self) -> dict[str, str]:
+        """Digests of these inputs, by flag: see ``raft.runs.provenance``."""
+        acting = self.config.acting
+        inputs: dict[str, list[Any]] = {
+            f"--{flag}": [digest_of_code(source_code(_function(t))) for t in targets if t and not t.startswith("raft.")]
+            for flag, targets in (
+                ("tools", acting.tools),
+                ("environment", acting.environment),
+                ("reply", [acting.reply or ""]),
+            )
+        }
+        inputs["--sampling_examples"] = [*self.guide.examples]
+        inputs["--candidates"] = [writer.identity for writer in self.writers.values()]
+        return {flag: digest([parts]) for flag, parts in inputs.items() if parts}
+
+
+def _function(target: str) -> str:
+    return target.rpartition("=")[2] + ":" * (":" not in target)

@@ -15,8 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from raft.core.errors import UserError
-from raft.core.suggestions import nearest
+from raft.core.errors import UserError, nearest
 
 FLAG, JUDGE_FLAG = "--reward_combination", "--judge_gate"
 _NUMBER = r"-?\d*\.?\d+"

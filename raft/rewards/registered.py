@@ -14,8 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from raft.core.errors import UserError
-from raft.core.suggestions import nearest
+from raft.core.errors import UserError, nearest
 
 registered: dict[str, Callable[..., Any]] = {}
 """Functions by the text that names them in flags and records."""

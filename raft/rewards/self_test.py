@@ -7,7 +7,7 @@ If the contract has examples, it compares with their scores; otherwise it can on
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -15,7 +15,8 @@ import torch
 
 from raft.core.errors import UserError
 from raft.data.dialogues import Message
-from raft.rewards.contract import RewardContract
+from raft.data.preferences import PreferencePair
+from raft.rewards.contract import RewardContract, ScoredPair
 from raft.rewards.contract_tokenizer import HELLO, ContractTokenizer
 
 PROBES: tuple[tuple[tuple[Message, ...], str], ...] = tuple(
@@ -37,6 +38,8 @@ Measured on the shipped reward model: docs/reward_models.md.
 
 STORED_TOLERANCES = {"fp32": 0.05, "bf16": 0.5}
 """Maximum difference from an example's stored score, in standard deviations: allows another machine, or merging."""
+NUM_CONSIDERED = 24
+PAIRS_PER_BATCH = 4
 
 
 class Tested(Protocol):
@@ -153,3 +156,41 @@ def check_examples(contract: RewardContract, scores: Sequence[float], std: float
                 f"expected {pair.chosen_score:.3f} and {pair.rejected_score:.3f}; restore the weights, base model and "
                 "tokenizer that it was saved with."
             )
+
+
+def choose_examples(
+    pairs: Sequence[PreferencePair],
+    score_rows: Callable[[Sequence[Sequence[int]]], list[float]],
+    *,
+    count: int,
+    max_length: int,
+    spread: float,
+) -> tuple[ScoredPair, ...]:
+    """Choose the shortest held-out pairs that a model ranks correctly and clearly: cheap to store and to score.
+
+    Args:
+        pairs: held-out pairs with their rows. Those of ``max_length`` tokens may be truncated and are skipped.
+        score_rows: token rows -> scores.
+        spread: standard deviation of scores; a clear difference is at least half of it, so rounding cannot flip it.
+
+    Returns:
+        Up to ``count`` pairs, from the 24 shortest.
+    """
+    untruncated = [pair for pair in pairs if pair.row and not any(pair.row.branches) and _length(pair) < max_length]
+    considered = sorted(untruncated, key=_length)[: NUM_CONSIDERED if count else 0]
+    examples: list[ScoredPair] = []
+    for start in range(0, len(considered), PAIRS_PER_BATCH):
+        batch = considered[start : start + PAIRS_PER_BATCH]
+        scores = score_rows([side.tokens for pair in batch for side in pair.rows])
+        for pair, chosen, rejected in zip(batch, scores[::2], scores[1::2], strict=True):
+            if chosen - rejected >= spread / 2:
+                row = pair.row
+                assert row is not None, "only pairs with rows are considered"
+                examples.append(ScoredPair(row.messages, row.chosen or "", row.rejected or "", chosen, rejected))
+        if len(examples) >= count:
+            break
+    return tuple(examples[:count])
+
+
+def _length(pair: PreferencePair) -> int:
+    return max(len(side.tokens) for side in pair.rows)

@@ -12,8 +12,7 @@ from typing import Protocol
 
 from raft.core import distributed
 from raft.core.config import ModelConfig, require
-from raft.core.errors import UserError
-from raft.core.suggestions import nearest
+from raft.core.errors import UserError, nearest
 from raft.core.terminal import warn_once
 from raft.data.dialogues import assistant
 from raft.data.templates import ConversationTemplate

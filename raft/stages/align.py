@@ -8,13 +8,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from raft.algorithms.registry import algorithm_of
-from raft.core.versions import following
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.run import OnIteration
-from raft.onpolicy.setup import load_run
 from raft.stages.common import open_run
-from raft.stages.memory_check import check_memory
-from raft.stages.onpolicy import RunReporter, started
+from raft.stages.onpolicy import loaded
 
 
 def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
@@ -27,11 +24,7 @@ def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
         The run directory.
     """
     config, directory = open_run(config, "align")
-    reporter = RunReporter(directory, config)
-    with (
-        following(config.reading.data_rules),
-        started(load_run(config, directory, algorithm_of(config), reporter, check_memory)) as run,
-    ):
+    with loaded(config, directory, algorithm_of) as run:
         run.on_iteration = on_iteration
         run.run()
     return directory.path

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
@@ -20,13 +21,15 @@ from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import formats, provenance, resume_policy
 from raft.runs.nodes import check_nodes, other_input, refuse_difference
 from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
 from raft.runs.trackers import check_trackers_installed, open_trackers
-from raft.stages.moved_models import follow_moved_models
 
 C = TypeVar("C", bound=StageConfig)
+MODEL_FLAGS = ("model_name_or_path", "reward_model_or_path", "reward_base_model", "critic_init_path")
+SOURCE_FLAGS = ("reward", "judge")
 
 
 def open_run(config: C, command: str) -> tuple[C, RunDirectory]:
@@ -235,3 +238,28 @@ def finish_run(run: RunDirectory, engine: Engine, summary: dict[str, Any], *, ha
         print(f"done: {run.path}/final   report: {write_page([run.path])}")
     run.close()
     distributed.barrier()
+
+
+def follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Put the models' new paths into a run's recorded settings.
+
+    Returns:
+        The settings, and the new key of each digest whose key contains the path: see ``raft.runs.provenance``.
+    """
+    settings, keys = dict(recorded), dict[str, str]()
+    for group, flags in to_dict(config).items():
+        for name, now in flags.items():
+            before = recorded.get(group, {}).get(name) if name in (*MODEL_FLAGS, *SOURCE_FLAGS) else None
+            if not now or now == before or not (before or (name == "reward_base_model" and group in recorded)):
+                continue
+            if name in SOURCE_FLAGS:
+                old, new = (parse_specs(texts or [], f"--{name}") for texts in (before, now))
+                if [*map(_without_paths, old)] != [*map(_without_paths, new)]:
+                    continue
+                keys |= {spec.flag: moved.flag for spec, moved in zip(old, new, strict=True)}
+            settings[group] = {**settings[group], name: now}
+    return settings, keys
+
+
+def _without_paths(spec: RewardSpec) -> RewardSpec:
+    return replace(spec, target="", flag="", options=spec.options | {"base": ""}) if spec.kind == "model" else spec

@@ -3,22 +3,37 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 from raft.analysis.drift.run import RunDriftDetector
 from raft.core.errors import UserError
+from raft.core.versions import following
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.run import OnPolicyRun
+from raft.onpolicy.run import Algorithm, OnPolicyRun
+from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports.alignment import iteration_text, summarize, write_before_after
 from raft.runs.journal import use_journal
 from raft.runs.run_directory import RunDirectory
 from raft.stages.common import claim_run_directory
 from raft.stages.ending import try_ending
+from raft.stages.memory_check import check_memory
 
+C = TypeVar("C", bound=OnPolicyConfig)
 MAX_PLOT_TIME_FRACTION = 0.05
+
+
+@contextmanager
+def loaded(config: C, directory: RunDirectory, make: Callable[[C], Algorithm]) -> Iterator[OnPolicyRun]:
+    """Load and start a run, under the data rules of its version."""
+    reporter = RunReporter(directory, config)
+    with (
+        following(config.reading.data_rules),
+        started(load_run(config, directory, make(config), reporter, check_memory)) as run,
+    ):
+        yield run
 
 
 @contextmanager

@@ -29,8 +29,8 @@ from raft.data.batching import (
     of_pairs,
     padded,
 )
-from raft.data.encoding import TokenRow, encode_pairs, encode_rows
-from raft.data.preferences import PreferencePair, encode_preferences
+from raft.data.encoding import TokenRow, encode_rows
+from raft.data.preferences import PreferencePair, encode_preferences, encode_scored_pairs
 from raft.data.templates import ConversationTemplate
 from raft.engine.losses import next_token_loss
 from raft.engine.preferences import preference_loss
@@ -76,7 +76,7 @@ def reward_parts(config: RewardModelingConfig, machine: Machine) -> RunParts:
     model = Model("reward model", score_model(config.model, config.lora), config.training)
     data = config.data.within(context_length(model.module.classifier))
     rows = load_data_set(config, {"preference"}).rows
-    pairs, _ = encode_pairs(rows, _template(config), max_length=data.max_length, overlong=data.overlong)
+    pairs, _ = encode_scored_pairs(rows, _template(config), max_length=data.max_length, overlong=data.overlong)
     batch = _longest(pairs, of_pairs(_batching(model.module.classifier, machine, data.share_prompts)), model)
     passes = [Pass("training", "reward model", batch, score, trains=True)]
     return RunParts([model], passes, training_disk(config, model.module))

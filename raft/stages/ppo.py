@@ -9,12 +9,9 @@ from pathlib import Path
 
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
-from raft.core.versions import following
 from raft.onpolicy.run import OnIteration
-from raft.onpolicy.setup import load_run
 from raft.stages.common import open_run
-from raft.stages.memory_check import check_memory
-from raft.stages.onpolicy import RunReporter, started
+from raft.stages.onpolicy import loaded
 
 
 def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
@@ -27,12 +24,7 @@ def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
         The run directory.
     """
     config, directory = open_run(config, "ppo")
-    config = config.with_learning_rates()
-    reporter = RunReporter(directory, config)
-    with (
-        following(config.reading.data_rules),
-        started(load_run(config, directory, Ppo(config), reporter, check_memory)) as run,
-    ):
+    with loaded(config.with_learning_rates(), directory, Ppo) as run:
         run.on_iteration = on_iteration
         run.run()
     return directory.path

@@ -30,9 +30,10 @@ from raft.data.batching import (
     padded,
     plan_epoch,
 )
-from raft.data.encoding import PairRow, Tally, encode_pairs
 from raft.data.loading import Dataset
+from raft.data.preferences import PreferencePair, encode_scored_pairs
 from raft.data.rows import Row
+from raft.data.tally import Tally
 from raft.data.templates import ConversationTemplate
 from raft.engine.build import loading_for, reads_trees
 from raft.engine.engine import Engine
@@ -53,8 +54,8 @@ from raft.reports.model_card import front_matter, public, public_settings
 from raft.rewards.compatibility import check_tokenizer_matches_classifier, context_length
 from raft.rewards.contract import RewardContract
 from raft.rewards.contract_tokenizer import with_rendering
-from raft.rewards.examples import choose_examples
 from raft.rewards.reward_model import RewardModel
+from raft.rewards.self_test import choose_examples
 from raft.rewards.usage import scoring_example
 from raft.stages.common import finish_run, open_run
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
@@ -80,7 +81,7 @@ def main(config: RewardModelingConfig) -> Path:
     if limited != config.data and distributed.is_main():
         print(f"--max_length: lowered from {config.data.max_length} to {limited.max_length}, the model's context")
     config = replace(config, data=limited)
-    train, held_out = encode(data, config.data, template)
+    train, held_out = encode_data(data, config.data, template)
 
     max_length, dtype = config.data.max_length, resolve_dtype(config.model.dtype)
     contract = RewardContract(template=config.model.template, max_length=max_length, label=0, body_dtype=dtype)
@@ -90,7 +91,7 @@ def main(config: RewardModelingConfig) -> Path:
     batching = of_pairs(PACKED if sharing else padded(tokenizer.pad_token_id))
     if distributed.is_main():
         padding = 0 if sharing else padding_fraction(train, config.training, config.run.seed, batching)
-        shared = sum(pair.num_shared for pair in train) / sum(len(pair.chosen) + len(pair.rejected) for pair in train)
+        shared = sum(pair.num_shared for pair in train) / sum(len(row.tokens) for pair in train for row in pair.rows)
         saved = f"{shared:.0%} fewer tokens" if sharing else "not supported"
         print(f"sharing the prompt prefix of chosen and rejected: {saved}; {padding:.0%} of positions are padding")
 
@@ -140,13 +141,13 @@ def preference_loss(config: PreferenceConfig) -> LossFn:
     return loss_fn
 
 
-def encode(
+def encode_data(
     data: Dataset, config: PreferenceConfig, template: ConversationTemplate
-) -> tuple[list[PairRow], list[PairRow]]:
+) -> tuple[list[PreferencePair], list[PreferencePair]]:
     """Split and tokenise the preference pairs, and print how many were dropped."""
 
-    def encode_part(rows: Sequence[Row]) -> tuple[list[PairRow], Tally]:
-        return encode_pairs(rows, template, max_length=config.max_length, overlong=config.overlong, compact=True)
+    def encode_part(rows: Sequence[Row]) -> tuple[list[PreferencePair], Tally]:
+        return encode_scored_pairs(rows, template, max_length=config.max_length, overlong=config.overlong, compact=True)
 
     return encode_split(data, encode_part)
 
@@ -197,7 +198,7 @@ def num_trained_parameters(engine: Engine) -> int:
     return sum(full_shape(parameter).numel() for parameter in engine.trained)
 
 
-def padding_fraction(pairs: Sequence[PairRow], training: TrainingConfig, seed: int, batching: Batching) -> float:
+def padding_fraction(pairs: Sequence[PreferencePair], training: TrainingConfig, seed: int, batching: Batching) -> float:
     """Fraction of this rank's positions that are padding in the first 50 steps."""
     steps = plan_epoch(len(pairs), rows_per_step=rows_per_step(training), seed=seed, epoch=0)[:50]
     size = training.per_device_train_batch_size
@@ -212,7 +213,7 @@ def measured_contract(
     config: RewardModelingConfig,
     engine: Engine,
     tokenizer: Any,
-    held_out: Sequence[PairRow],
+    held_out: Sequence[PreferencePair],
     metrics: Sums,
     base: str,
 ) -> RewardContract:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from raft.core import distributed
 from raft.core.progress import tqdm
 from raft.data.batching import Batching
-from raft.data.encoding import PairRow, Tally, TokenRow
+from raft.data.encoding import Tally, TokenRow
 from raft.data.loading import Dataset, listed, load_split, num_shared
 from raft.data.preferences import PreferencePair
 from raft.data.rows import Row
@@ -155,10 +155,11 @@ def encode_split(data: Dataset, encode: Callable[[Sequence[Row]], tuple[list[R],
     return parts[0], parts[1]
 
 
-def _contents(row: TokenRow | PairRow | PreferencePair) -> tuple[Any, ...]:
+def _contents(row: TokenRow | PreferencePair) -> tuple[Any, ...]:
     """The parts of a row that training depends on."""
-    if isinstance(row, PreferencePair):
-        return *_contents(row.chosen), *_contents(row.rejected)
-    if isinstance(row, PairRow):
-        return row.chosen, row.rejected, row.margin
-    return row.tokens, row.loss_mask, row.positions
+    if isinstance(row, TokenRow):
+        return row.tokens, row.loss_mask, row.positions
+    chosen, rejected = row.rows
+    if row.margin is None:
+        return *_contents(chosen), *_contents(rejected)
+    return chosen.tokens, rejected.tokens, row.margin

@@ -170,7 +170,7 @@ def write(
 ) -> None:
     """Write files and cards, and print the summary."""
     from raft.reports.canvas import save as save_figure
-    from raft.reports.reward_figure import evaluation_figure
+    from raft.reports.reward_evaluation import evaluation_figure
 
     folder = Path(config.report.output_dir or new_run_path("evaluate-reward"))
     figure = evaluation_figure(pairs, evaluation)

@@ -9,9 +9,8 @@ from typing import Any, ClassVar
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.core.argument import argument
 from raft.core.config import require
-from raft.core.errors import UserError
+from raft.core.errors import UserError, nearest
 from raft.core.inputs import Inputs
-from raft.core.suggestions import nearest
 from raft.onpolicy.config import AlignConfig
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig

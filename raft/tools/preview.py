@@ -1,8 +1,8 @@
 """`raft preview`: show what a stage would train on, before training.
 
-The rows go through the functions that training uses: ``load_rows``, then ``encode_rows`` for sft, ``encode_pairs`` for
-reward, ``encode_preferences`` for dpo and ``encode_prompts`` for align. Only the tokenizer is loaded. Plain texts are
-shown one by one, although ``raft sft`` packs them.
+Rows go through the functions of training: ``load_rows``, then ``encode_rows`` for sft, ``encode_scored_pairs``
+for reward, ``encode_preferences`` for dpo and ``encode_prompts`` for align. Only the tokenizer is loaded. Plain texts
+are shown one by one, although ``raft sft`` packs them.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from raft.core import json_file
 from raft.core.config import ModelConfig
 from raft.core.terminal import note, visible
 from raft.core.versions import follows_data_rules
-from raft.data.encoding import encode_pairs, encode_rows
+from raft.data.encoding import encode_rows
 from raft.data.loading import load_rows
-from raft.data.preferences import encode_preferences
+from raft.data.preferences import encode_preferences, encode_scored_pairs
 from raft.data.rows import Row
 from raft.data.tally import Tally
 from raft.data.templates import ConversationTemplate
@@ -136,13 +136,13 @@ def _conversations(
 def _pairs(
     rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
 ) -> tuple[list[Shown], Tally]:
-    pairs, counts = encode_pairs(rows, template, max_length=limit, overlong=options.overlong)
+    pairs, counts = encode_scored_pairs(rows, template, max_length=limit, overlong=options.overlong)
     shown = []
     for pair in pairs:
-        assert pair.row is not None, "encode_pairs keeps each pair's row"
-        sides = {"chosen": (pair.chosen, pair.chosen_start), "rejected": (pair.rejected, pair.rejected_start)}
+        assert pair.row is not None, "encoding keeps each pair's row"
+        sides = zip(("chosen", "rejected"), pair.rows, pair.starts, strict=True)
         sequences = {
-            name: Tokens(tokens, [i >= start for i in range(len(tokens))]) for name, (tokens, start) in sides.items()
+            name: Tokens(row.tokens, [i >= start for i in range(len(row.tokens))]) for name, row, start in sides
         }
         shown.append(Shown(pair.row, sequences))
     return shown, counts

@@ -18,7 +18,7 @@ from raft.data.batching import collate
 from raft.data.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossSums, NonfiniteStep
-from raft.engine.joint import train_step_jointly
+from raft.engine.loop import train_step_jointly
 
 distributed.initialize()
 batch = collate([TokenRow([1, 2], [False, True])], 0)

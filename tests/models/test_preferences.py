@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 from raft.data.preference_batching import collate_preferences
+from raft.models.preferences import supports_shared_prompts
 from transformers import (
     AutoModelForCausalLM,
     BloomConfig,
@@ -22,11 +23,10 @@ from transformers import (
 from raft.core.config import LoraConfig
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.preferences import PreferencePair
-from raft.engine.preferences import preference_loss
+from raft.engine.preferences import pair_logprobs, preference_loss
 from raft.functional.preference_losses import LOSSES, REFERENCE_FREE
 from raft.models.dropout import disable_dropout
 from raft.models.lora import attach
-from raft.models.preferences import pair_logprobs, supports_shared_prompts
 from tests.data.test_preferences import pair_of
 
 SMALL = {"vocab_size": 100, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}

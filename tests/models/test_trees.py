@@ -9,7 +9,8 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from benchmarks.counts import count, draw_rows
 from raft.data.batching import PACKED, of_pairs, padded, shard_rows
-from raft.data.encoding import PairRow, TokenRow
+from raft.data.encoding import TokenRow
+from raft.data.preferences import PreferencePair
 from raft.data.prefix_tree import Segment
 from raft.models import varlen
 from raft.models.forward import read, row_scores
@@ -56,7 +57,8 @@ def test_a_tree_equals_separate_rows(tiny_model, kernel, scores, recomputes, in_
         enable_checkpointing(model)
     model.train()
     if scores:
-        batch = of_pairs(PACKED).collate([PairRow(TEXTS[i], TEXTS[i + 3]) for i in range(3)])
+        pairs = [PreferencePair(*map(TokenRow.scored, (TEXTS[i], TEXTS[i + 3])), margin=0.0) for i in range(3)]
+        batch = of_pairs(PACKED).collate(pairs)
         found = row_scores(ScoringModel(model), batch)
         expected = [model(torch.tensor([text])).logits[0, 0] for text in TEXTS]
     else:

@@ -16,8 +16,7 @@ from raft.core.preference_config import PreferenceLossConfig
 from raft.data.batching import Batching
 from raft.data.encoding import TokenRow
 from raft.data.preferences import PreferencePair
-from raft.engine.preferences import preference_loss
-from raft.models.preferences import with_reference_logprobs
+from raft.engine.preferences import preference_loss, with_reference_logprobs
 
 pytest.importorskip("trl", reason="TRL is not installed")
 

@@ -13,8 +13,7 @@ import pytest
 
 from raft.core.errors import UserError
 from raft.reports.page.charts import charts
-from raft.reports.page.page import build_page, write_page
-from raft.reports.page.payload import MAX_POINTS, laid_out
+from raft.reports.page.page import MAX_POINTS, build_page, laid_out, write_page
 from raft.reports.page.records import Records, distinct_names, read_records, read_rows
 from raft.reports.page.summary import comparison, facts, results, same_rewards
 from raft.reports.page.texts import EXTREMES, MAX_CHARACTERS, Prompts, choose, clipped, columns, messages

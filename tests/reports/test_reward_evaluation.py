@@ -9,8 +9,16 @@ from raft.analysis.reward_evaluation import RewardEvaluation, ScoredPairs, evalu
 from raft.core.errors import UserError
 from raft.functional.probes import PROBES
 from raft.reports.canvas import save
-from raft.reports.reward_evaluation import BEGIN, END, as_markdown, as_text, tables, weaknesses, with_section
-from raft.reports.reward_figure import evaluation_figure
+from raft.reports.reward_evaluation import (
+    BEGIN,
+    END,
+    as_markdown,
+    as_text,
+    evaluation_figure,
+    tables,
+    weaknesses,
+    with_section,
+)
 
 NUM = 100
 

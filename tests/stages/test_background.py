@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raft.cli import main
-from raft.engine import state_files
+from raft.engine import state as state_module
 from raft.runs import manifest
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft
@@ -20,9 +20,9 @@ BESIDE = "--write_in_background true"
 @pytest.fixture(autouse=True)
 def slow_disk(monkeypatch):
     """The next iteration trains before a checkpoint is written."""
-    finish = state_files.StateFiles.finish
+    finish = state_module.StateFiles.finish
     monkeypatch.setattr(
-        state_files.StateFiles, "finish", lambda one, path: time.sleep(0.4 * one.defers) or finish(one, path)
+        state_module.StateFiles, "finish", lambda one, path: time.sleep(0.4 * one.defers) or finish(one, path)
     )
 
 
@@ -57,7 +57,7 @@ def test_a_full_disk_stops_the_run_and_it_resumes_from_the_copy(flags, monkeypat
 @pytest.mark.parametrize("memory", [0, 2**40])
 def test_weights_are_not_read_back_with_or_without_room_for_a_copy(memory, monkeypatch):
     read, entry = [], manifest._entry
-    monkeypatch.setattr(state_files, "device_memory", lambda *_: memory)
+    monkeypatch.setattr(state_module, "device_memory", lambda *_: memory)
     monkeypatch.setattr(manifest, "_entry", lambda path: read.append(path.suffix) or entry(path))
     align(BESIDE)
     assert ".pt" not in read

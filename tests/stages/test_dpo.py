@@ -38,13 +38,13 @@ NUM_HELD_OUT = 6
 
 RESUME = """
 import sys
-import raft.models.preferences
+import raft.engine.preferences
 from raft.cli.main import main
 
 def recompute(*arguments, **options):
     raise AssertionError("the reference log-probabilities are in the journal")
 
-raft.models.preferences.halve_on_oom = recompute
+raft.engine.preferences.halve_on_oom = recompute
 sys.exit(main(sys.argv[1:]))
 """
 

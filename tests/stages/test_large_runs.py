@@ -185,6 +185,7 @@ def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chos
 
     monkeypatch.setattr(sampler_setup, "may_gain_from_vllm", lambda *_: True)
     monkeypatch.setattr(sampler_setup, "probe_seconds", delayed)
+    monkeypatch.setattr(sampler_setup, "PROBE_TOKENS", 2)
     monkeypatch.setattr(OnPolicyRun, "finish", lambda run: seen.append(run) or finish(run))
     if slow == "broken":
         monkeypatch.setattr(fake_vllm.LLM, "collective_rpc", lambda *_, **options: None)

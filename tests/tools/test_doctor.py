@@ -14,7 +14,7 @@ import pytest
 
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
-from raft.tools import doctor, requirements
+from raft.tools import doctor
 from raft.tools.doctor import DoctorConfig, DoctorOptions
 
 SETUP = """
@@ -34,28 +34,26 @@ Requires-Dist: nor-this-one; extra == "dev"
 def test_missing_packages_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "setup.py").write_text(SETUP)
     (tmp_path / "constraints.txt").write_text("# versions\npytest==9.2.0\n")
-    found = requirements.read_requirements(tmp_path)
+    found = doctor.read_requirements(tmp_path)
     assert found["tested"] == ["pytest==9.2.0"]
-    monkeypatch.setattr(requirements, "read_requirements", lambda: found)
-    assert requirements.missing([]) == [f"pytest<1 (found {pytest.__version__})", "there-is-no-such-package>=2"]
-    assert requirements.missing(["dev"])[-1] == "nor-this-one"
+    monkeypatch.setattr(doctor, "read_requirements", lambda: found)
+    assert doctor.missing([]) == [f"pytest<1 (found {pytest.__version__})", "there-is-no-such-package>=2"]
+    assert doctor.missing(["dev"])[-1] == "nor-this-one"
 
 
 def test_a_wheel_reads_its_own_metadata(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "raft_toolkit-0.1.0.dist-info").mkdir()
     (tmp_path / "raft_toolkit-0.1.0.dist-info/METADATA").write_text(METADATA)
     monkeypatch.syspath_prepend(tmp_path)
-    assert requirements.read_requirements(tmp_path) == {"": ["pytest<1"], "dev": ["nor-this-one"]}
-    assert requirements.conflicts(["raft-toolkit", "pytest"]) == [
-        f"raft-toolkit needs pytest<1 (found {pytest.__version__})"
-    ]
+    assert doctor.read_requirements(tmp_path) == {"": ["pytest<1"], "dev": ["nor-this-one"]}
+    assert doctor.conflicts(["raft-toolkit", "pytest"]) == [f"raft-toolkit needs pytest<1 (found {pytest.__version__})"]
 
 
 def test_tested_versions_are_allowed_ones() -> None:
     from packaging.requirements import Requirement
     from packaging.utils import canonicalize_name
 
-    declared = requirements.read_requirements()
+    declared = doctor.read_requirements()
     tested = [Requirement(line) for line in declared["tested"]]
     versions = {canonicalize_name(pin.name): next(iter(pin.specifier)).version for pin in tested}
     assert all([clause.operator for clause in pin.specifier] == ["=="] for pin in tested)

@@ -11,20 +11,36 @@ import base64
 import hashlib
 import html
 import json
+import time
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from raft.reports.page.payload import gather, laid_out, overview
-from raft.reports.page.records import Records, distinct_names, read_records
-from raft.runs.files import write_text
+from raft import __version__
+from raft.functional.statistics import MIN_PAIRS
+from raft.reports.page.charts import charts
+from raft.reports.page.methods import methods
+from raft.reports.page.records import (
+    Records,
+    distinct_names,
+    read_alarms,
+    read_changes,
+    read_records,
+    read_risen,
+    read_rows,
+)
+from raft.reports.page.summary import FACT_LABELS, RESULT_LABELS, alarm_count, comparison, facts, results, same_rewards
+from raft.reports.page.texts import Choice, Group, Prompts, choose, columns, number
+from raft.runs.files import json_safe, write_text
 
 PARTS = ("format.js", "charts.js", "tables.js", "samples.js", "methods.js", "page.js")  # concatenated in this order
 
 MEGABYTE = 1_000_000
 CHARACTERS_PER_BYTE = 3.5  # upper bound of the compression of model responses, after base64
+MAX_POINTS = 600  # of a curve over optimizer steps
 
 
 def write_page(paths: Sequence[str | Path], output: Path | None = None, *, max_megabytes: float = 4.0) -> Path:
@@ -92,3 +108,135 @@ def _part(name: str) -> str:
 def _digest(text: str) -> str:
     """Hash of a script or style, as in a content security policy."""
     return "sha256-" + base64.b64encode(hashlib.sha256(text.encode("utf-8")).digest()).decode("ascii")
+
+
+def overview(runs: Sequence[Records]) -> dict[str, Any]:
+    """Collect all data except the texts."""
+    data = {
+        "version": __version__,
+        "made": time.strftime("%Y-%m-%d %H:%M", time.gmtime()) + " UTC",
+        "runs": [describe(run) for run in runs],
+        "labels": {"results": RESULT_LABELS, "facts": FACT_LABELS},
+        "comparison": comparison(runs),
+        "same_rewards": same_rewards(runs),
+        "methods": methods(runs),
+        "min_pairs": MIN_PAIRS,
+        "charts": [asdict(chart) for chart in charts(_keys(runs))],
+    }
+    safe: dict[str, Any] = json_safe(data)
+    return safe
+
+
+def describe(run: Records) -> dict[str, Any]:
+    """Collect the settings, results, alarms and metrics of a run."""
+    alarms = read_alarms(run)
+    config = run.path / "config.yaml"
+    return {
+        "name": run.name,
+        "exported": sorted(int(path.name) for path in run.path.glob("exports/*") if path.name.isdecimal()),
+        "command": run.command,
+        "finished": bool(run.summary),
+        "no_change": str(run.summary.get("no_change") or ""),
+        "best_iteration": run.summary.get("best_iteration"),
+        "facts": facts(run),
+        "results": results(run),
+        "changes": read_changes(run),
+        "alarms": alarms,
+        "num_alarms": alarm_count(alarms),
+        "watched": bool(run.drift_files()),
+        "risen": read_risen(run),
+        "iterations": series(run, "iterations"),
+        "steps": series(run, "steps"),
+        "config": config.read_text(encoding="utf-8", errors="replace") if config.is_file() else "",
+        "environment": json.dumps(run.environment, indent=2, ensure_ascii=False) if run.environment else "",
+    }
+
+
+def series(run: Records, axis: str) -> dict[str, Any]:
+    """Collect the iterations or steps of an axis, and every metric's values there (a number, an interval or null).
+
+    More than ``MAX_POINTS`` steps are averaged in groups of ``every``.
+    """
+    rows: dict[int, dict[str, Any]] = getattr(run.metrics, axis)
+    places = list(rows)
+    keys = dict.fromkeys(key for row in rows.values() for key in row if "/" in key)
+    values = {key: [_value(rows[place].get(key)) for place in places] for key in keys}
+    every = -(-len(places) // MAX_POINTS)
+    if axis == "iterations" or every <= 1:
+        return {"places": places, "values": values, "every": 1}
+    cuts = range(0, len(places), every)
+    return {
+        "places": [places[min(cut + every, len(places)) - 1] for cut in cuts],
+        "values": {key: [_mean(column[cut : cut + every]) for cut in cuts] for key, column in values.items()},
+        "every": every,
+    }
+
+
+def _value(value: Any) -> float | list[float | None] | None:
+    if isinstance(value, list) and len(value) == 2:
+        return [number(bound) for bound in value]
+    return float(f"{value:.6g}") if number(value) is not None else None
+
+
+def _mean(values: Iterable[Any]) -> float | None:
+    numbers = [value for value in values if isinstance(value, float)]
+    return float(f"{sum(numbers) / len(numbers):.6g}") if numbers else None
+
+
+def _keys(runs: Sequence[Records]) -> dict[str, set[str]]:
+    """Axis -> metric keys with a finite value in any run."""
+    return {
+        axis: {
+            key
+            for run in runs
+            for row in getattr(run.metrics, axis).values()
+            for key, value in row.items()
+            if "/" in key and number(value) is not None
+        }
+        for axis in ("iterations", "steps")
+    }
+
+
+Texts = dict[str, dict[int, Choice]]  # "samples" and "held_out" -> iteration -> candidates for the page
+
+
+def gather(run: Records, budget: float) -> Texts:
+    """Read the candidates of a run, within a budget in characters; held-out responses get half of it."""
+    held_out, samples = run.held_out_files(), run.sample_files()
+    return {
+        "held_out": {
+            i: choose(read_rows(path), budget=budget / 2 / len(held_out), extremes=False)
+            for i, path in held_out.items()
+        },
+        "samples": {i: choose(read_rows(path), budget=budget / len(samples)) for i, path in samples.items()},
+    }
+
+
+def laid_out(texts: Sequence[Texts], fraction: float) -> dict[str, Any]:
+    """Build the columns of the texts, keeping a ``fraction`` of each iteration's candidates, in characters."""
+    prompts = Prompts()
+    kept = []
+    for run in texts:
+        parts: dict[str, Any] = {}
+        for name, choices in run.items():
+            groups = {i: choice.within(fraction * choice.size) for i, choice in choices.items()}
+            if name == "held_out":  # the same prompts at every evaluation, for comparison
+                count = min(map(len, groups.values()), default=0)
+                groups = {i: kept_groups[:count] for i, kept_groups in groups.items()}
+            flat = [(i, group) for i, kept_groups in groups.items() for group in kept_groups]
+            tallies = [_tally(i, choices[i], groups[i]) for i in choices]
+            parts[name] = {"columns": columns(flat, prompts), "tallies": tallies}
+        kept.append(parts)
+    return {"texts": kept, "prompts": prompts.entries}
+
+
+def _tally(iteration: int, choice: Choice, groups: Sequence[Group]) -> dict[str, Any]:
+    return {
+        "iteration": iteration,
+        "samples": choice.num_samples,
+        "prompts": choice.num_prompts,
+        "selected": choice.num_selected,
+        "discarded": dict(choice.discarded.most_common()),
+        "shown_samples": sum(len(group.rows) for group in groups),
+        "shown_prompts": len(groups),
+    }
