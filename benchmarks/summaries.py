@@ -9,15 +9,18 @@ repeat the command to count their verdicts. Other flags go to `raft align`.
 from __future__ import annotations
 
 import argparse
+import re
 import shutil
 import sys
 import time
+from collections import Counter
 from collections.abc import Sequence
-from itertools import accumulate
+from itertools import accumulate, cycle
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from transformers import pipeline
 
 if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as a script
     sys.path.insert(0, root)
@@ -26,22 +29,27 @@ from benchmarks.learning import MODEL, answers, conversation, difference, once, 
 from benchmarks.precision import align
 from raft.core.resources import located
 from raft.reports import blind
-from raft.rewards.summary import covers, faithful, sentences
+from raft.rewards.summary import conveys, sentences
 from raft.runs.files import read_jsonl, write_json
 
-REQUEST = "{}\n\nSummarize the text above in one short sentence."
+REQUESTS = (  # those of the data, in turn
+    "Summarize in one sentence:\n\n{}",
+    "{}\n\nSummarize the text above in one short sentence.",
+    "Give me the gist of this in one sentence.\n\n{}",
+    "{}\n\nWhat does this say, in one sentence?",
+)
 EXAMPLE = (
-    REQUEST.format("The pool has a cracked pipe. Repairs start on Monday. They take a week. Members may use the gym."),
+    "The pool has a cracked pipe. Repairs start on Monday. They take a week. Members may use the gym.",
     "The pool closes for a week from Monday to repair a pipe, but members may use the gym.",
 )
-PLAIN = "as in training"
-PROMPTS = {
-    PLAIN: (REQUEST,),
+PROMPTS = {f"request {i + 1}": (request,) for i, request in enumerate(REQUESTS)} | {
     "asking for all points": ("{}\n\nSummarize all points of the text above in one sentence of about 20 words.",),
-    "with an example": (*EXAMPLE, REQUEST),
+    "with an example": (REQUESTS[1].format(EXAMPLE[0]), EXAMPLE[1], REQUESTS[1]),
 }
-MEASURES = ("reward", "covers", "complete")
-NUM_PAIRS, MAX_TOKENS = 40, 44
+BEFORE, BEST, TRAINED = "same requests", "best prompt", "trained"
+JUDGE = "cross-encoder/nli-deberta-v3-xsmall"
+NUM_PAIRS, MAX_TOKENS = 40, 64
+Rows = Sequence[dict[str, Any]]
 
 
 def excerpt(text: str) -> str | None:
@@ -50,13 +58,37 @@ def excerpt(text: str) -> str | None:
     return next((start for start in starts if 35 <= len(start.split()) <= 65), None)
 
 
-def summarized(model: Path | str, texts: Sequence[str], prompt: str = PLAIN) -> list[dict[str, Any]]:
-    """Summarize texts with the weights in bf16, and score the summaries."""
-    *turns, request = PROMPTS[prompt]
-    found = answers(model, [conversation(None, *turns, request.format(text)) for text in texts], MAX_TOKENS)
-    responses, reasons = ([row[key] for row in found] for key in ("response", "finish_reason"))
-    columns = responses, faithful(responses, texts), covers(responses, texts, reasons), [x == "eos" for x in reasons]
-    return [dict(zip(("response", *MEASURES), row, strict=True)) for row in zip(*columns, strict=True)]
+def mentions_most(summary: str, text: str) -> bool:
+    """Whether a summary has a word of more than half of the sentences that occurs in no other sentence."""
+    own, *parts = ({word[:4] for word in re.findall(r"\w{4,}", part.lower())} for part in (summary, *sentences(text)))
+    counts = Counter(stem for part in parts for stem in part)
+    return sum(any(counts[stem] == 1 for stem in part & own) for part in parts) > len(parts) / 2
+
+
+def summarized(model: Path | str, rows: Rows, prompt: str | None = None) -> Rows:
+    """Summarize texts with the weights in bf16, by one of ``PROMPTS`` or by the rows' own, and add the reward."""
+    *turns, request = PROMPTS[prompt] if prompt else ("",)
+    asked = [conversation(None, *turns, request.format(row["document"]) or row["prompt"]) for row in rows]
+    found: list[dict[str, Any]] = [*answers(model, asked, MAX_TOKENS)]
+    for one, row in zip(found, rows, strict=True):
+        if "points" in row:
+            (one["reward"],) = conveys([one["response"]], [row["document"]], [row["points"]])
+    return found
+
+
+def measured(model: Path | str, rows: Rows, prompt: str | None = None) -> Rows:
+    """Summarize texts, and let an inference model, which training never sees, judge what follows from what."""
+    found, judge = summarized(model, rows, prompt), pipeline("text-classification", JUDGE, device="cpu")
+    for one, row in zip(found, rows, strict=True):
+        summary, text = one["response"], row["document"]
+        pairs = [(text, summary), *((summary, point) for point in row.get("points", ()))]
+        verdicts = judge([{"text": first, "text_pair": second} for first, second in pairs], batch_size=len(pairs))
+        one["follows from the text"], *made = (verdict["label"] == "entailment" for verdict in verdicts)
+        one["one complete sentence"] = is_whole = one["finish_reason"] == "eos" and len(sentences(summary)) == 1
+        one["mentions most sentences"] = is_whole and mentions_most(summary, text)
+        if made:
+            one["covers the text"] = is_whole and made[0] and any(made[1:])
+    return found
 
 
 def train(run: Path, flags: Sequence[str]) -> float:
@@ -67,53 +99,66 @@ def train(run: Path, flags: Sequence[str]) -> float:
     return time.process_time() / 60
 
 
-def reading(sheet: Path, texts: Sequence[str], sides: dict[str, list[dict[str, Any]]], seed: int) -> list[str]:
+def reading(sheet: Path, rows: Rows, sides: dict[str, Rows], seed: int) -> list[str]:
     """Write a blind sheet unless it exists, and count its verdicts."""
     if not sheet.exists():
-        drawn = blind.draw(range(len(texts)), NUM_PAIRS, seed)
-        shown = {i: {"prompt_id": i, "prompt": conversation(None, REQUEST.format(texts[i]))} for i in drawn}
-        blind.write_sheet(sheet, {name: [rows[i] | shown[i] for i in drawn] for name, rows in sides.items()}, seed)
-    print(f"{sheet}\n{(counts := blind.count_verdicts(sheet, ''))}")
+        shown = {
+            i: {"prompt_id": i, "prompt": conversation(None, rows[i]["prompt"]), "columns": {"texts": rows[i]["texts"]}}
+            for i in blind.draw(range(len(rows)), NUM_PAIRS, seed)
+        }
+        blind.write_sheet(sheet, {name: [side[i] | shown[i] for i in shown] for name, side in sides.items()}, seed)
+    print(f"{sheet}\n{(counts := blind.count_verdicts(sheet, 'texts'))}")
     return counts.splitlines()
 
 
+def held_out_rows(other_texts: Path, count: int) -> Rows:
+    """Read twice ``count`` held-out texts of the example, and ``count`` others."""
+    own = [row | {"texts": "everyday"} for row in read_jsonl(Path(located("raft:held_out_texts")))[: 2 * count]]
+    others = [*filter(None, (excerpt(row["text"]) for row in read_jsonl(other_texts)))][:count]
+    asked = zip(others, cycle(REQUESTS))
+    return own + [{"prompt": request.format(text), "document": text, "texts": "other"} for text, request in asked]
+
+
+def table(rows: Rows, found: dict[str, list[Rows]]) -> list[list[str]]:
+    """Compare each measure of the trained models, one per seed, with both controls."""
+    lines = [["", BEFORE, BEST, "trained, by seed", f"above {BEFORE}", f"above {BEST}"]]
+    for title in dict.fromkeys(row["texts"] for row in rows):
+        part = [i for i, row in enumerate(rows) if row["texts"] == title]
+        for key in (key for key, value in found[BEFORE][0][part[0]].items() if not isinstance(value, str)):
+            values = {name: np.array([[side[i][key] for i in part] for side in found[name]], float) for name in found}
+            means = [", ".join(f"{x:.2f}" for x in values[name].mean(1)) for name in (BEFORE, BEST, TRAINED)]
+            changes = [difference(values[TRAINED], values[name], 1, "+.2f") for name in (BEFORE, BEST)]
+            lines.append([f"{title} texts: {key}", *means, *changes])
+    return lines
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Search the prompt, train, and print tables and verdicts."""
+    """Train, search the prompt, and print tables and verdicts."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--other_texts", type=Path, required=True)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="the third trains in bf16")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="seed 2 trains in bf16")
     parser.add_argument("--num_texts", type=int, default=32, help="for the search, and of the others")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options, further = parser.parse_known_args(arguments)
-    runs, count = options.runs_dir / "summaries", options.num_texts
-    own, held_out = (
-        [x["document"] for x in read_jsonl(Path(located(f"raft:{part}texts")))] for part in ("", "held_out_")
-    )
-    held_out = held_out[: 2 * count]
-    texts = held_out + [*filter(None, (excerpt(row["text"]) for row in read_jsonl(options.other_texts)))][:count]
-    tried = {name: once(runs / f"search {name}.json", summarized, MODEL, own[:count], name) for name in PROMPTS}
-    search = {name: np.mean([row["reward"] for row in rows]) for name, rows in tried.items()}
-    controls = dict.fromkeys((PLAIN, max(search, key=search.__getitem__)))
-    found = {name: [once(runs / f"{name}.json", summarized, MODEL, texts, name)] for name in controls} | {"trained": []}
-    results: dict[str, Any] = {"search": search, "minutes": [], "readings": {}}
+    runs, rows = options.runs_dir / "summaries", held_out_rows(options.other_texts, options.num_texts)
+    minutes, found = [], {TRAINED: list[Rows]()}
     for seed in options.seeds:
-        flags = [f"--seed={seed}", "--dtype", "bf16" if seed in options.seeds[2:3] else "fp32", *further]
-        results["minutes"].append(once(runs / f"minutes-{seed}.json", train, runs / str(seed), flags))
-        found["trained"].append(after := once(runs / f"{seed}.json", summarized, runs / f"{seed}/final", texts))
-        for i, name in enumerate(controls):
-            sides, sheet = {name: found[name][0], "trained": after}, runs / f"blind-{seed}-{i}.csv"
-            results["readings"][sheet.stem] = reading(sheet, texts, sides, 10 * seed + i)
-    lines = [["", "untrained, prompt", "before", "trained, by seed", "change"]]
-    for title, part in (("everyday", slice(len(held_out))), ("other", slice(len(held_out), None))):
-        for key in MEASURES if texts[part] else ():
-            values = {name: np.array([[row[key] for row in rows[part]] for rows in found[name]]) for name in found}
-            by_seed = ", ".join(f"{x:.2f}" for x in values["trained"].mean(1))
-            for name in controls:
-                change = difference(values["trained"], values[name], 1, "+.2f")
-                lines.append([f"{title} texts: {key}", name, f"{values[name].mean():.2f}", by_seed, change])
-    print_table(*lines)
-    write_json(options.results_dir / "summaries.json", results | {"table": lines})
+        flags = [f"--seed={seed}", "--dtype", "bf16" if seed == 2 else "fp32", *further]
+        minutes.append(once(runs / f"minutes-{seed}.json", train, runs / str(seed), flags))
+        found[TRAINED].append(once(runs / f"{seed}.json", measured, runs / f"{seed}/final", rows))
+    own = read_jsonl(Path(located("raft:texts")))[: options.num_texts]
+    tried = {name: once(runs / f"search {name}.json", summarized, MODEL, own, name) for name in PROMPTS}
+    search = {name: np.mean([one["reward"] for one in summaries]) for name, summaries in tried.items()}
+    readings = {}
+    for i, (name, prompt) in enumerate({BEFORE: None, BEST: max(search, key=search.__getitem__)}.items()):
+        found[name] = [once(runs / f"{name}.json", measured, MODEL, rows, prompt)]
+        for seed, after in zip(options.seeds, found[TRAINED], strict=True):
+            sheet = runs / f"blind-{seed}-{i}.csv"
+            readings[sheet.stem] = reading(sheet, rows, {name: found[name][0], TRAINED: after}, 10 * seed + i)
+    print_table(*(lines := table(rows, found)))
+    results = {"search": search, "minutes": minutes, "readings": readings, "table": lines}
+    write_json(options.results_dir / "summaries.json", results)
 
 
 if __name__ == "__main__":

@@ -1,83 +1,54 @@
-"""A reward for one-sentence summaries: ``--reward raft.rewards.summary:faithful``
+"""A reward for one-sentence summaries, from a checklist: ``--reward raft.rewards.summary:conveys``
 
-A search model must find the text by its summary, and the summary by each sentence of the text. Copying the text would
-satisfy it, and so would a chain of its keywords. So length, copied phrases and chains have a price, and a second model
-must find that the summary follows from the text. ``data/summaries`` has the text in the column ``document``.
+Each text comes with the points that a summary should make, the main one first. A summary earns their words, and pays
+for invented words, broken phrases and excess length. ``data/summaries`` has the columns ``document`` and ``points``.
 """
 
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Sequence
-from functools import cache
-from itertools import groupby
-from typing import Any
+from itertools import pairwise
 
-from raft.functional.penalties import copied_share
-
-SEARCH_MODEL = "cross-encoder/ms-marco-MiniLM-L6-v2"
-LOGIT_SCALE = 4.0  # its logits span about -11 to 11: a plain sigmoid would give only 0 and 1
-INFERENCE_MODEL = "cross-encoder/nli-deberta-v3-xsmall"
-FIRST_WEIGHT = 0.5  # of the first sentence, which small models restate in any case
-FREE_WORDS, WORD_PRICE, CHAIN_PRICE = 28, 0.02, 0.08
-SENTENCE_PRICE, COPY_PRICE, INVENTION_PRICE = 0.3, 0.1, 0.4
+MAIN_WEIGHT = 0.6  # the other points share the rest
+FREE_WORDS, FREE_SEAMS = 26, 2
+PRICES = {"invented": 0.04, "seams": 0.015, "words": 0.03, "repeated": 0.05, "clauses": 0.1, "sentences": 0.3}
+FUNCTION_WORDS = frozenset(re.findall(r"\w+", """
+    a an the and or but so as because of to in on at by for from with is are was were be been being has have had will
+    would it its this that these those they them their he she his her i my me we our us you your s t do does did there
+    which who while after writer reviewer
+"""))  # fmt: skip
 
 
-def faithful(responses: Sequence[str], document: Sequence[str]) -> list[float]:
-    """Score summaries of documents; a good one gets about 1."""
+def conveys(responses: Sequence[str], document: Sequence[str], points: Sequence[Sequence[str]]) -> list[float]:
+    """Score summaries: 1 for all points without a fault, about 0.6 for the main point only."""
     scores = []
-    for text, pairs in groupby(zip(responses, document, strict=True), key=lambda pair: pair[1]):
-        summaries = [summary for summary, _ in pairs]
-        for summary, whole, entailed in zip(summaries, matches(summaries, text), follow(summaries, text), strict=True):
-            first, *others = matches(sentences(text), summary)
-            found = whole / 2 + (FIRST_WEIGHT * first + sum(others)) / (FIRST_WEIGHT + len(others))
-            scores.append(found - price(summary, text) - INVENTION_PRICE * (1 - entailed))
+    for summary, text, its_points in zip(responses, document, points, strict=True):
+        price = sum(PRICES[name] * count for name, count in faults(summary, text, its_points).items())
+        scores.append(credit(summary, its_points) - price)
     return scores
 
 
-def covers(responses: Sequence[str], document: Sequence[str], finish_reasons: Sequence[str]) -> list[float]:
-    """Return 1 for a complete single sentence that mentions more than half of the document's sentences, else 0.
-
-    It mentions a sentence if it has a word that occurs in no other. This needs no model, and serves as a judge.
-    """
-    scores = []
-    for summary, text, reason in zip(responses, document, finish_reasons, strict=True):
-        parts = [_stems(sentence) for sentence in sentences(text)]
-        counts = Counter(stem for part in parts for stem in part)
-        used = {stem for stem in _stems(summary) if counts[stem] == 1}
-        is_summary = reason != "length" and len(sentences(summary)) == 1
-        scores.append(float(is_summary and sum(bool(part & used) for part in parts) > len(parts) / 2))
-    return scores
+def credit(summary: str, points: Sequence[str]) -> float:
+    """Weigh the fraction of each point's words that a summary has; squared, since half a point says little."""
+    if isinstance(points, str) or not points or not all(map(_stems, points)):
+        raise ValueError(f"points: got {points!r}, expected a list of statements, the main one first.")
+    main, *others = ((len(stems & _stems(summary)) / len(stems)) ** 2 for stems in map(_stems, points))
+    return MAIN_WEIGHT * main + (1 - MAIN_WEIGHT) * sum(others) / len(others) if others else main
 
 
-def price(summary: str, text: str) -> float:
-    """Add up the prices for length, further sentences, copied phrases, repeated words and chained clauses."""
-    words = _words(summary)
-    long = [word for word in words if len(word) >= 4]
-    return (
-        WORD_PRICE * max(0, len(words) - FREE_WORDS)
-        + SENTENCE_PRICE * (len(sentences(summary)) - 1)
-        + COPY_PRICE * copied_share(words, _words(text), 6)
-        + CHAIN_PRICE * (len(long) - len(set(long)) + summary.count(", and"))
-    )
-
-
-def matches(queries: Sequence[str], passage: str) -> list[float]:
-    """Rate how well a passage answers each query, from 0 to 1."""
-    return list((_logits(SEARCH_MODEL, queries, [passage] * len(queries))[:, 0] / LOGIT_SCALE).sigmoid().tolist())
-
-
-def follow(summaries: Sequence[str], text: str) -> list[float]:
-    """Estimate the probability that the text entails each summary."""
-    label = _model(INFERENCE_MODEL)[1].config.label2id["entailment"]
-    return list(_logits(INFERENCE_MODEL, [text] * len(summaries), summaries).softmax(-1)[:, label].tolist())
-
-
-def _logits(name: str, firsts: Sequence[str], seconds: Sequence[str]) -> Any:
-    tokenizer, model = _model(name)
-    batch = tokenizer([*firsts], [*seconds], padding=True, truncation=True, return_tensors="pt")
-    return model(**batch.to(model.device)).logits
+def faults(summary: str, text: str, points: Sequence[str]) -> dict[str, int]:
+    """Count what has a price. A seam is a pair of adjacent words that the text does not have."""
+    words, pairs = _words(summary), set(pairwise(_words(text)))
+    content = [word for word in words if word not in FUNCTION_WORDS]
+    return {
+        "invented": len(_stems(summary) - _stems(" ".join([text, *points]))),
+        "seams": max(0, sum(pair not in pairs for pair in pairwise(words)) - FREE_SEAMS),
+        "words": max(0, len(words) - FREE_WORDS),
+        "repeated": len(content) - len(set(content)),
+        "clauses": max(0, len(re.findall(r", (?:and|so|but)\b", summary)) - 1),
+        "sentences": len(sentences(summary)) - 1,
+    }
 
 
 def sentences(text: str) -> list[str]:
@@ -90,15 +61,5 @@ def _words(text: str) -> list[str]:
 
 
 def _stems(text: str) -> set[str]:
-    """The first four letters of all words that have as many, which excludes most function words."""
-    return {word[:4] for word in _words(text) if len(word) >= 4}
-
-
-@cache
-def _model(name: str) -> tuple[Any, Any]:
-    from transformers import AutoModelForSequenceClassification, AutoTokenizer
-
-    from raft.core import distributed
-
-    model = AutoModelForSequenceClassification.from_pretrained(name, use_safetensors=True)
-    return AutoTokenizer.from_pretrained(name), model.eval().requires_grad_(False).to(distributed.device())
+    """The first four letters of all content words."""
+    return {word[:4] for word in _words(text) if word not in FUNCTION_WORDS}

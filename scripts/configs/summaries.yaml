@@ -1,18 +1,21 @@
-# One-sentence summaries of short texts. The reward rises, but a reader sees no gain (docs/results.md).
+# One-sentence summaries of short texts, ranked by a checklist of their points (docs/results.md).
 # bash scripts/run_raft_align.sh --config raft:summaries
 dataset_path: raft:texts
 eval_dataset_path: raft:held_out_texts
-reward: ["raft.rewards.summary:faithful"]
-judge: ["raft.rewards.summary:covers"] # counted, without influence on the run
+reward: ["raft.rewards.summary:conveys"]
 discard_unfinished: true
-discard_below: 0.65
-num_raft_iteration: 6
-raft_batch_size: 24
-num_samples_per_prompt: 6
-output_max_length: 44
-temperature: 0.6
+discard_below: 0.35 # most summaries below it miss the main point
+num_raft_iteration: 11
+raft_batch_size: 32
+num_samples_per_prompt: 8
+output_max_length: 40
+temperature: 0.95 # at 0.55, the samples of a text are nearly the same after three iterations
+top_k: 6
 num_train_epochs: 1
+per_device_train_batch_size: 4
 learning_rate: 4.0e-5
+kl_num_responses: 0
+drift_false_alarms: 0.0 # no drift watch: words such as "and" are meant to spread
 eval_temperature: 0.0
 eval_every_n_iterations: 0
-save_every_n_iterations: 3
+save_every_n_iterations: 4
