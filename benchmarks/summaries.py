@@ -28,6 +28,7 @@ if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as
 from benchmarks.learning import MODEL, answers, conversation, difference, once, print_table
 from benchmarks.precision import align
 from raft.core.resources import located
+from raft.functional.statistics import wilson_interval
 from raft.reports import blind
 from raft.rewards.summary import conveys, sentences
 from raft.runs.files import read_jsonl, write_json
@@ -111,6 +112,13 @@ def reading(sheet: Path, rows: Rows, sides: dict[str, Rows], seed: int) -> list[
     return counts.splitlines()
 
 
+def wins(readings: Sequence[Sequence[str]]) -> str:
+    """Sum the verdicts of several sheets, with the 95% interval of the trained models' share of the decided pairs."""
+    lost, won, ties = np.array([lines[1].split()[1:] for lines in readings], int).sum(0).tolist()
+    low, high = wilson_interval(won, won + lost)
+    return f"{won} won, {lost} lost, {ties} ties ({low:.0%} to {high:.0%})"
+
+
 def held_out_rows(other_texts: Path, count: int) -> Rows:
     """Read twice ``count`` held-out texts of the example, and ``count`` others."""
     own = [row | {"texts": "everyday"} for row in read_jsonl(Path(located("raft:held_out_texts")))[: 2 * count]]
@@ -150,14 +158,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     own = read_jsonl(Path(located("raft:texts")))[: options.num_texts]
     tried = {name: once(runs / f"search {name}.json", summarized, MODEL, own, name) for name in PROMPTS}
     search = {name: np.mean([one["reward"] for one in summaries]) for name, summaries in tried.items()}
-    readings = {}
+    readings, verdicts = dict[str, list[str]](), {}
     for i, (name, prompt) in enumerate({BEFORE: None, BEST: max(search, key=search.__getitem__)}.items()):
         found[name] = [once(runs / f"{name}.json", measured, MODEL, rows, prompt)]
         for seed, after in zip(options.seeds, found[TRAINED], strict=True):
             sheet = runs / f"blind-{seed}-{i}.csv"
             readings[sheet.stem] = reading(sheet, rows, {name: found[name][0], TRAINED: after}, 10 * seed + i)
+        verdicts[name] = wins([readings[f"blind-{seed}-{i}"] for seed in options.seeds])
+        print(f"against {name}: {verdicts[name]}")
     print_table(*(lines := table(rows, found)))
-    results = {"search": search, "minutes": minutes, "readings": readings, "table": lines}
+    results = {"search": search, "minutes": minutes, "readings": readings, "verdicts": verdicts, "table": lines}
     write_json(options.results_dir / "summaries.json", results)
 
 

@@ -85,7 +85,8 @@ class SharedPromptDecoder:
         num_rows, num_heads, _, size = query.shape
         query = query.reshape(num_rows, key.shape[1], -1, size) * (size**-0.5 if scaling is None else scaling)
         to_prompt = (self._by_prompt(query) @ prompt_key.mT).masked_fill_(self._is_padding, -torch.inf)
-        weights = torch.cat([self._by_row(to_prompt), query @ key.mT], -1).softmax(-1)
+        to_own = (key @ query.mT).mT  # faster than query @ key.mT for so few queries
+        weights = torch.cat([self._by_row(to_prompt), to_own], -1).softmax(-1)
         of_prompt, of_own = weights.split([prompt_key.shape[2], key.shape[2]], -1)
         output = self._by_row(self._by_prompt(of_prompt) @ prompt_value) + of_own @ value
         return output.reshape(num_rows, 1, num_heads, -1), None
