@@ -17,7 +17,6 @@ if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/test_gpu.py needs a GPU
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads do not speed up tiny models, and ranks would compete for cores
 
-from raft.core.environment import lasting_objects
 from tests.balance import pytest_collection_modifyitems as pytest_collection_modifyitems
 from tests.balance import pytest_xdist_make_scheduler as pytest_xdist_make_scheduler
 from tests.processes import ROOT as ROOT  # after the environment is set, since forked processes inherit it
@@ -29,6 +28,8 @@ hypothesis.settings.load_profile("any machine")
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
+    from raft.core.environment import lasting_objects  # not above: compare_commits.py imports this file without raft
+
     with lasting_objects():
         return (yield)
 

@@ -1,4 +1,4 @@
-"""What a command changes in its own process before it imports torch."""
+"""Changes that a command makes to its own process before it imports torch."""
 
 import gc
 import os

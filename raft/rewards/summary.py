@@ -24,8 +24,8 @@ def conveys(responses: Sequence[str], document: Sequence[str], points: Sequence[
     """Score summaries: 1 for all points without a fault, about 0.6 for the main point only."""
     scores = []
     for summary, text, its_points in zip(responses, document, points, strict=True):
-        price = sum(PRICES[name] * count for name, count in faults(summary, text, its_points).items())
-        scores.append(credit(summary, its_points) - price)
+        earned, counts = credit(summary, its_points), faults(summary, text, its_points)
+        scores.append(earned - sum(PRICES[name] * count for name, count in counts.items()))
     return scores
 
 

@@ -246,7 +246,7 @@ def test_removing_finished_rows_does_not_change_the_others(
 
 
 def test_graph_buffers_halve_with_the_rows(talkative: Loaded, decoder: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if decoder == "eager":
+    if decoder != "graph":
         pytest.skip("only for graphs")
     prompts, rows, numbers = encode(talkative[1]), [i % 4 for i in range(150)], uniforms(150, 24, seed=1)
     shapes: list[Any] = []
@@ -265,7 +265,7 @@ def test_graph_buffers_halve_with_the_rows(talkative: Loaded, decoder: str, monk
 
 
 def test_graph_buffers_are_reused_for_the_next_chunk(talkative: Loaded, decoder: str) -> None:
-    if decoder == "eager":
+    if decoder != "graph":
         pytest.skip("only for graphs")
     model, tokenizer = talkative
     graphs, found, prompts = CudaGraphs(model), [], encode(tokenizer)
