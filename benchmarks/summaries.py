@@ -68,8 +68,10 @@ def mentions_most(summary: str, text: str) -> bool:
 
 def summarized(model: Path | str, rows: Rows, prompt: str | None = None) -> Rows:
     """Summarize texts with the weights in bf16, by one of ``PROMPTS`` or by the rows' own, and add the reward."""
-    *turns, request = PROMPTS[prompt] if prompt else ("",)
-    asked = [conversation(None, *turns, request.format(row["document"]) or row["prompt"]) for row in rows]
+    asked = [conversation(None, row["prompt"]) for row in rows]
+    if prompt:
+        *turns, request = PROMPTS[prompt]
+        asked = [conversation(None, *turns, request.format(row["document"])) for row in rows]
     found: list[dict[str, Any]] = [*answers(model, asked, MAX_TOKENS)]
     for one, row in zip(found, rows, strict=True):
         if "points" in row:

@@ -4,7 +4,7 @@ dataset_path: raft:texts
 eval_dataset_path: raft:held_out_texts
 reward: ["raft.rewards.summary:conveys"]
 discard_unfinished: true
-discard_below: 0.35 # most summaries below it miss the main point
+discard_below: 0.35 # the main point alone scores about 0.6, any other 0.2
 num_raft_iteration: 11
 raft_batch_size: 32
 num_samples_per_prompt: 8
