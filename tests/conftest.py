@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.metadata
 import json
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import hypothesis
 import pytest
+from filelock import FileLock
 
 if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/test_gpu.py needs a GPU
     os.environ |= {"CUDA_VISIBLE_DEVICES": "", "DS_ACCELERATOR": "cpu"}
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # as the commands do
+os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # threads load tiny weights more slowly
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads do not speed up tiny models, and ranks would compete for cores
 
 from tests.balance import pytest_collection_modifyitems as pytest_collection_modifyitems
@@ -137,8 +142,12 @@ def two_words(number: int) -> str:
 @pytest.fixture(scope="session")
 def talkative_model(tiny_model: str, tmp_path_factory: pytest.TempPathFactory) -> str:
     """The tiny model after a little training on short answers: it ends most responses by EOS, some at once."""
-    directory = tmp_path_factory.mktemp("models") / "talkative"
-    return train_on_answers(tiny_model, directory, lambda i: two_words(i) if i % 12 else "")
+    base, directory = tmp_path_factory.getbasetemp(), tmp_path_factory.mktemp("models") / "talkative"
+    shared = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "talkative"
+    with FileLock(shared.with_suffix(".lock")):  # one worker trains it for all
+        if not shared.exists():
+            train_on_answers(tiny_model, shared, lambda i: two_words(i) if i % 12 else "")
+    return str(shutil.copytree(shared, directory))
 
 
 @pytest.fixture(scope="session")
@@ -219,6 +228,13 @@ def run_ranks(script: str, num_processes: int, *arguments: object, timeout: floa
     return done.stdout
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _earlier_files_are_not_collected_again():
+    """DeepSpeed and statsmodels search for garbage often, and pytest keeps objects of every test."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def _warnings_are_new():
     from raft.core.terminal import warn_once
@@ -246,6 +262,17 @@ def llama_server(tmp_path, monkeypatch):
             time.sleep(0.1)
         yield f"http://127.0.0.1:{port}/v1"
         server.kill()
+
+
+def skip_curves(patch: pytest.MonkeyPatch) -> None:
+    """Draw no curves: they take longer than a tiny run, and have their own tests."""
+    for name in ("draw_align_curves", "draw_training_curves"):
+        patch.setattr(f"raft.reports.curves.{name}", lambda directory: [])
+
+
+@pytest.fixture
+def no_curves(monkeypatch):
+    skip_curves(monkeypatch)
 
 
 @pytest.fixture

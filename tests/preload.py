@@ -26,10 +26,17 @@ def compute_once() -> None:
     """Fill the caches of transformers (names of weights in checkpoints) and matplotlib (fonts), among others."""
     from transformers import conversion_mapping
 
+    from raft.algorithms.ppo_config import PpoRunConfig
+    from raft.cli.schema import schema_of
     from raft.internals.of_deepspeed import _import_muon_uncompiled
+    from raft.onpolicy.config import AlignConfig
     from raft.reports.canvas import draw_curves, new_figure
+    from raft.runs.run_directory import package_versions
 
     _import_muon_uncompiled()
+    package_versions()
+    for config in (AlignConfig, PpoRunConfig):
+        schema_of(config)
     conversion_mapping.get_checkpoint_conversion_mapping("llama")
     figure, (axes,) = new_figure([2.0])
     draw_curves(axes, "title", [("label", "red", [1, 2], [1.0, 2.0])], height=2.0)

@@ -143,13 +143,6 @@ def run_forked(
     return subprocess.CompletedProcess(forked.command, code, output, errors)
 
 
-def run_torchrun(*arguments: object, num_processes: int, timeout: float = 300) -> subprocess.CompletedProcess[str]:
-    """Run ``raft`` under torchrun, as ``--nproc`` of the scripts does."""
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={num_processes}"]
-    command = [*launcher, "-m", "raft", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=timeout, cwd=ROOT, check=False)
-
-
 def spare_time() -> None:
     """Speed up many small runs: skip fsync and the rendering of curves, and spare modules the garbage collection.
 

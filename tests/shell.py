@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from multiprocessing.connection import wait
 from pathlib import Path
 
 from tests.processes import ROOT, Forked
@@ -38,6 +39,7 @@ echo $$ >"$request/client"
 mkfifo "$request/code"
 trap 'touch "$request.ready/terminated"' TERM
 mv "$request" "$request.ready"
+echo "$request.ready" >{queue}/bell
 (trap '' TERM && exec cat "$request.ready/code" >"$request.ready/result") & # launchers signal all processes
 while kill -0 $! 2>/dev/null; do wait $! || true; done # a signal interrupts only this command
 read -r code <"$request.ready/result"
@@ -108,6 +110,7 @@ class Shell:
             directory.mkdir(parents=True)
         self._running: list[Request] = []
         self._servers: list[Forked] = []
+        os.mkfifo(self._queue / "bell")  # fakes write the folder of their request to it
         for name in ("scripts", "benchmarks", "data", "docs"):
             shutil.copytree(ROOT / name, self.root / name, ignore=shutil.ignore_patterns("__pycache__", "results"))
         for name in ("setup.py", "constraints.txt", "README.md"):
@@ -134,6 +137,7 @@ class Shell:
         """Run a command line by bash in the copy; raises AssertionError after ``timeout`` seconds."""
         begin = time.monotonic()
         out, err = self._queue.parent / "out", self._queue.parent / "err"
+        bell = os.open(self._queue / "bell", os.O_RDWR | os.O_NONBLOCK)
         with out.open("wb") as output, err.open("wb") as errors:
             bash = subprocess.Popen(
                 ["bash", "-c", line], cwd=self.root, env=self.environment, stdin=subprocess.DEVNULL, stdout=output,
@@ -142,9 +146,13 @@ class Shell:
         try:
             while bash.poll() is None:
                 assert time.monotonic() - begin < timeout, f"takes more than {timeout} s: {line}"
+                ranks = [rank.sentinel for one in self._running for rank in one.forked.ranks if rank.is_alive()]
+                if bell in wait([bell, *ranks], timeout=0.1 if ranks else 0.01):
+                    folders = map(Path, os.read(bell, 1 << 16).decode().splitlines())
+                    self._running += [Request(folder, self._start(folder)) for folder in folders]
                 self._serve()
-                time.sleep(0.01)
         finally:
+            os.close(bell)
             if bash.poll() is None:
                 os.killpg(bash.pid, 9)
                 bash.wait()
@@ -160,11 +168,7 @@ class Shell:
         self._servers.clear()
 
     def _serve(self) -> None:
-        """Start new requests and answer completed ones."""
-        for folder in self._queue.glob("*.ready"):
-            if not (folder / "taken").exists():
-                (folder / "taken").touch()
-                self._running.append(Request(folder, self._start(folder)))
+        """Answer completed requests."""
         for request in list(self._running):
             request.forward_signals()
             code = request.forked.poll()

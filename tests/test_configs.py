@@ -15,6 +15,7 @@ from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, Command
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl
+from tests.conftest import skip_curves
 from tests.stages.test_align import samples_of
 
 PAPER = Path(__file__).parent.parent / "scripts" / "configs" / "paper_hh_llama7b.yaml"
@@ -41,7 +42,7 @@ def test_a_ppo_recipe_runs(
     path: Path, tiny_model: str, tiny_reward_model: str, prompts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With tiny models and sizes; everything else is as in the file."""
-    monkeypatch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+    skip_curves(monkeypatch)
     monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
     settings = {
         "model_name_or_path": tiny_model, "reward_model_or_path": tiny_reward_model, "dataset_path": prompts,

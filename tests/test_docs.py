@@ -10,6 +10,7 @@ import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, fields
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -107,6 +108,7 @@ def config_class(name: str) -> Any:
     return getattr(importlib.import_module(command.flags or command.module), command.config_class_name)
 
 
+@cache
 def flags_of(name: str) -> set[str]:
     """All flags of a command, including aliases and ``--no_`` forms."""
     text = help_text(config_class(name), prog=f"raft {name}")

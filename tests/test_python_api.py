@@ -19,7 +19,7 @@ from raft.core.yaml_file import load_yaml
 from raft.data.files import in_memory
 from raft.rewards.registered import register, registered
 from raft.stages.sft_config import SFTConfig, SupervisedDataConfig
-from tests.conftest import SENTENCES, run_ranks
+from tests.conftest import SENTENCES, run_ranks, skip_curves
 
 ALIGN = """
 import json, signal, sys
@@ -131,7 +131,7 @@ def test_mistakes_are_named_before_anything_starts(tmp_path: Path) -> None:
 
 
 def test_rows_in_place_of_a_path(tiny_model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.reports.curves.draw_training_curves", lambda directory: None)
+    skip_curves(monkeypatch)
     monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
     rows = [{"prompt": f"Say {word}.", "completion": word} for word in SENTENCES[:4]]
     flags: dict[str, Any] = {

@@ -4,10 +4,9 @@ import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 import time
+from contextlib import closing
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -30,7 +29,7 @@ from raft.rewards.loading import load_source
 from raft.rewards.source import Candidate
 from raft.rewards.spec import parse_specs
 from tests.conftest import run_ranks
-from tests.processes import ROOT, free_port
+from tests.processes import Forked, free_port
 
 ONE = Candidate([{"role": "user", "content": "Q"}], "A")
 
@@ -211,13 +210,13 @@ def test_deepspeeds_groups_wait_an_hour():
 
 def test_ctrl_c_under_the_deepspeed_launcher_saves(tiny_model, conversations, tmp_path):
     ranks = "eyJsb2NhbGhvc3QiOiBbMCwgMV19"  # {"localhost": [0, 1]}
-    line = f"-m deepspeed.launcher.launch --world_info={ranks} --master_port={free_port()} --module raft sft "
+    line = f"--world_info={ranks} --master_port={free_port()} --module raft sft "
     line += f"--model_name_or_path {tiny_model} --dataset_path {conversations} --num_train_epochs 9999 "
     line += f"--logging_steps 1 --output_dir {tmp_path}/run"
-    options = {"stderr": subprocess.PIPE, "stdout": subprocess.DEVNULL, "start_new_session": True, "text": True}
-    with subprocess.Popen([sys.executable, *line.split()], cwd=ROOT, **options) as launcher:
+    with closing(Forked(("-m", "deepspeed.launcher.launch"), line.split(), before="os.setsid()")) as launcher:
         while launcher.poll() is None and not any(file.stat().st_size for file in tmp_path.glob("run/metrics.jsonl")):
             time.sleep(0.1)
-        os.killpg(launcher.pid, signal.SIGINT)
-        assert "stopped by SIG" in launcher.communicate(timeout=90)[1]
+        os.killpg(launcher.ranks[0].pid, signal.SIGINT)
+        launcher.wait(90)
+        assert "stopped by SIG" in launcher.printed()[1]
     assert [*tmp_path.glob("run/checkpoints/*/manifest.json")]

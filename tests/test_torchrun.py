@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import time
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 from tests.conftest import ROOT, run_ranks
+from tests.processes import Forked
 
 RANK = """
 import json, os, signal, sys, time
@@ -53,10 +53,11 @@ def launch(directory: Path, event: str) -> int:
     """Run torchrun and return its exit code; it must end within a minute of the event."""
     script = directory / "rank.py"
     script.write_text(RANK)
-    launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2"]
-    command = [sys.executable, *launcher, str(script), str(directory), event]
+    arguments = ["--standalone", "--nproc_per_node=2", script, directory, event]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    code = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, timeout=300).returncode
+    with closing(Forked(("-m", "torch.distributed.run"), arguments, environment=environment)) as launcher:
+        code = launcher.wait(300)
+    assert code is not None
     marker = directory / event
     assert not marker.exists() or time.monotonic() - float(marker.read_text()) < 60
     return code

@@ -5,11 +5,13 @@ from __future__ import annotations
 import types
 from collections.abc import Iterator
 from dataclasses import MISSING, dataclass, fields, is_dataclass
+from functools import cache
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from raft.cli.flag import EXPECTED, Flag, underscored
 
 RESERVED = ("config", "help", "help_all", "h", "local_rank")
+_types_of = cache(get_type_hints)  # it compiles every annotation, and commands share their groups of flags
 
 
 @dataclass(frozen=True)
@@ -40,15 +42,15 @@ def schema_of(config_class: type) -> Schema:
             negations = [f"no_{flag.name}"] if flag.is_switch else []
             names = [flag.name, *map(underscored, flag.options["aliases"])]
             for name in names + negations:
-                known = [*RESERVED, *schema.flags, *schema.negations]
-                assert name not in known, f"{where}: flag --{name} is taken already"
+                is_taken = name in RESERVED or name in schema.flags or name in schema.negations
+                assert not is_taken, f"{where}: flag --{name} is taken already"
             schema.flags.update(dict.fromkeys(names, flag))
             schema.negations.update(dict.fromkeys(negations, flag))
     return schema
 
 
 def _flags_of(group: str, instance: Any) -> Iterator[Flag]:
-    hints = get_type_hints(type(instance))
+    hints = _types_of(instance.__class__)
     for item in fields(instance):
         where = f"{type(instance).__name__}.{item.name}"
         assert "help" in item.metadata, f"{where} is not declared with argument()"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, TypeVar
 
@@ -36,6 +36,8 @@ def initialize(timeout_minutes: int = WAIT_MINUTES) -> None:
         os.environ.setdefault(name, value)
     if torch.cuda.is_available():
         torch.cuda.set_device(local_rank())
+    elif int(os.environ["WORLD_SIZE"]) > 1:
+        _schedule_as_batch()
     if int(os.environ["WORLD_SIZE"]) == 1 and "MASTER_PORT" not in os.environ:
         # A group of one needs no port, so two runs on one machine cannot collide on it.
         dist.init_process_group(_backend(), store=dist.HashStore(), rank=0, world_size=1)
@@ -50,6 +52,16 @@ def initialize(timeout_minutes: int = WAIT_MINUTES) -> None:
             rank=int(os.environ["RANK"]),
             world_size=int(os.environ["WORLD_SIZE"]),
         )
+
+
+def _schedule_as_batch() -> None:
+    """Keep the threads that gloo starts from preempting this one, on Linux.
+
+    On busy cores, gloo's socket thread displaces the thread whose lock it needs, and spins until its turn ends.
+    """
+    with suppress(AttributeError, OSError):
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _meet() -> Any:

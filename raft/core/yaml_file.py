@@ -6,6 +6,8 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import deepcopy
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -35,19 +37,7 @@ def load_yaml_with_lines(path: str | Path) -> tuple[dict[Any, Any], dict[KeyPath
             data = file.read(MAX_BYTES + 1)
         if len(data) > MAX_BYTES:
             raise UserError(f"{path}: found more than {MAX_BYTES:,} bytes, expected a file of settings")
-        text = re.sub(r"(?m)^( *\w+:)\xa0", r"\1 ", decode(data))  # as copied from a web page
-        with suppress(ValueError):
-            json.loads(text)
-            text = text.replace("\t", " ")  # JSON is YAML, except for its tabs
-        loader = yaml.SafeLoader(text)
-        root = loader.get_single_node()
-        if root is None:
-            return {}, {}
-        if not isinstance(root, yaml.MappingNode):
-            kind = "list" if isinstance(root, yaml.SequenceNode) else "single value"
-            raise UserError(f"{path}: expected `key: value` lines at the top level, found a {kind}")
-        lines = dict(_key_lines(root, str(path), (), set()))
-        return _construct(loader, root, path), lines
+        return deepcopy(_parse(decode(data), str(path)))
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror or error})") from None
     except UnicodeEncodeError:
@@ -62,6 +52,25 @@ def load_yaml_with_lines(path: str | Path) -> tuple[dict[Any, Any], dict[KeyPath
         if isinstance(error, UserError):
             raise
         raise UserError(f"{path}: {error}") from None
+
+
+@lru_cache(maxsize=8)  # the model cards and the page of a run all read its settings
+def _parse(text: str, path: str) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
+    import yaml
+
+    text = re.sub(r"(?m)^( *\w+:)\xa0", r"\1 ", text)  # as copied from a web page
+    with suppress(ValueError):
+        json.loads(text)
+        text = text.replace("\t", " ")  # JSON is YAML, except for its tabs
+    loader = yaml.SafeLoader(text)
+    root = loader.get_single_node()
+    if root is None:
+        return {}, {}
+    if not isinstance(root, yaml.MappingNode):
+        kind = "list" if isinstance(root, yaml.SequenceNode) else "single value"
+        raise UserError(f"{path}: expected `key: value` lines at the top level, found a {kind}")
+    lines = dict(_key_lines(root, path, (), set()))
+    return _construct(loader, root, path), lines
 
 
 def _construct(loader: yaml.SafeLoader, root: yaml.Node, path: str | Path) -> dict[Any, Any]:

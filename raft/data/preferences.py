@@ -45,7 +45,7 @@ class PreferencePair:
     starts: tuple[int, int] = (0, 0)
 
     def __post_init__(self) -> None:
-        if self.margin is not None:  # a reward model's rows have no targets that would mark the end of the prompt
+        if not any(True in row.loss_mask for row in self.rows):  # no target marks the end of the prompt
             return
         length = self.prompt_length
         assert length == self.rejected.loss_mask.index(True), "chosen and rejected need the same prompt"

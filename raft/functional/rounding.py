@@ -59,9 +59,9 @@ def has_small_update(weights: torch.Tensor) -> bool:
     bits = weights.detach().reshape(-1).view(torch.int32)
     if not any((chunk & (FP16_STEP - 1)).any() for chunk in torch.split(bits, 1 << 20)):
         return False  # a 16-bit checkpoint, unchanged
-    sample = bits[evenly_spaced(bits, 1 << 16)]
+    sample = bits[evenly_spaced(bits, 1 << 16)] if len(bits) > 1 << 16 else bits
     # The mean cosine of the position within a step is 1 on the grid, and 0 with variance 1 / 2N for spread weights.
-    cosines = ((sample % step * (2 * math.pi / step)).cos().mean() for step in (BF16_STEP, FP16_STEP))
+    cosines = (((sample & (step - 1)) * (2 * math.pi / step)).cos().mean() for step in (BF16_STEP, FP16_STEP))
     return any(cosine > 5 / math.sqrt(2 * len(sample)) for cosine in cosines)
 
 

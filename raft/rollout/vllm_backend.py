@@ -96,39 +96,19 @@ class VllmBackend:
         self._with_logprobs = with_logprobs
         self._adapter_folder, self._num_syncs = TemporaryDirectory(prefix="raft-") if lora_rank else None, 0
         self._options: dict[str, Any] = {"use_tqdm": False}  # of every call
-        if lora_rank:
-            if model.dtype != "bf16":
-                raise UserError(f"--vllm_adapter_only: got --dtype {model.dtype}, expected bf16, as vLLM's kernels do.")
-            more |= {"enable_lora": True, "max_lora_rank": next((r for r in LORA_RANKS if r >= lora_rank), lora_rank)}
         if with_logprobs:
             more["logprobs_mode"] = "processed_logprobs"
         if self._group.size > 1:
             more["tensor_parallel_size"] = self._group.size
-        if current_platform.is_cpu():
-            # vLLM packs a copy of the output head on CPUs; reloading a tied embedding would not update it.
-            more["hf_overrides"] = {"tie_word_embeddings": False}
-        base = adapter_base(name) if is_adapter(name) else name
-        if getattr(
-            load_config(base, trust_remote_code=model.trust_remote_code, flag=FLAG), "quantization_config", None
-        ):
-            more.setdefault("hf_overrides", {})["quantization_config"] = None  # it gets restored weights
         with _random_state_kept():
             self._llm = _start(
                 vllm.LLM,
-                model=base,
-                tokenizer=name,
-                trust_remote_code=model.trust_remote_code,
-                dtype={"bf16": "bfloat16", "fp32": "float32"}[model.dtype],
-                seed=0,
-                load_format="dummy",
-                model_impl="vllm",  # its wrapper of transformers would patch the policy's classes in this process
-                generation_config="vllm",  # ignore the model's own: flags and tokenizer decide
                 max_model_len=width,
                 max_num_seqs=num_rows * self._group.size,
                 gpu_memory_utilization=config.vllm_gpu_memory_utilization or MIN_FRACTION,
                 enable_sleep_mode=self._can_sleep,
                 distributed_executor_backend="external_launcher",  # in this run's process group
-                **more,
+                **_with_model(more, model, lora_rank, on_cpu=current_platform.is_cpu()),
             )
         self._sleep()
 
@@ -350,6 +330,30 @@ def _settings(name: str) -> Any:
         return SimpleNamespace(generation_config=GenerationConfig.from_pretrained(name))
     except OSError:
         return None
+
+
+def _with_model(arguments: dict[str, Any], model: ModelConfig, lora_rank: int, *, on_cpu: bool) -> dict[str, Any]:
+    """Add to vLLM's arguments those that describe the policy; its weights follow at each sync."""
+    name, more = model.model_name_or_path, dict(arguments)
+    base = adapter_base(name) if is_adapter(name) else name
+    if lora_rank:
+        if model.dtype != "bf16":
+            raise UserError(f"--vllm_adapter_only: got --dtype {model.dtype}, expected bf16, as vLLM's kernels do.")
+        more |= {"enable_lora": True, "max_lora_rank": next((r for r in LORA_RANKS if r >= lora_rank), lora_rank)}
+    if on_cpu:  # vLLM packs a copy of the output head; reloading a tied embedding would not update it
+        more["hf_overrides"] = {"tie_word_embeddings": False}
+    if getattr(load_config(base, trust_remote_code=model.trust_remote_code, flag=FLAG), "quantization_config", None):
+        more.setdefault("hf_overrides", {})["quantization_config"] = None  # it gets restored weights
+    return more | {
+        "model": base,
+        "tokenizer": name,
+        "trust_remote_code": model.trust_remote_code,
+        "dtype": {"bf16": "bfloat16", "fp32": "float32"}[model.dtype],
+        "seed": 0,
+        "load_format": "dummy",
+        "model_impl": "vllm",  # its wrapper of transformers would patch the policy's classes in this process
+        "generation_config": "vllm",  # ignore the model's own: flags and tokenizer decide
+    }
 
 
 def _start(llm: Callable[..., Any], **arguments: Any) -> Any:

@@ -33,7 +33,7 @@ from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.scoring import without_kl_differences
 from raft.rewards.config import RewardConfig
 from raft.runs.files import read_jsonl
-from tests.conftest import run_raft
+from tests.conftest import run_raft, skip_curves
 
 REWARD = """
 def vowels(prompts, responses, **columns):
@@ -78,7 +78,7 @@ def weights(run: Path) -> dict[str, torch.Tensor]:
 
 @pytest.fixture(autouse=True)
 def undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+    skip_curves(monkeypatch)
 
 
 # ---------------------------------------------------------------- ratios and identities

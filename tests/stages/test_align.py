@@ -25,7 +25,7 @@ from raft.data.batching import PACKED
 from raft.functional.diversity import diversity_report
 from raft.rewards.reward_model import RewardModel
 from raft.runs.files import read_jsonl
-from tests.conftest import build_model, run_raft, run_ranks
+from tests.conftest import build_model, run_raft, run_ranks, skip_curves
 from tests.processes import run_forked
 from tests.reports.page_runs import data_of
 from tests.stages.runs import files
@@ -73,8 +73,7 @@ def command_line(**settings: object) -> Flags:
 @pytest.fixture
 def align(flags: Flags, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Align:
     """Run ``raft align`` in this process, later flags overriding earlier ones; gives the run directory."""
-    # Plots take longer than the run and have their own tests.
-    monkeypatch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+    skip_curves(monkeypatch)
 
     def run(name: str = "run", *more: str, code: int = 0, **settings: object) -> Path:
         arguments = overriding(flags, [*command_line(**settings), *more])

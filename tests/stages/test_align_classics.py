@@ -16,6 +16,7 @@ from safetensors.torch import load_file
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
+from tests.conftest import skip_curves
 from tests.reports.page_runs import data_of
 from tests.rewards.sources import server
 
@@ -58,7 +59,7 @@ def done(talkative_model: str, prompts: str, tmp_path_factory: pytest.TempPathFa
         "dtype": "fp32", "output_dir": path,
     }  # fmt: skip
     with pytest.MonkeyPatch.context() as patch, server(all_equal) as (address, requests):
-        patch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+        skip_curves(patch)
         for name, secret in SECRETS.items():
             patch.setenv(name, secret)
         flags = [text for name, value in (settings | {"reward": address}).items() for text in (f"--{name}", str(value))]

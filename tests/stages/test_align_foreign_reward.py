@@ -11,6 +11,7 @@ from transformers import LlamaConfig, LlamaForSequenceClassification, PreTrained
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
+from tests.conftest import skip_curves
 
 TEMPLATE = (
     "{{ bos_token }}{% for m in messages %}<{{ m['role'] }}> {{ m['content'] }}</s>{% endfor %}"
@@ -57,7 +58,7 @@ def test_scores_match_the_reward_model_on_its_own(
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+    skip_curves(monkeypatch)
     flags = {
         "model_name_or_path": talkative_model,
         "reward_model_or_path": foreign,

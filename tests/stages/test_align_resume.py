@@ -30,6 +30,7 @@ from raft.rewards import reward_model
 from raft.rollout import backend
 from raft.rollout.backend import NativeBackend
 from raft.runs.files import read_jsonl
+from tests.conftest import skip_curves
 from tests.engine.test_checkpoint import complete_checkpoints
 from tests.processes import run_forked
 
@@ -57,7 +58,7 @@ def start(settings: dict[str, Any]) -> Iterator[Callable[..., int]]:
         return cli.main(["align", *flags, *more, "--output_dir", str(directory)])
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+        skip_curves(patched)
         patched.setattr("raft.reports.page.page.write_page", lambda runs: None)
         yield start
 

@@ -16,7 +16,7 @@ from raft.cli import main as cli
 from raft.engine.engine import Engine
 from raft.runs.run_directory import RunDirectory
 from raft.stages import ending
-from tests.conftest import run_ranks
+from tests.conftest import run_ranks, skip_curves
 
 PassMemory = namedtuple("PassMemory", "total used free")
 COMMANDS = ("sft", "reward", "align")
@@ -49,8 +49,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return train_step(engine, *arguments, **options)
 
     monkeypatch.setattr(Engine, "train_step", counted)
-    monkeypatch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
-    monkeypatch.setattr("raft.reports.curves.draw_training_curves", lambda directory: None)
+    skip_curves(monkeypatch)
     return taken
 
 

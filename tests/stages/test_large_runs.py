@@ -22,6 +22,8 @@ from tests.conftest import run_raft, run_ranks
 from tests.rollout import fake_vllm
 from tests.stages.test_rejection_sampling import ALIGN, assert_same, work  # noqa: F401
 
+pytestmark = pytest.mark.usefixtures("no_curves")
+
 
 def raft(line):
     assert main(shlex.split(line)) == 0

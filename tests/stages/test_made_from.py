@@ -18,7 +18,7 @@ from raft.rewards.loading import load_rewards
 from raft.runs.files import read_jsonl
 from raft.runs.provenance import digest_of_file
 from tests.adapters import build_adapter
-from tests.conftest import SENTENCES
+from tests.conftest import SENTENCES, skip_curves
 from tests.rewards.sources import server
 
 REWARD = "def reward(responses, **columns):\n    return [float(len(text)) for text in responses]\n"
@@ -46,8 +46,7 @@ def edit_contract(model: Path) -> None:
 
 @pytest.fixture
 def quiet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
-    monkeypatch.setattr("raft.reports.curves.draw_training_curves", lambda directory: None)
+    skip_curves(monkeypatch)
     monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
 
 
@@ -82,7 +81,7 @@ def began(
         "dtype": "fp32", "reward_dtype": "fp32", "output_dir": "run", "resume": "auto", "reward_self_test": "false",
     }  # fmt: skip
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+        skip_curves(patched)
         patched.setattr("raft.reports.page.page.write_page", lambda runs: None)
         patched.chdir(place)
         assert start("align", settings) == 0

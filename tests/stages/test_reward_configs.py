@@ -9,6 +9,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
+from tests.conftest import skip_curves
 from tests.rewards.sources import server
 
 
@@ -19,7 +20,7 @@ def test_example_config_runs(
     name: str, package: str, talkative_model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip(package)
-    monkeypatch.setattr("raft.reports.curves.draw_align_curves", lambda directory: None)
+    skip_curves(monkeypatch)
     monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
     settings = {
         "config": f"raft:{name}", "model_name_or_path": talkative_model, "output_dir": tmp_path / "run",

@@ -18,7 +18,7 @@ from transformers import (
 )
 
 from raft.cli import main as cli
-from tests.conftest import NEWER_TRANSFORMERS, SENTENCES, build_tokenizer, run_raft
+from tests.conftest import NEWER_TRANSFORMERS, SENTENCES, build_tokenizer, run_raft, skip_curves
 from tests.stages.runs import read_metrics
 
 NOT_PACKED = "packing disabled"
@@ -70,7 +70,7 @@ def flags(model: str, data: Path) -> list[object]:
 
 @pytest.fixture(autouse=True)
 def _undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.reports.curves.draw_training_curves", lambda directory: None)
+    skip_curves(monkeypatch)
 
 
 def run_here(*command: object, code: int = 0) -> None:

@@ -7,7 +7,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -15,7 +14,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -30,28 +29,21 @@ from raft.rewards.server import Batcher
 from raft.rewards.source import Candidate, NoScore
 from raft.tools.serve_reward import check_token_for_remote_hosts, main
 from raft.tools.serve_reward_config import ServeRewardConfig
-from tests.conftest import ROOT
+from tests.processes import Forked
 
 ASKED = [{"role": "user", "content": "Why?"}]
 
 
 @contextmanager
-def served(*flags: str, token: str | None = None) -> Iterator[tuple[str, subprocess.Popen[str]]]:
+def served(*flags: str, token: str | None = None) -> Iterator[tuple[str, Forked]]:
     """Run the command on a free port and yield its address; kill it at the end if it still runs."""
     environment = {name: value for name, value in os.environ.items() if name != "RAFT_REWARD_TOKEN"}
     environment |= {"RAFT_REWARD_TOKEN": token} if token else {}
-    command = [sys.executable, "-m", "raft", "serve-reward", "--port", "0", *flags]
-    process = subprocess.Popen(
-        command, cwd=ROOT, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
-    assert process.stdout is not None
-    line = process.stdout.readline()
-    try:
-        assert line.startswith("serving "), line + process.communicate()[1]
-        yield line.split(" at ")[1].strip(), process
-    finally:
-        process.kill()
-        process.communicate()
+    with closing(Forked(("-m", "raft"), ["serve-reward", "--port", 0, *flags], environment=environment)) as server:
+        while not (line := server.printed()[0]).endswith("\n") and server.poll() is None:
+            time.sleep(0.02)
+        assert line.startswith("serving "), server.printed()
+        yield line.split(" at ")[1].strip(), server
 
 
 def post(address: str, body: bytes, **headers: str) -> tuple[int, Any]:
@@ -79,12 +71,12 @@ def test_a_client_gets_the_scores_of_the_source(tiny_reward_model: str) -> None:
         source = RemoteSource(address, RemoteSettings(batch_size=3), flag="--reward x")
         source.check_health()
         found = source.score(texts, name="x", progress=None)
-        process.send_signal(signal.SIGTERM)
-        out, err = process.communicate(timeout=30)
+        process.terminate()
+        assert process.wait(30) == 0
+        out, err = process.printed()
     assert found == pytest.approx([score + 100 * (i == 3) for i, score in enumerate(direct)], abs=1e-5)
     assert re.fullmatch("[0-9a-f]{16}", source.identity or "")  # a resumed run compares it
-    assert process.returncode == 0
-    assert out == "stopped\n"
+    assert out.splitlines()[1:] == ["stopped"]
     assert "Traceback" not in err
 
 
@@ -109,10 +101,9 @@ def test_refusals_exclusions_and_the_end(tmp_path: Any) -> None:
         assert status == 500
         assert "raised ValueError (there is a w in it) for every response of a batch" in answer["error"]
         assert post(address, b'{"candidates": []}', **welcome) == (200, {"scores": [], "reasons": []})
-        process.send_signal(signal.SIGINT)
-        _, err = process.communicate(timeout=30)
-    assert process.returncode == 0
-    assert "s3cret" not in err
+        os.kill(process.ranks[0].pid, signal.SIGINT)
+        assert process.wait(30) == 0
+        assert "s3cret" not in "".join(process.printed())
 
 
 def test_requests_of_clients_that_have_gone_are_not_scored(tmp_path: Path) -> None:
