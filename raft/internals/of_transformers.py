@@ -29,12 +29,14 @@ def attention_replaced(config: Any, name: str, function: Callable[..., Any]) -> 
     """Run the model of a configuration with another attention function."""
     from transformers import AttentionInterface
 
+    outer: Any = AttentionInterface().get(name)
     AttentionInterface.register(name, function)
     before, config._attn_implementation = config._attn_implementation, name
     try:
         yield
     finally:
         config._attn_implementation = before
+        AttentionInterface.register(name, outer)  # the table is global, and the function may hold a KV cache
 
 
 CACHE_NAMES = ("cache", "past_key_values", "cache_params", "state")

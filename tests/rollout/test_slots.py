@@ -1,5 +1,6 @@
 """Continuous batching gives the samples of chunks in fewer steps, and a restart repeats its arithmetic."""
 
+import gc
 from contextlib import nullcontext
 from dataclasses import replace
 
@@ -96,3 +97,15 @@ def test_a_size_that_ran_out_of_memory_is_not_tried_again(backend, model, may_st
     model.model.embed_tokens.register_forward_pre_hook(limit)
     assert [sample(backend, model, may_stream=may_stream) for _ in range(2)] == [expected] * 2
     assert capsys.readouterr().err.count("out of memory") == 1
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("may_stream", [True, False])
+def test_no_kv_cache_outlives_its_rollout(backend, model, may_stream, dtype):
+    def caches():
+        return {id(one) for one in gc.get_objects() if type(one) is torch.Tensor and one.dim() == 4}
+
+    gc.collect()
+    before = caches()
+    sample(backend, model.to(dtype), may_stream=may_stream)  # training follows at once, without a collection
+    assert caches() <= before
