@@ -26,6 +26,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -144,10 +145,11 @@ def disturb(case: Case, directory: Path, num_kills: int, draw: random.Random) ->
     draw.shuffle(planned)
     runs: list[Run] = [Run(case, directory / "killed-0" / "run")]
     kills: list[tuple[str, str]] = []
+    phases_to_hit = cycle(draw.sample(sorted(durations), len(durations)))
     while len(kills) < len(planned):
         if len(runs) > 5 * len(planned):
             raise RuntimeError(f"{case.name}: the runs end before they are killed")
-        phase = draw.choice(sorted(durations))
+        phase = next(phases_to_hit)
         # A random time within 1.5 times the phase's longest duration.
         how = planned[len(kills)]
         died_in = runs[-1].disturb(how, phase, draw.randint(1, 2), draw.uniform(0, 1.5 * durations[phase]))

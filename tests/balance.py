@@ -10,12 +10,14 @@ TOGETHER = "tests/engine/"  # its files share one launch, which two workers woul
 LONGEST = [
     TOGETHER,
     *(f"tests/{name}.py" for name in (
-        "test_docs_run", "test_benchmarks", "stages/test_align", "test_kill", "stages/test_reward_modeling",
-        "stages/test_sft", "test_releases", "reports/test_page_browser",
-        "stages/test_align_resume", "stages/test_align_shared_base", "tools/test_evaluate_reward", "test_torchrun",
-        "tools/test_plan", "rollout/test_rollout", "reports/test_curves", "rollout/test_sampler", "tools/test_compare",
-        "rollout/test_backends", "tools/test_serve_reward", "stages/test_align_rewards", "tools/test_chat",
-        "stages/test_sft_packing", "stages/test_align_moved",
+        "test_docs_run", "test_benchmarks", "stages/test_align", "stages/test_large_runs", "test_releases",
+        "models/test_sharding", "test_kill", "test_compare_commits", "stages/test_ppo", "stages/test_sft",
+        "stages/test_rejection_sampling", "stages/test_reward_modeling", "reports/test_page_browser", "stages/test_dpo",
+        "algorithms/test_policy_gradient", "rewards/test_included_models", "models/test_families", "test_services",
+        "models/test_foreign", "models/test_adapter_kinds", "stages/test_align_resume", "stages/test_align_shared_base",
+        "test_six_systems", "rollout/test_slots", "stages/test_background", "stages/test_align_backend",
+        "tools/test_plan", "stages/test_align_rewards", "rollout/test_backends", "rollout/test_sampler",
+        "tools/test_evaluate_reward", "reports/test_curves", "test_torchrun",
     )),
 ]  # fmt: skip
 """These start first, in this order. By default, xdist starts with the files that have the most tests."""

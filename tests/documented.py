@@ -90,8 +90,10 @@ TINY: dict[str, dict[str, object]] = {
 NO_CURVES = """
 import raft.reports.curves as curves
 curves.draw_align_curves = curves.draw_training_curves = lambda directory: []
+import raft.reports.canvas as canvas
+canvas.save = curves.save
 """
-"""Code to run first if curves do not matter: they take most of the time of a tiny run."""
+"""Code to run first if pictures do not matter: they take most of the time of a tiny run."""
 GRADED = """
 import raft.rewards.arithmetic as sums
 sums.correct = lambda responses, **columns: [len(response) % 5 / 4 for response in responses]

@@ -19,9 +19,8 @@ from raft.functional.agreement import (
     expected_calibration_error,
     mean_preference_nll,
 )
-from raft.functional.correlation import pearson, spearman
 from raft.functional.probes import Probe
-from raft.functional.statistics import mean_interval, wilson_interval
+from raft.functional.statistics import mean_interval, pearson, spearman, wilson_interval
 
 Floats = NDArray[np.float64]
 

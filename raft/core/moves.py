@@ -60,6 +60,9 @@ MOVES = {
     "rewards.language": "rewards.builtin_rules",
     "tools.requirements": "tools.doctor",
     "core.suggestions": "core.errors",
+    "functional.correlation": "functional.statistics",
+    "onpolicy.rounds_config": "onpolicy.algorithm_config",
+    "onpolicy.replay_config": "onpolicy.algorithm_config",
     # From 0.1.0
     "arguments": "cli.arguments",
     "bars": "core.progress",

@@ -13,7 +13,7 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from raft.functional.correlation import pearson
+from raft.functional.statistics import pearson
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.intp]

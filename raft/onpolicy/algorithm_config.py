@@ -1,4 +1,4 @@
-"""Flags of the algorithms of ``raft align``, and defaults that depend on the algorithm."""
+"""Flags of the update: the algorithm with its defaults, rounds of sampling, and supervised replay."""
 
 from __future__ import annotations
 
@@ -112,3 +112,71 @@ def defaults_of(given: Mapping[str, Any]) -> dict[str, Any]:
         return {"temperature": 1.0, "learning_rate": 5e-6 if use_lora else 5e-7}
     schedule = {"lr_scheduler_type": "constant"} if given.get("restart_from_initial") else {}
     return {**schedule, **({"learning_rate": 5e-5} if use_lora else {})}
+
+
+@dataclass(frozen=True)
+class RoundsConfig:
+    """Sampling rounds"""
+
+    sampling_strategy: Literal["fixed", "dynamic", "adaptive"] = argument(
+        "fixed",
+        "fixed: k responses to each prompt. dynamic: drop prompts whose responses all have the same reward, and sample "
+        "others in their place. adaptive: sample k more responses to a prompt until one is above target_quantile.",
+        legacy_value="fixed",
+    )
+    max_samples_per_prompt: int | None = argument(
+        None,
+        "Budget of adaptive sampling: responses to a prompt. Dynamic sampling spends up to this times the number of "
+        "prompts in an iteration. Default: 4 times num_samples_per_prompt.",
+    )
+    target_quantile: float = argument(
+        0.75,
+        "Adaptive sampling: the reward to exceed, as a quantile of the rewards in the iteration's first round.",
+    )
+
+    def __post_init__(self) -> None:
+        check_at_least(1, self, "max_samples_per_prompt")
+        quantile = self.target_quantile
+        require(0 <= quantile < 1, f"--target_quantile: got {quantile}, expected a number in [0, 1).")
+        strategy, budget = self.sampling_strategy, self.max_samples_per_prompt
+        require(
+            strategy != "fixed" or budget is None,
+            f"--max_samples_per_prompt: got {budget}, expected --sampling_strategy dynamic or adaptive with it.",
+        )
+        require(
+            strategy == "adaptive" or quantile == RoundsConfig.target_quantile,
+            f"--target_quantile: got {quantile}, expected --sampling_strategy adaptive with it.",
+        )
+
+
+@dataclass(frozen=True)
+class ReplayConfig:
+    """Supervised replay (PTX)"""
+
+    replay_dataset_path: str | None = argument(
+        None,
+        "Conversations or plain texts mixed into every optimizer step, as many rows as responses, to keep abilities "
+        "that the reward ignores. none: no replay.",
+        aliases=("ptx_dataset_path",),
+        reads="data",
+    )
+    replay_coef: float = argument(
+        0.1,
+        "Weight of their loss, a mean per token, relative to the policy's. Watch train/replay_grad_fraction.",
+        aliases=("ptx_coef",),
+    )
+    replay_mix: Literal["add", "convex"] = argument(
+        "add",
+        "add: policy loss + replay_coef * their loss. convex: (1 - replay_coef) * policy loss + replay_coef * their "
+        "loss, as in ColossalAI.",
+        aliases=("ptx_mix",),
+        legacy_value="add",
+    )
+
+    def __post_init__(self) -> None:
+        coefficient, is_convex = self.replay_coef, self.replay_mix == "convex"
+        require(coefficient > 0, f"--replay_coef: got {coefficient:g}, expected a number > 0.")
+        require(
+            coefficient < 1 or not is_convex,
+            f"--replay_coef: got {coefficient:g}, expected a number < 1 with --replay_mix convex.",
+        )

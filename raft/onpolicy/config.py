@@ -19,11 +19,17 @@ from raft.core.config import (
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
-from raft.onpolicy.algorithm_config import ONLINE_DPO, AlgorithmConfig, OnlineDpoConfig, check_unchanged, defaults_of
+from raft.onpolicy.algorithm_config import (
+    ONLINE_DPO,
+    AlgorithmConfig,
+    OnlineDpoConfig,
+    ReplayConfig,
+    RoundsConfig,
+    check_unchanged,
+    defaults_of,
+)
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig, keep_argument, num_kept
-from raft.onpolicy.replay_config import ReplayConfig
-from raft.onpolicy.rounds_config import RoundsConfig
 from raft.onpolicy.stopping import StoppingConfig
 from raft.rewards.config import RewardConfig
 from raft.rewards.rules import DiscardConfig

@@ -15,6 +15,7 @@ from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.core.errors import UserError
 from raft.functional.ranking import reward_above
+from raft.onpolicy.algorithm_config import RoundsConfig
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import (
     check_rounds,
@@ -24,7 +25,6 @@ from raft.onpolicy.rounds import (
     next_prompts,
     round_metrics,
 )
-from raft.onpolicy.rounds_config import RoundsConfig
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.scoring import apply_discard_rules
 from raft.rewards.rewards import Scored

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from raft.functional.correlation import pearson, ranks, spearman
+from raft.functional.statistics import pearson, ranks, spearman
 
 
 def test_pearson_by_hand() -> None:

@@ -9,9 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft.functional.correlation import pearson, spearman
 from raft.functional.drift import holm, normal_sf
-from raft.functional.statistics import paired_bootstrap_interval, wilson_interval
+from raft.functional.statistics import paired_bootstrap_interval, pearson, spearman, wilson_interval
 
 stats = pytest.importorskip("scipy.stats")
 

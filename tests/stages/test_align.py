@@ -63,6 +63,7 @@ def flags(talkative_model: str, tiny_reward_model: str, prompts: str) -> Flags:
         eval_every_n_iterations=1,
         dtype="fp32",
         reward_dtype="fp32",
+        reward_self_test="false",
     )
 
 

@@ -45,7 +45,7 @@ def settings(talkative_model: str, tiny_reward_model: str, prompts: str) -> dict
         "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4,
         "num_samples_per_prompt": 3, "output_max_length": 8, "inference_batch_size_per_device": 5,
         "reward_batch_size": 5, "per_device_train_batch_size": 1, "num_train_epochs": 1, "learning_rate": 3e-3,
-        "eval_every_n_iterations": 0, "dtype": "fp32", "reward_dtype": "fp32",
+        "eval_every_n_iterations": 0, "dtype": "fp32", "reward_dtype": "fp32", "reward_self_test": "false",
     }  # fmt: skip
 
 
