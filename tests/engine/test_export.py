@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -219,7 +220,6 @@ def test_generation_settings_of_every_kind_are_saved_and_load(
     given: dict[str, Any],
     expected: dict[str, Any],
     change: str,
-    caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """transformers loads such settings, but refuses to save them after a change, such as of EOS."""
@@ -236,10 +236,10 @@ def test_generation_settings_of_every_kind_are_saved_and_load(
     save_pretrained(model, tokenizer, tmp_path / "final", card="", base_model=tiny_model)
     written = {path.name for path in (tmp_path / "final").iterdir()}
     assert {path.name for path in trial.iterdir()} == written - {"README.md"}
-    monkeypatch.setattr(logging.get_logger("transformers"), "propagate", True)
-    caplog.clear()
+    log = BufferingHandler(capacity=1000)
+    monkeypatch.setattr(logging.get_logger("transformers"), "handlers", [log])
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "final").generation_config
-    assert not [record for record in caplog.records if record.levelname in ("WARNING", "ERROR")]
+    assert not [record for record in log.buffer if record.levelname in ("WARNING", "ERROR")]
     saved = json.loads((tmp_path / "final/generation_config.json").read_text())
     assert (saved.pop("eos_token_id"), saved.pop("pad_token_id")) == ([0, 2], 0)
     saved.pop("transformers_version")
