@@ -32,6 +32,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 # Without this script's directory, whose files could shadow packages.
@@ -272,6 +273,8 @@ def preload() -> None:
     for module in ("datasets", "deepspeed", "matplotlib.pyplot", "peft", "torch.utils.tensorboard",
                    "transformers.models.llama.modeling_llama"):  # fmt: skip
         importlib.import_module(module)
+    figure: Any = importlib.import_module("matplotlib.figure").Figure
+    figure.savefig = lambda self, path, **options: Path(path).touch()  # plots are not compared, and slow to render
     gc.freeze()  # ZeRO-3 often triggers a garbage collection, which would scan all of this
     gc.enable()
 

@@ -153,6 +153,8 @@ def spare_time() -> None:
     from raft.runs.files import write_text
 
     curves.save = lambda figure, path: write_text(path, str([one.get_xydata() for x in figure.axes for one in x.lines]))
+    if nvtx := sys.modules.get("deepspeed.utils.nvtx"):  # marks for a GPU's profiler, around every hook of ZeRO-3
+        nvtx.enable_nvtx = False
     os.fsync = os.fstat  # type: ignore[assignment]  # which also fails for a closed file
     gc.freeze()
     gc.set_threshold(50_000)

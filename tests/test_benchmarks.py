@@ -11,6 +11,7 @@ import importlib
 import json
 import re
 import shlex
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,7 @@ from typing import Any
 
 import pytest
 import torch
-from transformers import LlamaConfig, LlamaForCausalLM
+from transformers import AutoModelForSequenceClassification, LlamaConfig, LlamaForCausalLM
 
 from benchmarks import drift_watch, gpu, iteration, phases, plain_loop
 from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
@@ -244,6 +245,9 @@ def session(
 ) -> Iterator[Session]:
     shell = Shell(tmp_path_factory.mktemp("benchmarks"))
     furnish(shell, tiny_model, preferences, conversations, prompts)
+    labels = {"num_labels": 3, "id2label": dict(enumerate(("contradiction", "entailment", "neutral")))}
+    shutil.copytree(tiny_model, judge := shell.root / "cross-encoder/nli-deberta-v3-xsmall")  # of summaries.py
+    AutoModelForSequenceClassification.from_config(LlamaConfig.from_pretrained(judge, **labels)).save_pretrained(judge)
     shell.adapt = documented.tiny
     shell.before = lambda program, arguments: documented.NO_CURVES
     yield Session(

@@ -13,7 +13,9 @@ import random
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from dataclasses import asdict, dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -108,15 +110,23 @@ def training_config(case: Case, world_size: int, directory: Path) -> Any:
     )
 
 
+@cache
+def loaded(model_directory: str) -> Any:
+    """The tiny model, which cases copy."""
+    from raft.core.config import ModelConfig
+    from raft.models.auto import load_causal_lm
+
+    return load_causal_lm(ModelConfig(model_name_or_path=model_directory))
+
+
 def build(case: Case, model_directory: str, training: Any) -> Any:
     """Build an engine with the tiny model."""
-    from raft.core.config import LoraConfig, ModelConfig
+    from raft.core.config import LoraConfig
     from raft.engine.engine import Engine
-    from raft.models.auto import load_causal_lm
     from raft.models.lora import attach
 
+    model = deepcopy(loaded(model_directory))
     torch.manual_seed(0)
-    model: Any = load_causal_lm(ModelConfig(model_name_or_path=model_directory))
     if case.lora:
         settings = LoraConfig(use_lora=True, lora_r=4, lora_alpha=32.0, lora_dropout=case.lora_dropout)
         model = attach(model, settings, task="CAUSAL_LM")

@@ -15,9 +15,6 @@ from raft.planning.models import language_model
 from raft.planning.parts import Model
 from tests.conftest import ROOT, build_tokenizer, run_ranks
 
-ALLOWANCE = 64 << 20
-"""Above a rank's share and the largest layer: buffers, and the share of a head that is tied only after loading."""
-
 SCRIPT = """
 import gc, json, sys, threading, time
 from pathlib import Path
@@ -96,14 +93,17 @@ distributed.shutdown()
 
 
 @pytest.mark.parametrize(
-    ("width", "num_layers"), [(512, 16), pytest.param(1024, 18, marks=pytest.mark.long)], ids=["71M", "310M"]
+    ("width", "num_layers", "num_tokens", "allowance"),
+    [(512, 10, 2_000, 40 << 20), pytest.param(1024, 18, 8_000, 64 << 20, marks=pytest.mark.long)],
+    ids=["43M", "310M"],
 )
-def test_no_rank_holds_a_full_model(width: int, num_layers: int, tmp_path: Path, tiny_model: str) -> None:
+def test_no_rank_holds_a_full_model(width, num_layers, num_tokens, allowance, tmp_path: Path, tiny_model: str) -> None:
+    """The allowance above a share and a layer is for buffers, and the share of a head that is tied after loading."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
     tokenizer = build_tokenizer(tmp_path / "model")
     config = LlamaConfig(
-        vocab_size=8_000, hidden_size=width, intermediate_size=4 * width, num_hidden_layers=num_layers,
+        vocab_size=num_tokens, hidden_size=width, intermediate_size=4 * width, num_hidden_layers=num_layers,
         num_attention_heads=8, max_position_embeddings=64, tie_word_embeddings=True,
         eos_token_id=tokenizer.eos_token_id,
     )  # fmt: skip
@@ -116,15 +116,15 @@ def test_no_rank_holds_a_full_model(width: int, num_layers: int, tmp_path: Path,
         expected = torch.cat([model(input_ids=row[None]).logits for row in ids])
     module = language_model(ModelConfig(str(tmp_path / "model"), dtype="fp32"))
     planned = Model("reference policy", module, is_sharded=True).memory(Machine(memory=0, num_processes=2))
-    assert planned.weights == 2 * sum(parameter.numel() for parameter in model.parameters()) > 2 * ALLOWANCE
+    assert planned.weights == 2 * sum(parameter.numel() for parameter in model.parameters()) > 2 * allowance
     assert planned.layer == 4 * sum(parameter.numel() for parameter in model.model.layers[0].parameters())
 
     printed = run_ranks(SCRIPT, 2, tmp_path, ROOT / "scripts/deepspeed/zero3.json", tiny_model)
     for peaks in json.loads(printed.splitlines()[-1]):
         for name in ("loading", "policy with adapters", "critic", "merging"):
-            assert peaks.pop(name) <= planned.weights + planned.layer + ALLOWANCE, name
+            assert peaks.pop(name) <= planned.weights + planned.layer + allowance, name
         for name in ("running", "exporting", "resuming"):
-            assert peaks.pop(name) <= planned.layer + ALLOWANCE, name
+            assert peaks.pop(name) <= planned.layer + allowance, name
         assert not peaks
     assert torch.equal(torch.load(tmp_path / "logits.pt"), expected)
     exported, original = (load_file(tmp_path / name / "model.safetensors") for name in ("exported", "model"))

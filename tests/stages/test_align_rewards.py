@@ -36,6 +36,7 @@ def settings(talkative_model: str, tmp_path_factory: pytest.TempPathFactory) -> 
         "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4, "num_samples_per_prompt": 3,
         "output_max_length": 12, "per_device_train_batch_size": 2, "num_train_epochs": 1, "learning_rate": 3e-3,
         "eval_every_n_iterations": 1, "dtype": "fp32", "reward_dtype": "fp32", "reward_batch_size": 5,
+        "reward_self_test": "false",
     }  # fmt: skip
 
 

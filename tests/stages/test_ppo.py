@@ -53,7 +53,7 @@ def ppo(
         "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 6,
         "output_max_length": 8, "per_device_train_batch_size": 3, "num_train_epochs": 2, "learning_rate": 1e-2,
         "critic_learning_rate": 1e-2, "lr_scheduler_type": "constant", "eval_every_n_iterations": 0, "dtype": "fp32",
-        "perplexity_num_texts": 0, "report_to": "none", "output_max_length_from": 4,
+        "perplexity_num_texts": 0, "report_to": "none", "reward_self_test": "false", "output_max_length_from": 4,
         "ptx_dataset_path": conversations, "ptx_coef": 0.2, "ptx_mix": "convex",
     }  # fmt: skip
 
