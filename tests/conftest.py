@@ -18,7 +18,7 @@ from filelock import FileLock
 if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/test_gpu.py needs a GPU
     os.environ |= {"CUDA_VISIBLE_DEVICES": "", "DS_ACCELERATOR": "cpu"}
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
-os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # hundreds of processes would each compile the modules they need
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or every new process compiles the package again
 os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # as the commands do
 os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # threads load tiny weights more slowly
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads do not speed up tiny models, and ranks would compete for cores

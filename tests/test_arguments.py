@@ -615,3 +615,11 @@ def test_help_explains_positional_values() -> None:
     page = help_text(FilesConfig, prog="raft read")
     assert "Usage: raft read FILE ... [--flag value ...]" in page
     assert "the flag name is optional" in " ".join(page.split())
+
+
+def test_a_file_that_is_read_again_has_its_present_contents(tmp_path):
+    (path := tmp_path / "settings.yaml").write_text("run: {seed: 1}")
+    load_yaml(path)["run"]["seed"] = 9
+    assert load_yaml(path) == {"run": {"seed": 1}}
+    path.write_text("run: {seed: 2}")
+    assert load_yaml(path) == {"run": {"seed": 2}}

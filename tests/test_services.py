@@ -217,6 +217,6 @@ def test_ctrl_c_under_the_deepspeed_launcher_saves(tiny_model, conversations, tm
         while launcher.poll() is None and not any(file.stat().st_size for file in tmp_path.glob("run/metrics.jsonl")):
             time.sleep(0.1)
         os.killpg(launcher.ranks[0].pid, signal.SIGINT)
-        launcher.wait(90)
+        assert launcher.wait(90) is not None
         assert "stopped by SIG" in launcher.printed()[1]
     assert [*tmp_path.glob("run/checkpoints/*/manifest.json")]

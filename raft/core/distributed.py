@@ -57,7 +57,7 @@ def initialize(timeout_minutes: int = WAIT_MINUTES) -> None:
 def _schedule_as_batch() -> None:
     """Keep the threads that gloo starts from preempting this one, on Linux.
 
-    On busy cores, gloo's socket thread displaces the thread whose lock it needs, and spins until its turn ends.
+    If the ranks occupy all cores, small collective operations then take less time.
     """
     with suppress(AttributeError, OSError):
         if os.sched_getscheduler(0) == os.SCHED_OTHER:
