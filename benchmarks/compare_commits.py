@@ -109,8 +109,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for side, tree in trees.items():
         print(f"{side:<6} {getattr(options, side)}: {tree / 'raft/__init__.py'}", flush=True)
     os.environ.update(ENVIRONMENT)
-    write_inputs(directory / "inputs")
     preload()
+    write_inputs(directory / "inputs")
     num_differing = sum(report(case, trees, directory, options.ignore, options.tolerance) for case in cases)
     print(f"{len(cases) - num_differing} of {len(cases)} cases identical")
     if num_differing:

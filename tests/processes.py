@@ -10,6 +10,7 @@ import contextlib
 import gc
 import multiprocessing
 import multiprocessing.connection
+import multiprocessing.forkserver
 import os
 import runpy
 import secrets
@@ -29,6 +30,19 @@ GRACE = 15.0  # seconds for the other ranks to end after one has failed
 
 _forkserver = multiprocessing.get_context("forkserver")
 _forkserver.set_forkserver_preload(["tests.preload"])
+
+
+class working_directory:  # contextlib.chdir needs Python 3.11
+    """Change to a directory within this context."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.before = path, Path.cwd()
+
+    def __enter__(self) -> None:
+        os.chdir(self.path)
+
+    def __exit__(self, *_: object) -> None:
+        os.chdir(self.before)
 
 
 class Forked:
@@ -53,6 +67,8 @@ class Forked:
         input_path: str = os.devnull,
         before: str = "",
     ) -> None:
+        with working_directory(ROOT):  # elsewhere the server finds no modules to preload, and says nothing
+            multiprocessing.forkserver.ensure_running()
         self._folder = tempfile.TemporaryDirectory()
         self.outputs = [(Path(self._folder.name, f"out{i}"), Path(self._folder.name, f"err{i}"))
                         for i in range(num_processes)]  # fmt: skip
@@ -111,6 +127,20 @@ class Forked:
         """Kill all ranks and delete their output."""
         self.kill()
         self._folder.cleanup()
+
+
+class ForkedChild:
+    """A stand-in for ``Popen`` in a launcher: its ranks are real children, but do not import the libraries again."""
+
+    def __init__(self, command: Sequence[str], env: Mapping[str, str]) -> None:
+        _, _, kind, module, *arguments = command  # python -u -m MODULE
+        self.process = multiprocessing.get_context("fork").Process(target=_run, args=((kind, module), arguments, env))
+        self.process.start()
+        self.pid, self.returncode = self.process.pid, None
+
+    def poll(self) -> int | None:
+        self.returncode = self.process.exitcode
+        return self.returncode
 
 
 def free_port() -> int:
@@ -183,17 +213,21 @@ def _become(start: Start) -> None:
     sys.stdin = os.fdopen(0, closefd=False)
     sys.stdout, sys.stderr = (os.fdopen(d, "w", buffering=1, closefd=False) for d in (1, 2))
     spare_time()
-    os.environ.clear()
-    os.environ.update(start.environment)
     os.chdir(start.directory)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with contextlib.suppress(ImportError):
         from tqdm import tqdm
 
         tqdm.set_lock(threading.RLock())  # the default lock is shared: a process killed with it would block all
-    kind, text = start.program
-    sys.argv = [text, *start.arguments]
-    exec(start.before)
+    _run(start.program, start.arguments, start.environment, start.before)
+
+
+def _run(program: tuple[str, str], arguments: Sequence[str], environment: Mapping[str, str], before: str = "") -> None:
+    os.environ.clear()
+    os.environ.update(environment)
+    kind, text = program
+    sys.argv = [text, *arguments]
+    exec(before)
     if kind == "-m":
         runpy.run_module(text, run_name="__main__", alter_sys=True)
     elif kind == "-c":

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import wait
 from pathlib import Path
 
-from tests.processes import ROOT, Forked
+from tests.processes import ROOT, Forked, working_directory
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MOST_RANKS = 2
@@ -288,16 +288,3 @@ def write_dialogues(path: Path) -> None:
         rows.append({"chosen": question + chosen, "rejected": f"{question}Run away. No {other}. Not {i}."})
     with gzip.open(path, "wt", encoding="utf-8") as file:
         file.writelines(json.dumps(row) + "\n" for row in rows)
-
-
-class working_directory:  # contextlib.chdir needs Python 3.11
-    """Change to a directory within this context."""
-
-    def __init__(self, path: Path) -> None:
-        self.path, self.before = path, Path.cwd()
-
-    def __enter__(self) -> None:
-        os.chdir(self.path)
-
-    def __exit__(self, *_: object) -> None:
-        os.chdir(self.before)

@@ -22,7 +22,7 @@ from raft.core.moves import MOVES
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.documented import NO_CURVES
-from tests.processes import ROOT, Forked, run_forked
+from tests.processes import ROOT, Forked
 
 RELEASES = ROOT / "tests/releases"
 FIRST, SECOND = COMMITS = ("e3029c6", "d79b153")
@@ -33,7 +33,6 @@ STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_s
 def raft(commit, tmp_path, monkeypatch):
     """Run a command line in a copy of a release's folder, and return what it prints."""
     shutil.copytree(RELEASES / commit, tmp_path, dirs_exist_ok=True)
-    run_forked(("-c", ""))  # the server of the forks must start in the repository, to find its modules
     monkeypatch.chdir(tmp_path)
 
     def run(line, code=0):

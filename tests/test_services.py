@@ -213,7 +213,13 @@ def test_ctrl_c_under_the_deepspeed_launcher_saves(tiny_model, conversations, tm
     line = f"--world_info={ranks} --master_port={free_port()} --module raft sft "
     line += f"--model_name_or_path {tiny_model} --dataset_path {conversations} --num_train_epochs 9999 "
     line += f"--logging_steps 1 --output_dir {tmp_path}/run"
-    with closing(Forked(("-m", "deepspeed.launcher.launch"), line.split(), before="os.setsid()")) as launcher:
+    launch = """
+import os, types, deepspeed.launcher.launch as launch, tests.processes
+launch.subprocess = types.SimpleNamespace(Popen=tests.processes.ForkedChild)
+os.setsid()
+launch.main()
+"""
+    with closing(Forked(("-c", launch), line.split())) as launcher:
         while launcher.poll() is None and not any(file.stat().st_size for file in tmp_path.glob("run/metrics.jsonl")):
             time.sleep(0.1)
         os.killpg(launcher.ranks[0].pid, signal.SIGINT)

@@ -126,6 +126,8 @@ def read_jsonl(path: Path) -> list[dict[str, Any]]:
 
 def json_safe(value: Any) -> Any:
     """Convert a value for JSON: NaN and infinities become null, numpy numbers plain ones, parquet's types text."""
+    if value is None or type(value) in (str, int, bool):
+        return value
     if isinstance(value, date | time_of_day | timedelta | Decimal | bytes | UUID):
         return str(value)
     if isinstance(value, Mapping):

@@ -55,7 +55,7 @@ class RunReporter:
     """The drift watch, curves, summary, model cards and page of a run."""
 
     def __init__(self, directory: RunDirectory, config: OnPolicyConfig) -> None:
-        self.directory, self.config = directory, config
+        self.directory, self.group_by = directory, config.held_out.group_by or "harmful"
         self.drift_watch = RunDriftDetector(directory, config.drift)
         self.next_plot_time = 0.0
 
@@ -85,7 +85,7 @@ class RunReporter:
 
         self.draw()
         path = self.directory.path
-        summary = summarize(path, progress, self.config.held_out.group_by or "harmful")
+        summary = summarize(path, progress, self.group_by)
         self.directory.write_json("summary.json", summary)
         write_before_after(path, summary)
         for name in ("final", "best"):

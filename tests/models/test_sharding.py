@@ -108,8 +108,9 @@ def test_no_rank_holds_a_full_model(width, num_layers, num_tokens, allowance, tm
         eos_token_id=tokenizer.eos_token_id,
     )  # fmt: skip
     torch.manual_seed(0)
-    model = LlamaForCausalLM(config).eval()
-    model.save_pretrained(tmp_path / "model")
+    # Stored in another dtype, or a full model would only be a mapped file, which is not counted.
+    LlamaForCausalLM(config).bfloat16().save_pretrained(tmp_path / "model")
+    model = LlamaForCausalLM.from_pretrained(tmp_path / "model", dtype=torch.float32)
     ids = torch.arange(24).view(3, 8)
     torch.save(ids, tmp_path / "ids.pt")
     with torch.no_grad():
@@ -129,4 +130,4 @@ def test_no_rank_holds_a_full_model(width, num_layers, num_tokens, allowance, tm
     assert torch.equal(torch.load(tmp_path / "logits.pt"), expected)
     exported, original = (load_file(tmp_path / name / "model.safetensors") for name in ("exported", "model"))
     assert exported.keys() == original.keys()
-    assert all(torch.equal(exported[name], original[name]) for name in original)
+    assert all(torch.equal(exported[name], original[name].float()) for name in original)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -55,6 +56,7 @@ def write_judged_run(path: Path) -> None:
 def page(runs: Path) -> Callable[..., Path]:
     """Build the page of some runs."""
 
+    @cache
     def make(*names: str) -> Path:
         return write_page([runs / name for name in names], runs / f"{'-'.join(names)}.html")
 

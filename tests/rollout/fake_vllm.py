@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import ModuleType, SimpleNamespace
@@ -17,10 +17,12 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 VERSION = "0.0.fake"
 AWAKE = {"weights", "kv_cache"}
+Request = Generator[tuple[int, ...], torch.Tensor, Any]  # yields its text, receives the logits, returns its output
 
 
 @dataclass
@@ -142,10 +144,10 @@ class LLM:
             torch.distributed.all_gather_object(requests, str((prompts, parameters)))
             assert len(set(requests)) == 1, "ranks that share a model need the same requests"
         each = parameters if isinstance(parameters, list) else [parameters] * len(prompts)
-        results = [
-            SimpleNamespace(outputs=[self._draw(prompt["prompt_token_ids"], one)])
-            for prompt, one in zip(prompts, each, strict=True)
-        ]
+        drawn = self._complete(
+            [self._draw(prompt["prompt_token_ids"], one) for prompt, one in zip(prompts, each, strict=True)]
+        )
+        results = [SimpleNamespace(outputs=[output]) for output in drawn]
         busy = [0] * self.max_num_seqs  # a waiting request takes the first slot that is free
         for result in results:
             busy[busy.index(min(busy))] += len(result.outputs[0].token_ids)
@@ -153,12 +155,24 @@ class LLM:
         return results
 
     @torch.no_grad()
-    def _next(self, tokens: list[int]) -> torch.Tensor:
-        if tuple(tokens) not in self._logits:
-            self._logits[tuple(tokens)] = self.model(torch.tensor([tokens])).logits[0, -1].float()
-        return self._logits[tuple(tokens)].clone()
+    def _complete(self, requests: list[Request]) -> list[Any]:
+        """Advance all requests together, with one forward pass per step."""
+        waiting, outputs = {i: next(request) for i, request in enumerate(requests)}, {}
+        while waiting:
+            if texts := [text for text in dict.fromkeys(waiting.values()) if text not in self._logits]:
+                padded = pad_sequence([*map(torch.tensor, texts)], batch_first=True)  # on the right: no mask needed
+                hidden = self.model.model(padded, use_cache=False).last_hidden_state
+                logits = self.model.lm_head(hidden[range(len(texts)), [len(text) - 1 for text in texts]])
+                self._logits.update(zip(texts, logits.float(), strict=True))
+            for i, text in [*waiting.items()]:
+                try:
+                    waiting[i] = requests[i].send(self._logits[text])
+                except StopIteration as end:
+                    outputs[i] = end.value
+                    del waiting[i]
+        return [outputs[i] for i in range(len(requests))]
 
-    def _draw(self, prompt: list[int], parameters: SamplingParams) -> Any:
+    def _draw(self, prompt: list[int], parameters: SamplingParams) -> Request:
         assert type(prompt) is list
         assert prompt
         assert all(type(token) is int for token in prompt)
@@ -170,7 +184,8 @@ class LLM:
         tokens: list[int] = []
         logprobs = []
         while len(tokens) < parameters.max_tokens:
-            logits = self._next(prompt + tokens)
+            raw = yield (*prompt, *tokens)
+            logits = raw.clone()
             logprobs.append(_top(logits, parameters.logprobs))
             for token, bias in (parameters.logit_bias or {}).items():
                 logits[token] += bias
@@ -179,7 +194,7 @@ class LLM:
             tokens.append(_pick(logits, parameters, generator))
             if parameters.logprobs is not None:
                 is_raw = self.logprobs_mode == "raw_logprobs"
-                seen = self._next(prompt + tokens[:-1]) if is_raw else logits / (parameters.temperature or 1)
+                seen = raw if is_raw else logits / (parameters.temperature or 1)
                 logprobs[-1][tokens[-1]] = SimpleNamespace(logprob=seen.log_softmax(0)[tokens[-1]].item())
             if tokens[-1] in ends:
                 return _output(tokens, "stop", tokens[-1], logprobs)

@@ -806,7 +806,7 @@ def test_zero_stages_ranks_and_lora(align: Align, flags: Flags, tmp_path: Path, 
             3: ["--deepspeed", "scripts/deepspeed/zero3.json"],
         }.items()
     }
-    settings = {"kl_coefficient": 0.1}
+    settings = {"kl_coefficient": 0.1, "output_max_length": 6, "eval_every_n_iterations": 0}
     arguments = {
         name: [
             *overriding(flags, command_line(per_device_train_batch_size=1, **settings)),

@@ -33,7 +33,7 @@ OF_A_RUN = {
 TOKENIZER = {"final/README.md", "final/tokenizer.json", "final/tokenizer_config.json", "final/chat_template.jinja"}
 WHOLE_MODEL = {"final/config.json", "final/generation_config.json", "final/model.safetensors"}
 ADAPTER = {"final/adapter_config.json", "final/adapter_model.safetensors", "final/raft_adapter.json"}
-NUM_STEPS = 20  # four epochs over 18 pairs in steps of 4, the last one of 2
+NUM_STEPS = 10  # two epochs over 18 pairs in steps of 4, the last one of 2
 NUM_HELD_OUT = 6
 
 RESUME = """
@@ -70,8 +70,8 @@ def flags(tiny_model: str, preferences: str) -> list[object]:
     """Flags of all runs; 6 of the 24 pairs are held out."""
     return [
         *("dpo", "--model_name_or_path", tiny_model, "--dataset_path", preferences, "--dtype", "fp32"),
-        *("--validation_split_percentage", 25, "--per_device_train_batch_size", 4, "--num_train_epochs", 4),
-        *("--learning_rate", 1e-3, "--eval_steps", 10, "--save_steps", 5),
+        *("--validation_split_percentage", 25, "--per_device_train_batch_size", 4, "--num_train_epochs", 2),
+        *("--learning_rate", 2e-3, "--eval_steps", 5, "--save_steps", 5),
         *("--kl_num_responses", 3, "--output_max_length", 6),
     ]
 
@@ -158,11 +158,11 @@ def test_a_run_leaves_exactly_these_files(full: Path, on_two: Path, others: Path
 def test_metrics_are_written_for_every_step_and_evaluation(full: Path) -> None:
     trained, evaluated = read_metrics(full, "train"), read_metrics(full, "eval")
     assert [row["step"] for row in trained] == list(range(1, NUM_STEPS + 1))
-    assert [row["step"] for row in evaluated] == [0, 10, 20]
+    assert [row["step"] for row in evaluated] == [0, 5, 10]
     steps, kl = {"loss", "learning_rate", "grad_norm", "weight"}, {"loss", "kl", "kl_response", "entropy"}
     assert all(row.keys() == {"step"} | {f"train/{name}" for name in SUMS | steps} for row in trained)
     assert all(row.keys() == {"step"} | {f"eval/{name}" for name in SUMS | kl} for row in evaluated)
-    assert [row["train/weight"] for row in trained] == 4 * [4, 4, 4, 4, 2]
+    assert [row["train/weight"] for row in trained] == 2 * [4, 4, 4, 4, 2]
     assert evaluated[0]["eval/kl"] == pytest.approx(0, abs=1e-6)
     assert evaluated[0]["eval/loss"] == pytest.approx(math.log(2), abs=1e-5)
     assert evaluated[-1]["eval/kl"] > 0.001

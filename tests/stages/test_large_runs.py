@@ -57,7 +57,7 @@ def test_a_resumed_run_takes_flags_that_save_memory(dtype, capsys):
 
 def test_many_prompts_on_one_rank_and_on_two(tiny_reward_model, capsys):
     write_jsonl(Path("prompts.jsonl"), ({"prompt": f"Say {i}", "prompt_id": i} for i in range(600)))
-    flags = f"--output_max_length 2 --judge {tiny_reward_model}"
+    flags = f"--output_max_length 2 --inference_batch_size_per_device 64 --judge {tiny_reward_model}"
     align(flags)
     printed = capsys.readouterr().out
     assert "evaluating the first 512 of 600" in printed
@@ -139,18 +139,21 @@ def weights(engine):
         return torch.cat([one.detach().flatten().clone() for one in engine.trained])
 """
 THROUGH_STAGES = """
-first = engine = start(0)
-step(first), step(first)
-for i, stage in enumerate([2, 3, 0, 3, "2_offload", 0]):
+for i in range(7):
     (folder / str(i)).mkdir(exist_ok=True)
-    engine.save_state(folder / str(i))
+first = start(0)
+step(first), step(first)
+before, moves = weights(first), []
+first.save_state(folder / "0")
+for i, stage in enumerate([2, 3, 0, 3, "2_offload", 0]):
     distributed.barrier()
-    engine, probe = start(stage), start(stage)
-    engine.load_state(folder / str(i)), probe.load_state(folder / str(i))
-    assert torch.equal(before := weights(first), weights(engine)), stage
-    step(probe)
-    moves = [*(moves if i else ()), (weights(probe) - before).float()]
-assert step(first) == step(engine) and torch.equal(weights(first), weights(engine))
+    engine = start(stage)
+    engine.load_state(folder / str(i))
+    assert torch.equal(before, weights(engine)), stage
+    engine.save_state(folder / str(i + 1))
+    metrics = step(engine)
+    moves.append((weights(engine) - before).float())
+assert step(first) == metrics and torch.equal(weights(first), weights(engine))
 assert all((move - moves[-1]).norm() < 0.1 * moves[-1].norm() for move in moves)
 """
 IN_CHUNKS = """
@@ -197,7 +200,9 @@ def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chos
         slow = chosen
         align("--resume", 2)
     assert [type(run.backend).__name__.lower() for run in seen] == [f"{chosen}backend"] * 2
-    assert all(run.algorithm.config == run.config for run in seen)
+    for run in seen:  # no part of a run keeps the settings from before the choice
+        kept = [value for part in vars(run).values() for value in getattr(part, "__dict__", {}).values()]
+        assert [value for value in kept if isinstance(value, type(run.config))] == [run.config]
 
 
 @pytest.mark.parametrize("bits", [4, 8])

@@ -13,12 +13,14 @@ import torch
 from safetensors.torch import load_file
 
 from raft.cli import main as cli
+from raft.cli.arguments import parse
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.data.batching import Batching, PairBatch, collate_pairs, pair_length
 from raft.data.encoding import PairRow
 from raft.functional.losses import bradley_terry_loss
 from raft.rewards.reward_model import load_reward_model
+from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_modeling import PreferenceConfig, padding_fraction, preference_loss
 from tests.conftest import CHAT_TEMPLATE, run_raft
 from tests.stages.runs import files, read_metrics, run_and_kill, run_many
@@ -38,7 +40,7 @@ OF_A_REWARD_MODEL = {
 ADAPTER = {"final/adapter_config.json", "final/adapter_model.safetensors", "final/raft_adapter.json"}
 WHOLE_MODEL = {"final/config.json", "final/model.safetensors"}
 HEAD = "base_model.model.score.weight"
-NUM_STEPS = 20  # four epochs over 18 pairs in steps of 4, the last step with 2
+NUM_STEPS = 10  # two epochs over 18 pairs in steps of 4, the last step with 2
 NUM_HELD_OUT = 6
 # Llama, 32 wide, 2 layers, 64 in between, 4 heads on 2: embeddings, attention (q k v o), MLP, norms; and the head.
 PARTS = {"embeddings": 384 * 32, "attention": 2 * (2 * 32 * 32 + 2 * 32 * 16), "mlp": 2 * 3 * 32 * 64, "norms": 5 * 32}
@@ -56,8 +58,8 @@ def flags(tiny_model: str, preferences: str) -> list[object]:
     """Common flags of the runs; 6 of the 24 pairs are held out."""
     return [
         *("reward", "--model_name_or_path", tiny_model, "--dataset_path", preferences, "--dtype", "fp32"),
-        *("--validation_split_percentage", 25, "--per_device_train_batch_size", 4, "--num_train_epochs", 4),
-        *("--learning_rate", 2e-3, "--lora_r", 4, "--eval_steps", 10, "--save_steps", 5),
+        *("--validation_split_percentage", 25, "--per_device_train_batch_size", 4, "--num_train_epochs", 2),
+        *("--learning_rate", 6e-3, "--lora_r", 4, "--eval_steps", 5, "--save_steps", 5, "--warmup_ratio", 0.1),
     ]
 
 
@@ -151,15 +153,16 @@ def test_the_files_of_a_run(adapter: Path, on_two: Path, others: Path) -> None:
 def test_metrics_are_written_for_every_step_and_evaluation(adapter: Path) -> None:
     trained, evaluated = read_metrics(adapter, "train"), read_metrics(adapter, "eval")
     assert [row["step"] for row in trained] == list(range(1, NUM_STEPS + 1))
-    assert [row["step"] for row in evaluated] == [0, 10, 20]
+    assert [row["step"] for row in evaluated] == [0, 5, 10]
     others = {"learning_rate", "grad_norm", "weight"}
     assert all(row.keys() == {"step"} | {f"train/{name}" for name in REPORTED | others} for row in trained)
     assert all(row.keys() == {"step"} | {f"eval/{name}" for name in REPORTED} for row in evaluated)
-    assert [row["train/weight"] for row in trained] == 4 * [4, 4, 4, 4, 2]
-    # Cosine with 3% warm-up, one step here: 0, then from the peak to nearly 0.
+    assert [row["train/weight"] for row in trained] == 2 * [4, 4, 4, 4, 2]
+    # Cosine after one step of warm-up: 0, then from the peak to nearly 0.
     rates = [row["train/learning_rate"] for row in trained]
-    expected = [0.0] + [1e-3 * (1 + math.cos(math.pi * step / 19)) for step in range(19)]
+    expected = [0.0] + [3e-3 * (1 + math.cos(math.pi * step / 9)) for step in range(9)]
     assert rates == pytest.approx(expected)
+    assert parse(RewardModelingConfig, ["--dataset_path", "x"], prog="").training.warmup_ratio == 0.03
 
 
 @pytest.mark.parametrize("name", ["adapter", "on_two", "full"])

@@ -33,7 +33,7 @@ ADAPTER = {
     "final/adapter_model.safetensors",
     "final/raft_adapter.json",
 }
-NUM_STEPS = 30  # six epochs over 18 rows in steps of 4, the last step with 2
+NUM_STEPS = 15  # three epochs over 18 rows in steps of 4, the last step with 2
 LORA = ("--use_lora", "--lora_r", 4, "--save_steps", 0)
 
 
@@ -42,8 +42,8 @@ def flags(tiny_model: str, conversations: str) -> list[object]:
     """Common flags of the runs on conversations; 6 of the 24 rows are held out."""
     return [
         *("sft", "--model_name_or_path", tiny_model, "--dataset_path", conversations, "--dtype", "fp32"),
-        *("--validation_split_percentage", 25, "--per_device_train_batch_size", 4, "--num_train_epochs", 6),
-        *("--learning_rate", 3e-3, "--eval_steps", 10, "--save_steps", 10),
+        *("--validation_split_percentage", 25, "--per_device_train_batch_size", 4, "--num_train_epochs", 3),
+        *("--learning_rate", 6e-3, "--eval_steps", 5, "--save_steps", 5),
     ]
 
 
@@ -69,9 +69,9 @@ def lora_on_two(flags: list[object], tmp_path_factory: pytest.TempPathFactory) -
 def others(flags: list[object], full: Path, tiny_model: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Directory of further runs, all made in one process."""
     root = tmp_path_factory.mktemp("sft-others")
-    run_and_kill([*flags, "--output_dir", root / "killed"], after_step=17)
+    run_and_kill([*flags, "--output_dir", root / "killed"], after_step=8)
     assert not (root / "killed/final").exists()
-    assert [row["step"] for row in read_metrics(root / "killed", "train")] == list(range(1, 18))
+    assert [row["step"] for row in read_metrics(root / "killed", "train")] == list(range(1, 9))
     # As after a kill between the last step and the export.
     shutil.copytree(full, root / "finished")
     shutil.rmtree(root / "finished/final")
@@ -87,7 +87,7 @@ def others(flags: list[object], full: Path, tiny_model: str, tmp_path_factory: p
         [
             [*flags, "--output_dir", root / "killed", "--resume"],
             [*flags, "--output_dir", root / "finished", "--resume"],
-            [*flags, "--output_dir", root / "short", "--max_steps", 7],
+            [*flags, "--output_dir", root / "short", "--max_steps", 3],
             [*flags, "--output_dir", root / "bf16", "--dtype", "bf16", "--save_steps", 0],
             [*flags, *LORA, "--output_dir", root / "lora"],
             [*plain, "--output_dir", root / "packed"],
@@ -131,11 +131,11 @@ def test_the_files_of_a_full_run(full: Path) -> None:
 def test_metrics_are_written_for_every_step_and_evaluation(full: Path) -> None:
     trained, evaluated = read_metrics(full, "train"), read_metrics(full, "eval")
     assert [row["step"] for row in trained] == list(range(1, NUM_STEPS + 1))
-    assert [row["step"] for row in evaluated] == [0, 10, 20, 30]
+    assert [row["step"] for row in evaluated] == [0, 5, 10, 15]
     assert all(row.keys() == TRAINED for row in trained)
     assert all(row.keys() == EVALUATED for row in evaluated)
     assert all(row["eval/perplexity"] == pytest.approx(math.exp(row["eval/loss"])) for row in evaluated)
-    expected = [3e-3 * (1 - step / NUM_STEPS) for step in range(NUM_STEPS)]
+    expected = [6e-3 * (1 - step / NUM_STEPS) for step in range(NUM_STEPS)]
     assert [row["train/learning_rate"] for row in trained] == pytest.approx(expected)
 
 
@@ -178,7 +178,7 @@ def test_zero_3_on_two_ranks_trains_the_same_adapter(others: Path, lora_on_two: 
     two = load_file(lora_on_two / "final/adapter_model.safetensors")
     assert one.keys() == two.keys()
     for name, value in one.items():
-        torch.testing.assert_close(two[name], value, rtol=0, atol=1e-4, msg=name)  # 30 steps of up to 3e-3
+        torch.testing.assert_close(two[name], value, rtol=0, atol=1e-4, msg=name)  # 15 steps of up to 6e-3
 
 
 def test_the_held_out_loss_matches_the_saved_adapter(lora_on_two: Path, tiny_model: str, conversations: str) -> None:
@@ -192,12 +192,12 @@ def test_the_held_out_loss_matches_the_saved_adapter(lora_on_two: Path, tiny_mod
 
 def test_max_steps_shortens_run_and_schedule(others: Path) -> None:
     run = others / "short"
-    assert [row["step"] for row in read_metrics(run, "train")] == list(range(1, 8))
-    assert [row["step"] for row in read_metrics(run, "eval")] == [0, 7]
+    assert [row["step"] for row in read_metrics(run, "train")] == [1, 2, 3]
+    assert [row["step"] for row in read_metrics(run, "eval")] == [0, 3]
     rates = [row["train/learning_rate"] for row in read_metrics(run, "train")]
-    assert rates == pytest.approx([3e-3 * (1 - step / 7) for step in range(7)])
-    assert json.loads((run / "summary.json").read_text())["num_steps"] == 7
-    assert files(run) == OF_A_RUN | TOKENIZER | WHOLE_MODEL  # 7 steps, so no checkpoint yet
+    assert rates == pytest.approx([6e-3, 4e-3, 2e-3])
+    assert json.loads((run / "summary.json").read_text())["num_steps"] == 3
+    assert files(run) == OF_A_RUN | TOKENIZER | WHOLE_MODEL  # 3 steps, so no checkpoint yet
 
 
 def test_a_complete_run_without_a_checkpoint_is_not_repeated(
@@ -205,7 +205,7 @@ def test_a_complete_run_without_a_checkpoint_is_not_repeated(
 ) -> None:
     run = others / "short"
     command, before = [*map(str, flags), "--output_dir", str(run), "--resume"], contents(run)
-    assert main([*command, "--max_steps", "7"]) == 0
+    assert main([*command, "--max_steps", "3"]) == 0
     assert capsys.readouterr().out.endswith(f"{run} is complete\n")
     assert main([*command, "--max_steps", "9"]) == 2
     assert "--max_steps: cannot change now: " in capsys.readouterr().err

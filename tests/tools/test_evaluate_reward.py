@@ -20,7 +20,7 @@ from raft.functional.probes import PROBES
 from raft.reports.reward_evaluation import BEGIN, END
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate, RewardSource
-from raft.runs.files import read_jsonl
+from raft.runs.files import read_jsonl, write_text
 from raft.tools.evaluate_reward import changed_texts, main, score
 from raft.tools.evaluate_reward_config import EvaluateRewardConfig
 from tests.conftest import run_raft
@@ -43,7 +43,7 @@ def evaluation(
         folder, data = tmp_path / "evaluation", () if "--dataset_path" in flags else ("--dataset_path", preferences)
         with pytest.MonkeyPatch.context() as patched:
             if not draws:
-                patched.setattr("raft.reports.canvas.save", lambda figure, path: None)
+                patched.setattr("raft.reports.canvas.save", lambda figure, path: write_text(path, ""))
             evaluate(
                 *data, "--reward_model_or_path", tiny_reward_model, "--reward_dtype", "fp32", "--output_dir", folder,
                 *flags,
@@ -247,7 +247,7 @@ def test_cards_get_the_result_and_a_figure_next_to_the_first(evaluation: Callabl
     for path in (card, page):
         path.parent.mkdir()
         path.write_text("# Title\n")
-    evaluation("--num_rows", 5, "--update_card", card, page, draws=True)
+    evaluation("--num_rows", 5, "--update_card", card, page)
     first = card.read_text()
     assert first.startswith(f"# Title\n\n{BEGIN}\n\n## Evaluation\n")
     assert first.endswith(f"{END}\n")
@@ -256,7 +256,7 @@ def test_cards_get_the_result_and_a_figure_next_to_the_first(evaluation: Callabl
     assert (tmp_path / "model/evaluation.png").is_file()
     evaluation("--num_rows", 5, "--update_card", card)
     assert card.read_text() == first
-    evaluation("--num_rows", 5, "--update_card", card, "--card_figure", tmp_path / "docs/images/a.png", draws=True)
+    evaluation("--num_rows", 5, "--update_card", card, "--card_figure", tmp_path / "docs/images/a.png")
     assert "](../docs/images/a.png)" in card.read_text()
     assert (tmp_path / "docs/images/a.png").is_file()
 
