@@ -455,3 +455,13 @@ def test_every_command_reports_an_invalid_output_in_one_line(
 def test_runs_that_start_in_the_same_second_get_different_directories(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.strftime", lambda form: "20261217-122404")
     assert len({new_run_path("align") for _ in range(3)}) > 1
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+def test_the_error_for_a_full_disk_names_the_place(tmp_path: Path) -> None:
+    for name in ("metrics.jsonl", "summary.json.part"):
+        (tmp_path / name).symlink_to("/dev/full")
+    run = RunDirectory(tmp_path)
+    for write in (partial(run.log, {"step": 1}), partial(run.write_json, "summary.json", {})):
+        with pytest.raises(OSError, match=f"No space left on device: '{tmp_path}"):
+            write()

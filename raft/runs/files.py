@@ -23,11 +23,12 @@ from raft.core.errors import UserError
 def write_text(path: Path, text: str) -> None:
     """Write a text file atomically: temp file, fsync, rename. Special files such as /dev/null are written directly."""
     if path.exists() and not path.is_file():
-        path.write_text(text, encoding="utf-8")
+        with naming(path):
+            path.write_text(text, encoding="utf-8")
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(path.name + ".part")
-    with open(temporary, "w", encoding="utf-8") as file:
+    with naming(path), open(temporary, "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
@@ -88,10 +89,22 @@ def _check_kind(path: Path, flag: str, *, is_file: bool) -> None:
 
 
 @contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Add a path to the error for a full disk: that of a write to an open file has none."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT) and not error.filename:
+            error.filename = str(path)
+        raise
+
+
+@contextmanager
 def disk_full_as_oserror(path: Path) -> Iterator[None]:
     """Convert a library's own error for a full disk into an OSError."""
     try:
-        yield
+        with naming(path):
+            yield
     except OSError:
         raise
     except Exception as error:

@@ -30,7 +30,7 @@ from raft.core.errors import UserError
 from raft.core.terminal import without_passwords
 from raft.runs import lock
 from raft.runs.backlog import Backlog
-from raft.runs.files import json_safe, refuse_unwritable, write_json, write_jsonl, write_text
+from raft.runs.files import json_safe, naming, refuse_unwritable, write_json, write_jsonl, write_text
 from raft.runs.formats import FORMAT
 
 PACKAGES = ("torch", "transformers", "deepspeed", "peft", "datasets", "numpy", "safetensors", "tokenizers", "vllm")
@@ -172,10 +172,11 @@ class RunDirectory:
             self.backlog.add(self._append, json_safe({"time": round(time.time(), 3), **metrics}))
 
     def _append(self, record: Mapping[str, Any]) -> None:
-        with open(self.path / "metrics.jsonl", "a", encoding="utf-8") as file:
-            file.write(json.dumps(record, allow_nan=False) + "\n")
-        for tracker in self.trackers:
-            tracker.log(record)
+        with naming(self.path):
+            with open(self.path / "metrics.jsonl", "a", encoding="utf-8") as file:
+                file.write(json.dumps(record, allow_nan=False) + "\n")
+            for tracker in self.trackers:
+                tracker.log(record)
 
     def close(self) -> None:
         """End the run: close the trackers and release the lock. Nothing may be logged afterwards."""

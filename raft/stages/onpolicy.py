@@ -15,6 +15,7 @@ from raft.onpolicy.run import Algorithm, OnPolicyRun
 from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports.alignment import iteration_text, summarize, write_before_after
+from raft.runs.files import naming
 from raft.runs.journal import use_journal
 from raft.runs.run_directory import RunDirectory
 from raft.stages.common import claim_run_directory
@@ -43,7 +44,7 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     disk = on_policy_disk(run.config, *modules, num_held_out=len(run.held_out), num_rows=run.algorithm.num_rows)
     try_ending(directory, run.engine, run.tokenizer, run.config, disk)
     claim_run_directory(directory, run.config, run.made_from)
-    with use_journal(run.journal):
+    with use_journal(run.journal), naming(directory.path):
         try:
             yield run
         except UserError as error:  # such as a reward source that stopped working
