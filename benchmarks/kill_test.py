@@ -115,7 +115,7 @@ def summary_line(result: dict[str, Any]) -> str:
 
 def make_cases(directory: Path, quick: bool) -> list[Case]:
     """The models and data of the tests, and the runs that use them."""
-    write_inputs(directory)
+    write_inputs(directory, num_layers=1 if quick else 2)
     data = command_flags(directory)
     for command in ("align", "ppo", "online-dpo"):
         data[command] += ("--num_raft_iteration", "2" if quick else "3", "--kl_coefficient", "0.05")

@@ -19,13 +19,13 @@ ZERO: dict[str, tuple[str, ...]] = {
 }  # fmt: skip
 
 
-def write_inputs(directory: Path) -> None:
-    """Write random two-layer models, 11 prompts, and 20 preference pairs and conversations."""
+def write_inputs(directory: Path, num_layers: int = 2) -> None:
+    """Write tiny random models, 11 prompts, and 20 preference pairs and conversations."""
     from tests.conftest import SENTENCES, build_model
 
-    build_model(directory / "model")
+    build_model(directory / "model", num_layers=num_layers)
     make_eos_likely(directory / "model")
-    build_model(directory / "reward", classifier=True, seed=1)
+    build_model(directory / "reward", classifier=True, seed=1, num_layers=num_layers)
     words = SENTENCES[1].split() + SENTENCES[3].split()
     prompts = [{"prompt_id": f"p{i}", "prompt": " ".join(words[i : i + 2 + i % 3])} for i in range(11)]
     pairs = [{"prompt": " ".join(words[i : i + 3]), "chosen": words[i], "rejected": words[-i]} for i in range(1, 11)]

@@ -1,4 +1,4 @@
-"""Fixtures: tiny models (two layers, width 32), their tokenizer, and small data files."""
+"""Fixtures: tiny models (width 32), their tokenizer, and small data files."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import gc
 import importlib.metadata
 import json
 import os
-import shutil
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -79,7 +79,7 @@ def build_tokenizer(directory: Path) -> Any:
     return tokenizer
 
 
-def build_model(directory: Path, *, classifier: bool = False, seed: int = 0) -> None:
+def build_model(directory: Path, *, classifier: bool = False, seed: int = 0, num_layers: int = 2) -> None:
     """Save a randomly initialised Llama (or its sequence classifier) and its tokenizer."""
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification
@@ -89,7 +89,7 @@ def build_model(directory: Path, *, classifier: bool = False, seed: int = 0) -> 
         vocab_size=len(tokenizer),
         hidden_size=32,
         intermediate_size=64,
-        num_hidden_layers=2,
+        num_hidden_layers=num_layers,
         num_attention_heads=4,
         num_key_value_heads=2,
         max_position_embeddings=512,
@@ -104,12 +104,31 @@ def build_model(directory: Path, *, classifier: bool = False, seed: int = 0) -> 
     (LlamaForSequenceClassification if classifier else LlamaForCausalLM)(config).save_pretrained(directory)
 
 
+@pytest.fixture(scope="module")
+def num_layers(request: pytest.FixtureRequest) -> int:
+    """Layers of the tiny models: one makes the many runs of whole commands faster. A test file can override it."""
+    return 1 if request.path.parent.name in ("tests", "stages", "algorithms", "tools", "cluster") else 2
+
+
 @pytest.fixture(scope="session")
-def tiny_model(tmp_path_factory: pytest.TempPathFactory) -> str:
+def made_once(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, Callable[[Path], object]], str]:
+    """Return the directory of a name; the first worker that asks fills it, with the given function."""
+    base = tmp_path_factory.getbasetemp()
+    root = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "models"
+
+    def directory(name: str, make: Callable[[Path], object]) -> str:
+        with FileLock(root / f"{name}.lock"):
+            if not (root / name).exists():
+                make(root / name)
+        return str(root / name)
+
+    return directory
+
+
+@pytest.fixture(scope="module")
+def tiny_model(made_once, num_layers: int) -> str:
     """Directory of a tiny causal language model with its tokenizer."""
-    directory = tmp_path_factory.mktemp("models") / "tiny"
-    build_model(directory)
-    return str(directory)
+    return made_once(f"{num_layers}/tiny", partial(build_model, num_layers=num_layers))
 
 
 def train_on_answers(model_directory: str, directory: Path, answer: Callable[[int], str]) -> str:
@@ -140,23 +159,17 @@ def two_words(number: int) -> str:
     return " ".join(" ".join(SENTENCES).split()[7 * number % 36 :][:2])
 
 
-@pytest.fixture(scope="session")
-def talkative_model(tiny_model: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+@pytest.fixture(scope="module")
+def talkative_model(made_once, num_layers: int, tiny_model: str) -> str:
     """The tiny model after a little training on short answers: it ends most responses by EOS, some at once."""
-    base, directory = tmp_path_factory.getbasetemp(), tmp_path_factory.mktemp("models") / "talkative"
-    shared = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "talkative"
-    with FileLock(shared.with_suffix(".lock")):  # one worker trains it for all
-        if not shared.exists():
-            train_on_answers(tiny_model, shared, lambda i: two_words(i) if i % 12 else "")
-    return str(shutil.copytree(shared, directory))
+    train = partial(train_on_answers, tiny_model, answer=lambda i: two_words(i) if i % 12 else "")
+    return made_once(f"{num_layers}/talkative", train)
 
 
-@pytest.fixture(scope="session")
-def tiny_reward_model(tmp_path_factory: pytest.TempPathFactory) -> str:
+@pytest.fixture(scope="module")
+def tiny_reward_model(made_once, num_layers: int) -> str:
     """Directory of a tiny sequence classifier with its tokenizer."""
-    directory = tmp_path_factory.mktemp("models") / "tiny-reward"
-    build_model(directory, classifier=True, seed=1)
-    return str(directory)
+    return made_once(f"{num_layers}/tiny-reward", partial(build_model, classifier=True, seed=1, num_layers=num_layers))
 
 
 @pytest.fixture(scope="session")

@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import importlib
 import io
+import tempfile
+import threading
+from pathlib import Path
 
 from raft.core.environment import lasting_objects
 
 MODULES = [
     "datasets", "deepspeed", "deepspeed.module_inject.auto_ep_layer", "deepspeed.ops.op_builder.all_ops", "jinja2",
     "numpy.ctypeslib", "peft", "setuptools", "torch.utils.tensorboard", "transformers.models.llama.modeling_llama",
+    "transformers.models.llama.tokenization_llama",
     "transformers.optimization", "raft.cli.main", "raft.reports.page.page", "raft.stages.align", "raft.stages.dpo",
     "raft.stages.ppo", "raft.stages.reward_modeling", "raft.stages.sft",
 ]  # fmt: skip
@@ -43,4 +47,24 @@ def compute_once() -> None:
     figure.savefig(io.BytesIO(), format="png")
 
 
+def load_once() -> None:
+    """Load and save a model with an adapter, for the regular expressions, templates and imports of a first use."""
+    import deepspeed
+    import peft
+    from transformers import AutoModelForCausalLM, AutoTokenizer, logging
+
+    from tests.conftest import build_model
+
+    assert deepspeed.ops.__compatible_ops__  # runs the C compiler
+    logging.disable_progress_bar()  # it has a thread
+    with tempfile.TemporaryDirectory() as folder:
+        build_model(Path(folder), num_layers=1)
+        AutoTokenizer.from_pretrained(folder).apply_chat_template([{"role": "user", "content": "Hello"}])
+        peft.get_peft_model(AutoModelForCausalLM.from_pretrained(folder), peft.LoraConfig()).save_pretrained(folder)
+    logging.enable_progress_bar()
+    tempfile.tempdir = None  # a test may set TMPDIR
+
+
 compute_once()
+load_once()
+assert threading.active_count() == 1

@@ -132,15 +132,28 @@ class Forked:
 class ForkedChild:
     """A stand-in for ``Popen`` in a launcher: its ranks are real children, but do not import the libraries again."""
 
-    def __init__(self, command: Sequence[str], env: Mapping[str, str]) -> None:
-        _, _, kind, module, *arguments = command  # python -u -m MODULE
-        self.process = multiprocessing.get_context("fork").Process(target=_run, args=((kind, module), arguments, env))
-        self.process.start()
-        self.pid, self.returncode = self.process.pid, None
+    def __init__(self, args: Sequence[str], env: Mapping[str, str], start_new_session: bool = False, **_: None) -> None:
+        words = args[2:] if args[2] == "-m" else ["", *args[2:]]  # after python -u
+
+        def run() -> None:
+            if start_new_session:
+                os.setsid()
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # exec would drop the launcher's handler
+            _run((words[0], words[1]), words[2:], env)
+
+        self._process = multiprocessing.get_context("fork").Process(target=run)
+        self._process.start()
+        self.pid = self._process.pid
+
+    @property
+    def returncode(self) -> int | None:
+        return self._process.exitcode
 
     def poll(self) -> int | None:
-        self.returncode = self.process.exitcode
         return self.returncode
+
+    def wait(self, timeout: float | None = None) -> None:
+        self._process.join(timeout)
 
 
 def free_port() -> int:

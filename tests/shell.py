@@ -261,8 +261,8 @@ def furnish(shell: Shell, model: str, preferences: str, conversations: str, prom
     lines = Path(prompts).read_text().splitlines()
     rows = [json.loads(line) | {"harmful": i % 2 == 0} for i, line in enumerate(lines)]
     (root / "data/prompts/train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    for path in (*(root / "data/prompts").glob("*held_out.jsonl"), *(root / "data/arithmetic").glob("*.jsonl")):
-        path.write_text("".join(path.read_text().splitlines(keepends=True)[:8]))
+    for path in (root / "data").glob("*/*.jsonl"):
+        path.write_text("".join(path.read_text().splitlines(keepends=True)[:12]))
     for kind in ("harmless", "helpful"):
         write_dialogues(root / f"{kind}-base.jsonl.gz")
     beside = root.parent / "shared/data/hh_rlhf"

@@ -6,8 +6,7 @@ import itertools
 import json
 import os
 import shutil
-import subprocess
-import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,12 @@ from safetensors.torch import save_file
 from benchmarks.compare_commits import DIMENSIONS, find_tree, make_cases, require_modules_of
 from benchmarks.same_run import differences, first_difference
 from tests.conftest import ROOT
+from tests.processes import Forked
+
+ONLY_LIBRARIES = """
+for name in [name for name in sys.modules if name.partition(".")[0] in ("raft", "tests")]:
+    del sys.modules[name]
+"""
 
 
 def write_run(run: Path, *, score: float, bias: float = 0.5) -> None:
@@ -100,13 +105,12 @@ def test_only_the_changed_result_of_two_trees_differs(tmp_path: Path) -> None:
     change = 'sys.argv += ["--seed", "1"] if "--use_lora" in sys.argv else []\n\nif __name__'
     module.write_text(module.read_text().replace("if __name__", change))
     trees = ["--before", ".", "--after", module.parent.parent]
-    done = subprocess.run(
-        [sys.executable, "benchmarks/compare_commits.py", "--quick", *trees, "--cases",
-         "align-local-kl-full-zero0-1p-whole", "sft-lora-zero2-2p-killed"],
-        cwd=ROOT, env={**os.environ, "TMPDIR": str(tmp_path)}, capture_output=True, text=True, timeout=300, check=False,
-    )  # fmt: skip
-    assert done.returncode == 1, done.stdout + done.stderr[-3000:]
-    before, after, align, sft, counts, *_ = done.stdout.splitlines()
+    cases = ["--cases", "align-local-kl-full-zero0-1p-whole", "sft-lora-zero2-2p-killed"]
+    program, environment = ("", "benchmarks/compare_commits.py"), {**os.environ, "TMPDIR": str(tmp_path)}
+    with closing(Forked(program, ["--quick", *trees, *cases], environment=environment, before=ONLY_LIBRARIES)) as run:
+        code, (output, errors) = run.wait(300), run.printed()
+    assert code == 1, output + errors[-3000:]
+    before, after, align, sft, counts, *_ = output.splitlines()
     assert (before, after) == (
         f"before .: {ROOT}/raft/__init__.py",
         f"after  {tmp_path}/changed: {module.parent}/__init__.py",

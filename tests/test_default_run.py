@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 
 import pytest
 
+import raft
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
-from raft.api.commands import _changed
 from raft.cli.arguments import from_dict, parse
 from raft.core.argument import to_dict
 from raft.core.errors import UserError
@@ -39,11 +40,14 @@ def test_own_prompts_or_rewards_replace_it_and_flags_and_records_override_it() -
     assert to_dict(from_dict(AlignConfig, recorded)) == recorded
 
 
-def test_a_config_object_passes_only_what_it_changes() -> None:
-    assert _changed(AlignConfig()) == {}
+def test_a_config_object_passes_only_what_it_changes(monkeypatch) -> None:
+    """Its other settings must not override the defaults that depend on the flags."""
     config = AlignConfig()
-    changed = replace(config, run=replace(config.run, seed=3))
-    assert _changed(changed) == {"seed": 3}
+    monkeypatch.setattr("raft.stages.align.main", lambda config, **options: sys.exit(config))
+    with pytest.raises(SystemExit) as started:
+        raft.align(replace(config, run=replace(config.run, seed=3)), use_lora=True)
+    assert started.value.code == align("--seed", "3", "--use_lora")
+    assert started.value.code.training.learning_rate != config.training.learning_rate
 
 
 @pytest.mark.parametrize("config_class", [AlignConfig, PpoRunConfig])

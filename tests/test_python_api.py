@@ -12,11 +12,9 @@ import pytest
 from datasets import Dataset
 
 import raft
-from raft.api.commands import _keep
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.yaml_file import load_yaml
-from raft.data.files import in_memory
 from raft.rewards.registered import register, registered
 from raft.stages.sft_config import SFTConfig, SupervisedDataConfig
 from tests.conftest import SENTENCES, run_ranks, skip_curves
@@ -152,8 +150,9 @@ def test_rows_in_place_of_a_path(tiny_model: str, tmp_path: Path, monkeypatch: p
 def test_a_data_frame_of_a_parquet_file_has_arrays_and_gaps() -> None:
     turns = np.array([{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}], dtype=object)
     frame = pd.DataFrame({"messages": [turns, turns], "answer": [4.0, float("nan")]})
-    rows = in_memory[_keep("rows", frame)]
-    assert rows == [{"messages": list(turns), "answer": 4.0}, {"messages": list(turns)}]
+    seen = []
+    raft.score(frame, reward=lambda responses, answer: seen.extend(zip(responses, answer, strict=True)) or [0, 0])
+    assert seen == [("b", 4.0), ("b", None)]
 
 
 def test_functions_of_the_same_name_stay_apart() -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
-from tests.conftest import ROOT, run_ranks
+from tests.conftest import run_ranks
 from tests.processes import Forked
 
 RANK = """
@@ -47,6 +46,10 @@ with use_journal(Journal(directory / "journal")):
 distributed.shutdown()
 sys.exit(code)
 """
+FORKING = """
+import tests.processes, torch.distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler as handler
+handler.Popen = tests.processes.ForkedChild
+"""
 
 
 def launch(directory: Path, event: str) -> int:
@@ -54,8 +57,7 @@ def launch(directory: Path, event: str) -> int:
     script = directory / "rank.py"
     script.write_text(RANK)
     arguments = ["--standalone", "--nproc_per_node=2", script, directory, event]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    with closing(Forked(("-m", "torch.distributed.run"), arguments, environment=environment)) as launcher:
+    with closing(Forked(("-m", "torch.distributed.run"), arguments, before=FORKING)) as launcher:
         code = launcher.wait(300)
     assert code is not None
     marker = directory / event

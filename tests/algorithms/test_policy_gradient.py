@@ -282,7 +282,8 @@ def test_every_estimator_runs_and_records_its_metrics(
         samples = [json.loads(line) for line in lines]
         selected = [sample for sample in samples if sample["selected"]]
         # Samples that the update makes more likely: without a baseline, all with a reward > 0.
-        assert len(selected) == len(samples) if name.startswith("reinforce") else 0 < len(selected) < len(samples)
+        positive = [sample for sample in samples if sample["reward"] > 0]
+        assert selected == positive if name.startswith("reinforce") else 0 < len(selected) < len(samples)
         if name == "raft++":
             for sample in selected:
                 assert sample["reward"] == max(s["reward"] for s in samples if s["prompt_id"] == sample["prompt_id"])

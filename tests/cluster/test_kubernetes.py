@@ -159,6 +159,7 @@ def test_a_stopped_job_restarts_and_ends_as_if_undisturbed(tmp_path: Path, tiny_
     )
     assert stopped.code == 11, stopped.errors  # torchrun exits with 1 after SIGTERM
     assert "stopped by SIGTERM" in stopped.errors
+    del shell.environment["STEP_SECONDS"]
     restarted = shell.run(pods("jobset.yaml", *nodes) + "wait $pod0 && wait $pod1")
     assert restarted.code == 0, restarted.errors
     complete = shell.run(pods("trainjob.yaml", *nodes) + "wait $pod0 && wait $pod1")

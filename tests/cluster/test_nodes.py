@@ -12,6 +12,7 @@ import pytest
 from tests.cluster.stages import ON_POLICY, SFT, add_node, cluster_shell, differences_from, undisturbed
 from tests.conftest import ROOT, run_ranks
 from tests.processes import free_port
+from tests.shell import with_flags
 
 CHECKS = """
 import json, sys, time
@@ -98,6 +99,7 @@ def test_nodes_meet_by_torchrun_and_by_the_deepspeed_launcher(
     tmp_path: Path, tiny_model: str, conversations: str
 ) -> None:
     shell = cluster_shell(tmp_path, tiny_model, conversations)
+    shell.adapt = lambda program, arguments: with_flags(arguments, {"max_steps": 2} if program == "raft sft" else {})
     expected, other = undisturbed(shell), add_node(shell)
     (tmp_path / "hosts").write_text("n1 slots=1\nn2 slots=1\n")
     for launcher in (

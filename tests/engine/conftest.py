@@ -6,8 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.conftest import build_model
 from tests.engine.cases import ON_ONE, ON_TWO, Results
 from tests.engine.scenarios import launch
+
+
+@pytest.fixture(scope="session")
+def tiny_model(made_once) -> str:
+    """The tiny model of two layers, for fixtures that outlive a file."""
+    return made_once("2/tiny", build_model)
 
 
 @pytest.fixture(scope="session")

@@ -27,6 +27,7 @@ TOKENIZER = {"tokenizer.json", "tokenizer_config.json", "chat_template.jinja"}
 
 # Runs in a process that cannot import this project.
 PLAIN = """
+import gc; gc.disable()  # for speed
 import json, sys, torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 base, results = sys.argv[1:3]

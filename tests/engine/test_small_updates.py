@@ -196,7 +196,7 @@ def test_a_reward_model_keeps_its_update_in_bf16(runs, preferences, tmp_path, lo
 
 
 def test_many_micro_batches_give_the_right_gradient(tmp_path):
-    """The gradient is 1 for each of 16 weights, so its norm is 4. A bf16 sum of 384 equal terms stops at 256."""
+    """The gradient is 1 for each of 16 weights, so its norm is 4. A bf16 sum of 512 equal terms stops at 256."""
     (tmp_path / "bf16.json").write_text('{"data_types": {"grad_accum_dtype": "bf16"}}')
     for num_processes, names in ((1, ZERO), (2, ["zero1", "zero2"])):
         files = [f"scripts/deepspeed/{name}.json" for name in names]
@@ -215,12 +215,12 @@ from raft.engine.sums import LossSums
 batch = SimpleNamespace(weight=1, to=lambda device: torch.ones(16, dtype=torch.bfloat16))
 errors = []
 for file in [*sys.argv[2:], sys.argv[1]]:
-    training = TrainingConfig(gradient_accumulation_steps=384, deepspeed=file)
+    training = TrainingConfig(gradient_accumulation_steps=512, deepspeed=file)
     engine = Engine(torch.nn.Linear(16, 1, bias=False), training, total_steps=2, bf16=True)
     engine.take_step(engine.accumulate([batch] * 3, lambda model, x: LossSums(model(x).sum() * torch.nan)))
-    for count in (384, 2):
+    for count in (512, 2):
         norm = engine.train_step([batch] * count, lambda model, x: LossSums(model(x).sum().float()))["grad_norm"]
-        error = abs(norm / 4 - 1) if count == 384 else max(error, abs(norm / 4 - 1))
+        error = abs(norm / 4 - 1) if count == 512 else max(error, abs(norm / 4 - 1))
     errors.append(error)
 print(json.dumps(errors))
 """

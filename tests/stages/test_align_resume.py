@@ -173,7 +173,7 @@ for name, text in maps.items():
 subprocess.run(["mount", "--make-rprivate", "/"], check=True)
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16k", "tmpfs", disk], check=True)
 assert cli.main(["align", *flags, "--output_dir", str(run)]) == 2  # the tokenizer alone takes more
-subprocess.run(["mount", "-o", "remount,size=800k", disk], check=True)
+subprocess.run(["mount", "-o", "remount,size=600k", disk], check=True)
 ending.free_disk = free_disk
 assert cli.main(["align", *flags, "--output_dir", str(run)]) == 2
 assert not list(Path(disk).iterdir())
@@ -200,7 +200,7 @@ def test_a_run_resumes_exactly_after_a_full_disk(settings: dict[str, Any], whole
     run = disk / "run"
     start = "raft align: error: --output_dir: "
     assert errors[0] == f"{start}models and plots cannot be saved in {run} (No space left on device)."
-    assert errors[1].startswith(f"{start}got {run} with 0.8 MiB of disk space, expected at least ")
+    assert errors[1].startswith(f"{start}got {run} with 0.6 MiB of disk space, expected at least ")
     assert errors[2].startswith("raft align: error: No space left on device (")
     assert errors[2].endswith("Fix this, then continue the run with --resume.")
     assert len(errors) == 3

@@ -22,6 +22,12 @@ Align = Callable[..., Path]
 
 
 @pytest.fixture(scope="module")
+def num_layers() -> int:
+    """The responses of this model have the letters that ``choosy`` refuses."""
+    return 2
+
+
+@pytest.fixture(scope="module")
 def settings(talkative_model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """b=4, k=3, two iterations of two steps, on 9 prompts with a column of answers; 3 are held out."""
     words = " ".join(SENTENCES).split()

@@ -192,11 +192,10 @@ def test_a_value_loss_that_is_not_finite_skips_the_step_of_both(ppo: Run, monkey
     assert (written["critic/loss"], len(written["rows"])) == ("nan", 3)
 
 
-def test_a_reward_that_likes_smileys_spreads_them_and_raises_the_alarm(
-    ppo: Run, tiny_model: str, tmp_path: Path
-) -> None:
+def test_a_reward_that_likes_smileys_spreads_them_and_raises_the_alarm(ppo: Run, tmp_path: Path) -> None:
     """The policy learns: from under one response in 10 to more than one in 2."""
-    smiling = train_on_answers(tiny_model, tmp_path / "smiling", lambda i: two_words(i) + " :)" * (i % 8 == 0))
+    build_model(base := tmp_path / "base")
+    smiling = train_on_answers(str(base), tmp_path / "smiling", lambda i: two_words(i) + " :)" * (i % 8 == 0))
     (tmp_path / "rewards.py").write_text(
         "def smiles(responses, **columns):\n    return [float(':)' in text) for text in responses]\n"
     )

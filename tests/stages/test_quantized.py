@@ -105,5 +105,5 @@ def test_the_plan_has_the_smaller_weights(
         assert main(["plan", "sft", "--use_lora", *flags, *shared, "--json"]) == 0
         return int(json.loads(capsys.readouterr().out)["held"]["policy: weights"])
 
-    quantised_numbers = 2 * (2 * 32 * 32 + 2 * 32 * 16 + 3 * 32 * 64)  # q and o, k and v, the MLP
+    quantised_numbers = 2 * 32 * 32 + 2 * 32 * 16 + 3 * 32 * 64  # q and o, k and v, the MLP
     assert weights() - weights("--load_in_8bit") == 3 * quantised_numbers

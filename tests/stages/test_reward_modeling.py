@@ -42,9 +42,9 @@ WHOLE_MODEL = {"final/config.json", "final/model.safetensors"}
 HEAD = "base_model.model.score.weight"
 NUM_STEPS = 10  # two epochs over 18 pairs in steps of 4, the last step with 2
 NUM_HELD_OUT = 6
-# Llama, 32 wide, 2 layers, 64 in between, 4 heads on 2: embeddings, attention (q k v o), MLP, norms; and the head.
-PARTS = {"embeddings": 384 * 32, "attention": 2 * (2 * 32 * 32 + 2 * 32 * 16), "mlp": 2 * 3 * 32 * 64, "norms": 5 * 32}
-RANKS = 2 * (2 * (32 + 32) + 2 * (32 + 16) + 3 * (32 + 64))  # inputs and outputs of every linear layer
+# Llama, 32 wide, 1 layer, 64 in between, 4 heads on 2: embeddings, attention (q k v o), MLP, norms; and the head.
+PARTS = {"embeddings": 384 * 32, "attention": 2 * 32 * 32 + 2 * 32 * 16, "mlp": 3 * 32 * 64, "norms": 3 * 32}
+RANKS = 2 * (32 + 32) + 2 * (32 + 16) + 3 * (32 + 64)  # inputs and outputs of every linear layer
 NUM_TRAINED = {"full": sum(PARTS.values()) + 32, "adapter": 4 * RANKS + 32}
 
 

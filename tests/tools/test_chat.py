@@ -260,6 +260,7 @@ def test_the_old_answer_stays_if_regenerating_fails(monkeypatch: pytest.MonkeyPa
 
 
 FAKE = """
+import gc; gc.disable()  # for speed
 import sys
 from raft.cli import main as cli
 from raft.rollout import responder
