@@ -119,6 +119,7 @@ def make_cases(directory: Path, quick: bool) -> list[Case]:
     data = command_flags(directory)
     for command in ("align", "ppo", "online-dpo"):
         data[command] += ("--num_raft_iteration", "2" if quick else "3", "--kl_coefficient", "0.05")
+        data[command] += ("--output_max_length", "6", "--no_reward_self_test") * quick
 
     def case(command: str, kind: str, stage: int, num_processes: int) -> Case:
         name = f"{command}-{kind}-zero{stage}-{num_processes}p"

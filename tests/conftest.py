@@ -284,9 +284,21 @@ def skip_curves(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(f"raft.reports.curves.{name}", lambda directory: [])
 
 
+def skip_reports(patch: pytest.MonkeyPatch) -> None:
+    """Write no page and no model cards either."""
+    skip_curves(patch)
+    patch.setattr("raft.reports.page.page.write_page", lambda runs: None)
+    patch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
+
+
 @pytest.fixture
 def no_curves(monkeypatch):
     skip_curves(monkeypatch)
+
+
+@pytest.fixture
+def no_reports(monkeypatch):
+    skip_reports(monkeypatch)
 
 
 @pytest.fixture

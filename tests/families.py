@@ -20,7 +20,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.conftest import ROOT, SENTENCES, build_tokenizer
+import pytest
+
+from tests.conftest import ROOT, SENTENCES, build_tokenizer, skip_reports
 
 PAGE = ROOT / "docs/model_families.md"
 COMMANDS = ("sft", "reward", "align", "ppo", "dpo", "merge", "export", "chat", "compare", "plan")
@@ -154,16 +156,12 @@ def outcome(command: str, work: Path) -> str:
 
 
 def run(arguments: list[str], work: Path) -> str:
-    """Run ``raft`` in this process, without plots and pages."""
+    """Run ``raft`` in this process, without plots, pages and model cards."""
     from raft.cli import main as cli
-    from raft.reports import curves
-    from raft.reports.page import page
 
     errors = io.StringIO()
     with contextlib.ExitStack() as stack:
-        for owner, name in ((curves, "draw_align_curves"), (curves, "draw_training_curves"), (page, "write_page")):
-            stack.callback(setattr, owner, name, getattr(owner, name))
-            setattr(owner, name, lambda runs: None)
+        skip_reports(stack.enter_context(pytest.MonkeyPatch.context()))
         stack.enter_context(contextlib.redirect_stdout(io.StringIO()))
         stack.enter_context(contextlib.redirect_stderr(errors))
         stack.enter_context(mock.patch("sys.stdin", io.StringIO("Hello\n")))

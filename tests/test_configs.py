@@ -15,7 +15,7 @@ from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, Command
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl
-from tests.conftest import skip_curves
+from tests.conftest import skip_reports
 from tests.stages.test_align import samples_of
 
 PAPER = Path(__file__).parent.parent / "scripts" / "configs" / "paper_hh_llama7b.yaml"
@@ -42,8 +42,7 @@ def test_a_ppo_recipe_runs(
     path: Path, tiny_model: str, tiny_reward_model: str, prompts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With tiny models and sizes; everything else is as in the file."""
-    skip_curves(monkeypatch)
-    monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
+    skip_reports(monkeypatch)
     settings = {
         "model_name_or_path": tiny_model, "reward_model_or_path": tiny_reward_model, "dataset_path": prompts,
         "output_dir": tmp_path / "run", "raft_batch_size": 4, "num_raft_iteration": 1, "num_train_epochs": 1,

@@ -56,9 +56,10 @@ LINES = [
 @pytest.mark.parametrize("better", CHECKS)
 def test_terms_of_the_field(better: str) -> None:
     pattern, correct = CHECKS[better]
+    search = re.compile(pattern).search
     found = [
         f"{place}: {line.strip()[:120]}"
         for place, line in LINES
-        if re.search(pattern, line) and not (correct and re.search(correct, place + line))
+        if search(line) and not (correct and re.search(correct, place + line))
     ]
     assert not found, f"write {better}:\n" + "\n".join(found)

@@ -149,21 +149,21 @@ def supports_packed_attention(model: Any) -> bool:
     packed, positions = torch.tensor([[4, 5, 6, 9, 10, 7, 8], [0, 1, 2, 2, 3, 0, 1]], device=device)[:, None]
     try:
         with attention_along(model, tree):
-            logits = _outputs(model, input_ids=packed, position_ids=positions)
+            logits = _outputs(model, input_ids=packed, position_ids=positions)[0]
     except (RuntimeError, TypeError, ValueError) as error:  # the model takes no position_ids
         if is_out_of_memory(error):
             raise
         return False
-    texts = [torch.tensor([ids], device=device) for ids in ([4, 5, 6], [4, 5, 9, 10], [7, 8])]
-    first, second, third = (_outputs(model, input_ids=ids) for ids in texts)
-    return is_close(logits, torch.cat([first, second[2:], third]))
+    texts = torch.tensor([[4, 5, 6, 4], [4, 5, 9, 10], [7, 8, 4, 4]], device=device)  # no token sees the fill after it
+    first, second, third = _outputs(model, input_ids=texts)
+    return is_close(logits, torch.cat([first[:3], second[2:], third[:2]]))
 
 
 def _outputs(model: Any, **inputs: torch.Tensor) -> torch.Tensor:
-    """Logits of one row, or a classifier's hidden states: its head may be zero."""
+    """Logits, or a classifier's hidden states: its head may be zero."""
     if hasattr(model, "score"):
-        return getattr(model, model.base_model_prefix)(**inputs, use_cache=False).last_hidden_state[0]
-    return model(**inputs, use_cache=False).logits[0]
+        return getattr(model, model.base_model_prefix)(**inputs, use_cache=False).last_hidden_state
+    return model(**inputs, use_cache=False).logits
 
 
 def is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:

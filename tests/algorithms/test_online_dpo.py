@@ -17,7 +17,7 @@ from raft.cli.arguments import parse
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import flags, reward, rows_of, undrawn, weights  # noqa: F401
-from tests.conftest import skip_curves
+from tests.conftest import skip_reports
 
 ONE_STEP = {
     "algorithm": "online-dpo", "per_device_train_batch_size": 8, "lr_scheduler_type": "constant",
@@ -30,7 +30,7 @@ def runs(talkative_model: str, prompts: str, reward: Path, tmp_path_factory: pyt
     """Two iterations with each kind of reference policy, by how often it is updated."""
     root = tmp_path_factory.mktemp("online-dpo")
     with pytest.MonkeyPatch.context() as patch:
-        skip_curves(patch)
+        skip_reports(patch)
         for every in (0, 1, 2):
             command = ONE_STEP | {"update_reference_every_n_iterations": every}
             assert cli.main(flags(talkative_model, prompts, reward, root / str(every), **command)) == 0

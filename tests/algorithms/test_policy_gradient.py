@@ -33,7 +33,7 @@ from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.scoring import without_kl_differences
 from raft.rewards.config import RewardConfig
 from raft.runs.files import read_jsonl
-from tests.conftest import run_raft, skip_curves
+from tests.conftest import run_raft, skip_reports
 
 REWARD = """
 def vowels(prompts, responses, **columns):
@@ -78,7 +78,7 @@ def weights(run: Path) -> dict[str, torch.Tensor]:
 
 @pytest.fixture(autouse=True)
 def undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    skip_curves(monkeypatch)
+    skip_reports(monkeypatch)
 
 
 # ---------------------------------------------------------------- ratios and identities

@@ -93,17 +93,17 @@ distributed.shutdown()
 
 
 @pytest.mark.parametrize(
-    ("width", "num_layers", "num_tokens", "allowance"),
+    ("width", "depth", "num_tokens", "allowance"),
     [(512, 10, 2_000, 40 << 20), pytest.param(1024, 18, 8_000, 64 << 20, marks=pytest.mark.long)],
     ids=["43M", "310M"],
 )
-def test_no_rank_holds_a_full_model(width, num_layers, num_tokens, allowance, tmp_path: Path, tiny_model: str) -> None:
+def test_no_rank_holds_a_full_model(width, depth, num_tokens, allowance, tmp_path: Path, tiny_model: str) -> None:
     """The allowance above a share and a layer is for buffers, and the share of a head that is tied after loading."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
     tokenizer = build_tokenizer(tmp_path / "model")
     config = LlamaConfig(
-        vocab_size=num_tokens, hidden_size=width, intermediate_size=4 * width, num_hidden_layers=num_layers,
+        vocab_size=num_tokens, hidden_size=width, intermediate_size=4 * width, num_hidden_layers=depth,
         num_attention_heads=8, max_position_embeddings=64, tie_word_embeddings=True,
         eos_token_id=tokenizer.eos_token_id,
     )  # fmt: skip

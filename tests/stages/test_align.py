@@ -76,7 +76,10 @@ def align(flags: Flags, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Alig
     """Run ``raft align`` in this process, later flags overriding earlier ones; gives the run directory."""
     skip_curves(monkeypatch)
 
-    def run(name: str = "run", *more: str, code: int = 0, **settings: object) -> Path:
+    def run(name: str = "run", *more: str, code: int = 0, reports: bool = False, **settings: object) -> Path:
+        if not reports:
+            monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
+            monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
         arguments = overriding(flags, [*command_line(**settings), *more])
         assert cli.main(["align", *arguments, "--output_dir", str(tmp_path / name)]) == code
         return tmp_path / name
@@ -639,7 +642,9 @@ def test_evaluation_every_n_iterations_and_the_best_policy(align: Align, monkeyp
         }
 
     monkeypatch.setattr("raft.onpolicy.run.held_out_metrics", metrics)
-    run = align(num_raft_iteration=5, eval_every_n_iterations=3, save_every_n_iterations=2, save_total_limit=2)
+    run = align(
+        reports=True, num_raft_iteration=5, eval_every_n_iterations=3, save_every_n_iterations=2, save_total_limit=2
+    )
     assert sorted(path.name for path in (run / "held_out").iterdir()) == ["0000.jsonl", "0003.jsonl", "0005.jsonl"]
     assert sorted(path.name for path in (run / "checkpoints").iterdir()) == ["000004", "000005"], (
         "the last iteration too"
@@ -667,7 +672,7 @@ def test_limits_of_the_best_policy_and_early_stopping(
     monkeypatch.setattr("raft.onpolicy.run.held_out_metrics", metrics)
     monkeypatch.setattr("raft.stages.onpolicy.summarize", lambda run, progress, group_by: progress)
     monkeypatch.setattr("raft.stages.onpolicy.write_before_after", lambda run, summary: None)
-    monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name: None)
+    monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
     settings = {"num_raft_iteration": 6, "best_min_distinct_2": 0.8, "early_stopping": "level"}
     run = align(**settings)
     reason = "the held-out reward has plateaued: no improvement in 3 evaluations since iteration 1 (1.000)"
@@ -781,11 +786,12 @@ def test_bf16_lora_and_gradient_checkpointing(align: Align) -> None:
 
 RANKS = """
 import json, sys
-import raft.reports.curves
+import pytest
 from raft.cli import main as cli
 from raft.core import distributed
+from tests.conftest import skip_reports
 
-raft.reports.curves.draw_align_curves = lambda directory: None
+skip_reports(pytest.MonkeyPatch())
 take = distributed.take_chunks
 for name, arguments in json.loads(sys.argv[1]).items():
     # A counter counts once in a run; here are several runs in one process group.
@@ -806,7 +812,7 @@ def test_zero_stages_ranks_and_lora(align: Align, flags: Flags, tmp_path: Path, 
             3: ["--deepspeed", "scripts/deepspeed/zero3.json"],
         }.items()
     }
-    settings = {"kl_coefficient": 0.1, "output_max_length": 6, "eval_every_n_iterations": 0}
+    settings = {"kl_coefficient": 0.1, "output_max_length": 4, "eval_every_n_iterations": 0}
     arguments = {
         name: [
             *overriding(flags, command_line(per_device_train_batch_size=1, **settings)),

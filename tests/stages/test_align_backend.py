@@ -9,7 +9,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
-from tests.conftest import run_ranks, skip_curves
+from tests.conftest import run_ranks, skip_reports
 from tests.rollout import fake_vllm
 from tests.stages.test_align import command_line
 
@@ -39,7 +39,7 @@ def test_vllm_samples_from_a_sharded_policy_with_adapters(
             started.append(self)
 
     monkeypatch.setattr(fake_vllm, "LLM", Recorded)
-    skip_curves(monkeypatch)
+    skip_reports(monkeypatch)
     flags = command_line(
         model_name_or_path=talkative_model,
         reward_model_or_path=tiny_reward_model,

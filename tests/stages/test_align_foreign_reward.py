@@ -11,7 +11,7 @@ from transformers import LlamaConfig, LlamaForSequenceClassification, PreTrained
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
-from tests.conftest import skip_curves
+from tests.conftest import skip_reports
 
 TEMPLATE = (
     "{{ bos_token }}{% for m in messages %}<{{ m['role'] }}> {{ m['content'] }}</s>{% endfor %}"
@@ -58,7 +58,7 @@ def test_scores_match_the_reward_model_on_its_own(
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    skip_curves(monkeypatch)
+    skip_reports(monkeypatch)
     flags = {
         "model_name_or_path": talkative_model,
         "reward_model_or_path": foreign,

@@ -19,7 +19,7 @@ from raft.data.templates import ConversationTemplate
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.policy_metrics import load_reference_texts, spread_evenly
 from raft.runs.files import read_jsonl
-from tests.conftest import skip_curves
+from tests.conftest import skip_reports
 
 Rows = list[dict[str, Any]]
 
@@ -33,7 +33,7 @@ def align(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Any:
     """Run small iterations in this process; returns the run directory."""
-    skip_curves(monkeypatch)
+    skip_reports(monkeypatch)
     settings: dict[str, object] = {
         "model_name_or_path": talkative_model, "reward_model_or_path": tiny_reward_model, "dataset_path": prompts,
         "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4,

@@ -15,7 +15,7 @@ from raft.cli import main as cli
 from raft.rewards import http_client
 from raft.rollout.backend import NativeBackend
 from raft.runs.files import read_jsonl
-from tests.conftest import skip_curves
+from tests.conftest import skip_reports
 from tests.rewards.sources import Answer, Gone, by_length, server, slowly
 
 Told = tuple[int, str]  # exit code and stderr
@@ -75,8 +75,7 @@ def runs(
         "per_device_train_batch_size": 2, "num_train_epochs": 1, "learning_rate": 3e-3,
         "eval_every_n_iterations": 0, "dtype": "fp32",
     }  # fmt: skip
-    skip_curves(monkeypatch)
-    monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
+    skip_reports(monkeypatch)
     monkeypatch.setattr(http_client, "FIRST_PAUSE", 0.01)
     runs = Runs([text for name, value in settings.items() for text in (f"--{name}", str(value))], capsys)
     draw = NativeBackend.generate

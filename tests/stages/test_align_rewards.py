@@ -13,7 +13,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
-from tests.conftest import SENTENCES, run_raft, skip_curves
+from tests.conftest import SENTENCES, run_raft, skip_reports
 from tests.rewards import sources
 from tests.rewards.sources import by_length, server
 
@@ -49,7 +49,7 @@ def settings(talkative_model: str, tmp_path_factory: pytest.TempPathFactory) -> 
 @pytest.fixture
 def align(settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Align:
     """Run ``raft align`` in this process; returns the run directory."""
-    skip_curves(monkeypatch)
+    skip_reports(monkeypatch)
 
     def run(*more: str, code: int = 0, name: str = "run", **changes: Any) -> Path:
         values = settings | changes | {"output_dir": tmp_path / name}

@@ -12,7 +12,7 @@ import pytest
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
 from tests.adapters import build_adapter
-from tests.conftest import run_ranks, skip_curves
+from tests.conftest import run_ranks, skip_reports
 from tests.stages.test_align import RANKS, assert_same_files, assert_same_run, command_line, samples_of
 
 Run = Callable[..., Path]
@@ -51,7 +51,7 @@ def align(flags: list[str], tmp_path_factory: pytest.TempPathFactory) -> Run:
 
     def run(name: str, *more: str, code: int = 0) -> Path:
         with pytest.MonkeyPatch.context() as patch:
-            skip_curves(patch)
+            skip_reports(patch)
             size = command_line(per_device_train_batch_size=2) if "--per_device_train_batch_size" not in more else []
             assert cli.main(["align", *flags, *size, *more, "--output_dir", str(directory / name)]) == code
         return directory / name

@@ -68,6 +68,7 @@ def test_weights_are_not_read_back_with_or_without_room_for_a_copy(memory, monke
 def test_two_ranks():
     for name, flags in (("plain", "3"), ("run", f"2 {BESIDE}"), ("run", f"3 {BESIDE} --resume")):
         line = f"{ALIGN} --deepspeed raft:zero2 --pool_iterations 2 --output_dir {name} --num_raft_iteration {flags}"
+        line += " --kl_num_responses 0"
         own = ("tiny", "prompts.", "r.py", name)
         run_raft(*(Path.cwd() / word if word.startswith(own) else word for word in line.split()), num_processes=2)
     assert_same("run/final", "plain/final")

@@ -22,7 +22,7 @@ from tests.conftest import run_raft, run_ranks
 from tests.rollout import fake_vllm
 from tests.stages.test_rejection_sampling import ALIGN, assert_same, work  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("no_curves")
+pytestmark = pytest.mark.usefixtures("no_reports")
 
 
 def raft(line):
@@ -30,7 +30,7 @@ def raft(line):
 
 
 def align(flags, iterations=1, out="run"):
-    raft(f"{ALIGN} --num_raft_iteration {iterations} --output_dir {out} {flags}")
+    raft(f"{ALIGN} --num_raft_iteration {iterations} --kl_num_responses 0 --output_dir {out} {flags}")
 
 
 def test_a_run_that_cannot_train_is_refused_with_flags_that_fit(monkeypatch, capsys):
@@ -62,7 +62,8 @@ def test_many_prompts_on_one_rank_and_on_two(tiny_reward_model, capsys):
     printed = capsys.readouterr().out
     assert "evaluating the first 512 of 600" in printed
     assert "4 of 600 in all; to use all, set --num_raft_iteration 150" in printed
-    words, own = f"{ALIGN} {flags} --num_raft_iteration 1 --output_dir two".split(), ("tiny", "prompts.", "r.py", "two")
+    words = f"{ALIGN} {flags} --num_raft_iteration 1 --kl_num_responses 0 --output_dir two".split()
+    own = ("tiny", "prompts.", "r.py", "two")
     run_raft(*(Path.cwd() / word if word.startswith(own) else word for word in words), num_processes=2)
     one, two = (read_jsonl(Path(name, "held_out/0000.jsonl")) for name in ("run", "two"))
     assert len(one) == 512

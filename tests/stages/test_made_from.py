@@ -18,7 +18,7 @@ from raft.rewards.loading import load_rewards
 from raft.runs.files import read_jsonl
 from raft.runs.provenance import digest_of_file
 from tests.adapters import build_adapter
-from tests.conftest import SENTENCES, skip_curves
+from tests.conftest import SENTENCES, skip_reports
 from tests.rewards.sources import server
 
 REWARD = "def reward(responses, **columns):\n    return [float(len(text)) for text in responses]\n"
@@ -46,8 +46,7 @@ def edit_contract(model: Path) -> None:
 
 @pytest.fixture
 def quiet(monkeypatch: pytest.MonkeyPatch) -> None:
-    skip_curves(monkeypatch)
-    monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
+    skip_reports(monkeypatch)
 
 
 def start(command: str, settings: dict[str, Any], *more: str) -> int:
@@ -81,8 +80,7 @@ def began(
         "dtype": "fp32", "reward_dtype": "fp32", "output_dir": "run", "resume": "auto", "reward_self_test": "false",
     }  # fmt: skip
     with pytest.MonkeyPatch.context() as patched:
-        skip_curves(patched)
-        patched.setattr("raft.reports.page.page.write_page", lambda runs: None)
+        skip_reports(patched)
         patched.chdir(place)
         assert start("align", settings) == 0
     return place, settings | {"num_raft_iteration": 2}

@@ -26,7 +26,7 @@ from raft.rewards.config import RewardConfig
 from raft.rollout.backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.adapters import build_adapter
-from tests.conftest import build_model, skip_curves, train_on_answers, two_words
+from tests.conftest import build_model, skip_reports, train_on_answers, two_words
 from tests.stages.test_align import samples_of
 from tests.stages.test_align_resume import _die, counted
 
@@ -61,8 +61,7 @@ def ppo(
         given = {flag: value for flag, value in (settings | changes).items() if value is not None}
         flags = [text for flag, value in given.items() for text in (f"--{flag}", str(value))]
         with pytest.MonkeyPatch.context() as patch:
-            skip_curves(patch)
-            patch.setattr("raft.reports.page.page.write_page", lambda runs: None)
+            skip_reports(patch)
             assert cli.main(["ppo", *flags, *more, "--output_dir", str(directory / name / "run")]) == code
         return directory / name / "run"
 

@@ -10,7 +10,7 @@ import pytest
 
 from raft.cli.main import main
 from raft.runs.files import read_jsonl
-from tests.conftest import skip_curves
+from tests.conftest import skip_reports
 from tests.stages.test_align import command_line, samples_of
 
 Flags = list[str]
@@ -45,7 +45,7 @@ def align(bits: str, reward: Path, tiny_model: str, prompts: str) -> Callable[..
 
     def run(directory: Path, *more: str) -> Path:
         with pytest.MonkeyPatch.context() as patch:
-            skip_curves(patch)
+            skip_reports(patch)
             assert main(["align", bits, *flags, *more, "--output_dir", str(directory)]) == 0
         return directory
 

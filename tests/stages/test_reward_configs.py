@@ -9,7 +9,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
-from tests.conftest import skip_curves
+from tests.conftest import skip_reports
 from tests.rewards.sources import server
 
 
@@ -20,8 +20,7 @@ def test_example_config_runs(
     name: str, package: str, talkative_model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip(package)
-    skip_curves(monkeypatch)
-    monkeypatch.setattr("raft.reports.page.page.write_page", lambda runs: None)
+    skip_reports(monkeypatch)
     settings = {
         "config": f"raft:{name}", "model_name_or_path": talkative_model, "output_dir": tmp_path / "run",
         "num_raft_iteration": 1, "raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 4,

@@ -18,7 +18,7 @@ from transformers import (
 )
 
 from raft.cli import main as cli
-from tests.conftest import NEWER_TRANSFORMERS, SENTENCES, build_tokenizer, run_raft, skip_curves
+from tests.conftest import NEWER_TRANSFORMERS, SENTENCES, build_tokenizer, run_raft, skip_reports
 from tests.stages.runs import read_metrics
 
 NOT_PACKED = "packing disabled"
@@ -70,7 +70,7 @@ def flags(model: str, data: Path) -> list[object]:
 
 @pytest.fixture(autouse=True)
 def _undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    skip_curves(monkeypatch)
+    skip_reports(monkeypatch)
 
 
 def run_here(*command: object, code: int = 0) -> None:
