@@ -162,10 +162,8 @@ def cast(model: Any, dtype: torch.dtype) -> Any:
 @contextmanager
 def moved_to(model: nn.Module, device: torch.device) -> Iterator[None]:
     """Run a frozen model on a device. Afterwards its weights are where they were, without being copied back."""
-    if (home := next(model.parameters()).device) == device:
-        yield
-        return
     weights = [(parameter, parameter.data) for parameter in model.parameters()]
+    home = weights[0][1].device
     model.to(device)
     try:
         yield

@@ -56,7 +56,7 @@ class RunReporter:
     """The drift watch, curves, summary, model cards and page of a run."""
 
     def __init__(self, directory: RunDirectory, config: OnPolicyConfig) -> None:
-        self.directory, self.group_by = directory, config.held_out.group_by or "harmful"
+        self.directory, self.config = directory, config
         self.drift_watch = RunDriftDetector(directory, config.drift)
         self.next_plot_time = 0.0
 
@@ -86,7 +86,7 @@ class RunReporter:
 
         self.draw()
         path = self.directory.path
-        summary = summarize(path, progress, self.group_by)
+        summary = summarize(path, progress, self.config.held_out.group_by or "harmful")
         self.directory.write_json("summary.json", summary)
         write_before_after(path, summary)
         for name in ("final", "best"):
