@@ -34,6 +34,7 @@ from raft.models.sharding import layer_by_layer
 from raft.rollout.compatibility import check_tokenizer_matches_model
 from raft.rollout.kl import sampled_kl
 from raft.runs import provenance
+from raft.runs.files import naming
 from raft.runs.journal import Journal, use_journal
 from raft.stages.common import finish_run, open_run
 from raft.stages.dpo_config import DPOConfig
@@ -65,7 +66,7 @@ def main(config: DPOConfig) -> Path:
     trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe)
     trainer.claim(run, config, engine, tokenizer)
     journal = Journal(run.path / "journal")
-    with use_journal(journal):
+    with use_journal(journal), naming(journal.directory):
         trainer = with_reference(trainer, config, engine, run.inputs)
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import inspect
 import json
 import math
@@ -153,6 +154,15 @@ def test_a_run_leaves_exactly_these_files(full: Path, on_two: Path, others: Path
     undrawn = {"plots/preferences.png"}  # run_many draws nothing
     assert files(on_two / "zero3") == (OF_A_RUN | TOKENIZER | WHOLE_MODEL) - undrawn
     assert files(others / "lora") == (OF_A_RUN | TOKENIZER | ADAPTER) - undrawn
+
+
+def test_a_full_disk_names_the_journal(flags, tmp_path, monkeypatch, capsys):
+    def full(*arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("raft.runs.journal.Journal.write", full)
+    assert cli.main([*map(str, flags), "--output_dir", str(tmp_path / "run")]) == 2
+    assert f"No space left on device ({tmp_path}/run/journal)" in capsys.readouterr().err
 
 
 def test_metrics_are_written_for_every_step_and_evaluation(full: Path) -> None:
