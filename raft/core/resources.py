@@ -90,7 +90,7 @@ def named(value: Any) -> Any:
     """Undo :func:`located`."""
     if isinstance(value, list):
         return [named(item) for item in value]
-    if not isinstance(value, str) or not any(file in value for file in FILES.values()):
+    if not isinstance(value, str):
         return value
-    names = {_path(PREFIX + name, PREFIX): PREFIX + name for name in FILES}
+    names = {_path(PREFIX + name, PREFIX): PREFIX + name for name, file in FILES.items() if file in value}
     return ",".join(names.get(part, part) for part in value.split(","))

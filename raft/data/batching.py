@@ -114,26 +114,29 @@ def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
     first = [0 if packed else row.loss_mask.index(True) if any(row.loss_mask) else 0 for row in rows]
     start = max(first)
     length = start + max(len(row.tokens) - f for row, f in zip(rows, first, strict=True))
-    input_ids = torch.full((len(rows), length), pad_token_id)
-    mask, positions = torch.zeros_like(input_ids), torch.zeros_like(input_ids)
-    labels = torch.full_like(input_ids, IGNORED)
-    values = {name: torch.zeros(len(rows), length) for name in rows[0].values}
-    for i, (row, f) in enumerate(zip(rows, first, strict=True)):
-        here = slice(start - f, start - f + len(row.tokens))
-        tokens = torch.tensor(row.tokens)
-        place = torch.tensor(row.positions) if row.positions is not None else torch.arange(len(tokens))
-        input_ids[i, here], mask[i, here], positions[i, here] = tokens, 1, place
-        labels[i, here] = torch.where(torch.tensor(row.loss_mask) & (place > 0), tokens, IGNORED)
-        assert row.values.keys() == values.keys(), f"rows of a batch have {[*values]} and {[*row.values]} per token"
-        for name, value in row.values.items():
-            values[name][i, here] = torch.tensor(value, dtype=torch.float32)
+    places = [slice(start - f, start - f + len(row.tokens)) for row, f in zip(rows, first, strict=True)]
+    names = rows[0].values.keys()
+    for row in rows:
+        assert row.values.keys() == names, f"rows of a batch have {[*names]} and {[*row.values]} per token"
+
+    def stacked(sequences: Iterable[Sequence[float]], padding: int = 0, dtype: type = np.int64) -> torch.Tensor:
+        table: np.ndarray = np.full((len(rows), length), padding, dtype)  # numpy copies lists faster than torch
+        for line, place, sequence in zip(table, places, sequences, strict=True):
+            line[place] = sequence
+        return torch.from_numpy(table)
+
+    input_ids = stacked((row.tokens for row in rows), pad_token_id)
+    mask = stacked([1] * len(row.tokens) for row in rows)
+    positions = stacked(row.positions or range(len(row.tokens)) for row in rows)
+    labels = torch.where(stacked((row.loss_mask for row in rows), dtype=bool) & (positions > 0), input_ids, IGNORED)
+    values = {name: stacked((row.values[name] for row in rows), dtype=np.float32) for name in names}
     num_targets = (labels != IGNORED).sum(1).tolist()
     columns = (labels[:, 1:] != IGNORED).any(0).nonzero().flatten()
     if not len(columns):
         columns = torch.zeros(1, dtype=torch.long)
     weight = sum(num if row.weight is None else row.weight for row, num in zip(rows, num_targets, strict=True))
     owners = torch.arange(len(rows))[:, None].expand_as(labels)
-    ends = torch.tensor([(i, start - first[i] + len(row.tokens) - 1) for i, row in enumerate(rows)]).T
+    ends = torch.tensor([(i, place.stop - 1) for i, place in enumerate(places)]).T
     return Batch(input_ids, None if packed else mask, positions, labels, columns, weight, None, values, owners, ends)
 
 

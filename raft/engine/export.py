@@ -135,6 +135,7 @@ def _write(
     if hasattr(model, "peft_config"):
         trained = model.active_adapter  # there may be frozen ones: see raft.models.shared_base
         model.peft_config[trained].base_model_name_or_path = base_model
+        (directory / "README.md").write_text("---\nlibrary_name: peft\n---\n")  # instead of peft's empty form
         model.save_pretrained(directory, selected_adapters=[trained], save_embedding_layers=False)
         original = getattr(model, "raft_original_fingerprint", None)
         write_base_record(directory, model.raft_base_fingerprint, model.raft_base_bits, original)

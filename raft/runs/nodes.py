@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Callable, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -71,6 +72,7 @@ def _other_setting(flag: str, expected: Any, actual: Any, where: str) -> str:
     return f"--{flag}: {where} got {actual}, rank 0 got {expected}. Run the same command on all nodes."
 
 
+@cache
 def _digest_of_code() -> str:
     digest, root = xxhash.xxh3_64(), Path(raft.__file__).parent
     for path in sorted(root.rglob("*.py")):
