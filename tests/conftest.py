@@ -25,6 +25,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads do not speed up tiny mo
 
 from tests.balance import pytest_collection_modifyitems as pytest_collection_modifyitems
 from tests.balance import pytest_xdist_make_scheduler as pytest_xdist_make_scheduler
+from tests.documented import NO_CURVES
 from tests.processes import ROOT as ROOT  # after the environment is set, since forked processes inherit it
 from tests.processes import run_forked, spare_time
 
@@ -282,6 +283,7 @@ def skip_curves(patch: pytest.MonkeyPatch) -> None:
     """Draw no curves: they take longer than a tiny run, and have their own tests."""
     for name in ("draw_align_curves", "draw_training_curves"):
         patch.setattr(f"raft.reports.curves.{name}", lambda directory: [])
+    patch.setattr("tests.processes.PRELUDE", NO_CURVES)
 
 
 def skip_reports(patch: pytest.MonkeyPatch) -> None:

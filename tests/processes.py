@@ -27,6 +27,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 GRACE = 15.0  # seconds for the other ranks to end after one has failed
+PRELUDE = ""  # Python code that the ranks of run_forked run first; fixtures set it
 
 _forkserver = multiprocessing.get_context("forkserver")
 _forkserver.set_forkserver_preload(["tests.preload"])
@@ -175,7 +176,7 @@ def run_forked(
     Returns:
         Rank 0's standard output, all ranks' standard error, and the exit code of the first rank that failed.
     """
-    forked = Forked(program, arguments, num_processes=num_processes)
+    forked = Forked(program, arguments, num_processes=num_processes, before=PRELUDE)
     try:
         code = forked.wait(timeout)
         output, errors = forked.printed()
@@ -198,6 +199,8 @@ def spare_time() -> None:
     curves.save = lambda figure, path: write_text(path, str([one.get_xydata() for x in figure.axes for one in x.lines]))
     if nvtx := sys.modules.get("deepspeed.utils.nvtx"):  # marks for a GPU's profiler, around every hook of ZeRO-3
         nvtx.enable_nvtx = False
+    if configs := sys.modules.get("transformers.configuration_utils"):  # every load formats it for a hidden log line
+        configs.PreTrainedConfig.__repr__ = lambda config: type(config).__name__
     os.fsync = os.fstat  # type: ignore[assignment]  # which also fails for a closed file
     gc.freeze()
     gc.set_threshold(50_000)

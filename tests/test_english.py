@@ -45,10 +45,11 @@ def files() -> Iterator[Path]:
     yield ROOT / "README.md"
 
 
+NAMES = {path: str(path.relative_to(ROOT)) for path in files() if path != Path(__file__)}
 LINES = [
-    (f"{path.relative_to(ROOT)}:{number}", line)
-    for path in files()
-    if path != Path(__file__) and not path.is_relative_to(ROOT / "tests/releases")
+    (f"{name}:{number}", line)
+    for path, name in NAMES.items()
+    if not name.startswith("tests/releases/")
     for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
 ]
 

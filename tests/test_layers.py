@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -28,10 +29,17 @@ def modules_of(root: Path) -> dict[str, Path]:
 MODULES = modules_of(ROOT)
 
 
+@cache
+def references_in(file: Path) -> list[ast.AST]:
+    """The imports and attributes in a file."""
+    nodes = ast.walk(ast.parse(file.read_text(encoding="utf-8")))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom | ast.Attribute)]
+
+
 def imports_of(file: Path, modules: dict[str, Path]) -> set[str]:
     """Modules that a file imports: at its top, within functions, for type checking, or as attributes of a package."""
     found: set[str] = set()
-    for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+    for node in references_in(file):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module:

@@ -25,6 +25,7 @@ def test_the_arithmetic_task(tiny_model: str, tmp_path: Path, monkeypatch: pytes
     rows = [{"prompt": f"Bread needs {i} + 1 =", "answer": answer} for i, answer in enumerate(answers)]
     (folder / "held_out.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("lm_eval.evaluator.add_env_info", lambda results: None)  # it runs pip
 
     from lm_eval.tasks import TaskManager
 

@@ -49,6 +49,8 @@ sys.exit(code)
 FORKING = """
 import tests.processes, torch.distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler as handler
 handler.Popen = tests.processes.ForkedChild
+import inspect
+inspect.getmodule = lambda *_: None  # for the caller's name in each event, torchrun would search all preloaded modules
 """
 
 

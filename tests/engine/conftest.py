@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,11 @@ from tests.engine.scenarios import launch
 
 @pytest.fixture(scope="session")
 def tiny_model(made_once) -> str:
-    """The tiny model of two layers, for fixtures that outlive a file."""
-    return made_once("2/tiny", build_model)
+    """The tiny model of one layer, for fixtures that outlive a file.
+
+    With this seed no gradient is as small as Adam's epsilon, where rounding errors would be amplified.
+    """
+    return made_once("engine", partial(build_model, num_layers=1, seed=2))
 
 
 @pytest.fixture(scope="session")

@@ -316,6 +316,7 @@ def main() -> None:
     """Run the cases in the JSON file given as the first argument; rank 0 writes the results."""
     warnings.simplefilter("ignore")
     logging.disable(logging.WARNING)
+    torch.set_printoptions(threshold=1, edgeitems=1)  # ZeRO-3 formats all weights for a hidden log line
     from raft.core import distributed
 
     spec = json.loads(Path(sys.argv[1]).read_text())

@@ -199,7 +199,7 @@ def test_checkpoints_of_adapters_exclude_the_frozen_weights(results: Results, en
     saved = torch.load(file, weights_only=True)["module"]
     # DeepSpeed excludes parameters by name, and misses the second name of tied weights.
     others = [name for name in saved if "lora_" not in name and "lm_head" not in name]
-    assert len(saved) > 20
+    assert len(saved) >= 14
     assert others == []
 
 

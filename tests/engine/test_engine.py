@@ -201,7 +201,7 @@ def test_lora_does_not_depend_on_stage_accumulation_and_ranks(results: Results, 
     assert_same_metrics(mine, expected, RELATIVE)
     assert_same_weights(mine, expected)
     assert all("lora_" in weight for weight in mine["weights"])
-    assert mine["metrics"][1]["loss"] != pytest.approx(expected["metrics"][0]["loss"], rel=1e-2)  # it does train
+    assert all(weight.abs().max() > LEARNING_RATE for weight in mine["weights"].values())  # B starts at 0
 
 
 @pytest.mark.parametrize("name", [case.name for case in CHECKPOINTING])

@@ -121,7 +121,7 @@ def test_files_of_an_adapter(
     }
     saved = load_file(directory / "adapter_model.safetensors")
     weights = results[world_size][name]["weights"]
-    assert len(saved) == len(weights) == 28  # A and B of seven linear layers in two blocks
+    assert len(saved) == len(weights) == 14  # A and B of seven linear layers
     for weight, value in weights.items():
         stored = saved[weight.replace(".default", "")]
         assert stored.numel() > 0

@@ -33,7 +33,8 @@ def runs(tiny_model, tmp_path_factory):
     root = tmp_path_factory.mktemp("small")
     shutil.copytree(tiny_model, root / "base")
     torch.manual_seed(0)
-    config = AutoConfig.from_pretrained(tiny_model, hidden_size=128, intermediate_size=256, initializer_range=0.1)
+    sizes = {"hidden_size": 128, "intermediate_size": 256, "initializer_range": 0.1}
+    config = AutoConfig.from_pretrained(tiny_model, num_hidden_layers=2, **sizes)
     AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(root / "base")
     (root / "text.jsonl").write_text(2 * (json.dumps({"text": TEXT}) + "\n"))
 

@@ -124,11 +124,11 @@ def test_deepspeed_chat_reads_an_opt_before_its_padding():
     assert score("rm") == pytest.approx(expected, abs=1e-4)
 
 
-def test_ppo_runs_and_resumes_with_a_value_head_under_zero3(tmp_path):
+def test_ppo_runs_and_resumes_with_a_value_head_under_zero3(tmp_path, no_curves):
     write_reward_model("deepspeed-chat")
     flags = ["--model_name_or_path", tmp_path / "tiny", "--reward_model_or_path", tmp_path / "rm", "--resume", "auto"]
     flags += ["--output_dir", tmp_path / "run[v1]", "--deepspeed", "raft:zero3", "--raft_batch_size", 2]
-    flags += ["--output_max_length", 3, "--num_eval_prompts", 2, "--perplexity_num_texts", 0]
+    flags += ["--output_max_length", 3, "--num_eval_prompts", 2, "--perplexity_num_texts", 0, "--num_train_epochs", 1]
     run_raft("ppo", *flags, "--num_raft_iteration", 1)
     run_raft("ppo", *flags, "--num_raft_iteration", 2)
     assert json.loads(Path("run[v1]/summary.json").read_text())["num_iterations"] == 2

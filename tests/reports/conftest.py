@@ -57,15 +57,13 @@ class Screen:
 
     def open(self, page: Path | str, *, width: int = 1400, height: int = 900, dark: bool = False) -> None:
         """Load a file or address with a window size and colour scheme, and wait until it is ready."""
-        from selenium.webdriver.support.ui import WebDriverWait
-
         self.driver.get_log("browser")
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
         self.driver.get(page if isinstance(page, str) else page.resolve().as_uri())
-        WebDriverWait(self.driver, 60).until(lambda _: self.js("return document.documentElement.dataset.ready"))
+        self.wait(lambda: self.js("return document.documentElement.dataset.ready"), 60)
 
     def js(self, script: str, *arguments: Any) -> Any:
         """Run a script in the page and return its result."""
@@ -112,11 +110,11 @@ class Screen:
         field = next(one for one in self.all("#samples label.field") if one.text.startswith(label))
         Select(field.find_element("css selector", "select")).select_by_visible_text(option)
 
-    def wait(self, condition: Any) -> None:
-        """Wait for a condition for at most ten seconds."""
+    def wait(self, condition: Any, seconds: float = 10) -> None:
+        """Wait for a condition."""
         from selenium.webdriver.support.ui import WebDriverWait
 
-        WebDriverWait(self.driver, 10).until(lambda _: condition())
+        WebDriverWait(self.driver, seconds, poll_frequency=0.05).until(lambda _: condition())
 
     def complaints(self) -> list[str]:
         """Return the messages of the console: errors and violations of the content security policy."""

@@ -449,7 +449,7 @@ def test_all_controls_are_reachable_by_keyboard(screen: Screen, page: Callable[.
 def test_a_served_page_reloads_when_the_run_continues(screen: Screen, tmp_path: Path) -> None:
     run = write_align_run(tmp_path / "run", num_iterations=1, texts=HOSTILE, finished=False)
     server = Server(0, LivePage([str(run)]))
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     screen.open(f"http://127.0.0.1:{server.server_port}/")
     assert screen.driver.title == "run · RAFT report"
     assert "It follows the run" in screen.text("#footer")

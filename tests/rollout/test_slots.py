@@ -20,6 +20,7 @@ from tests.rollout import fake_vllm
 
 PROMPTS = [[*range(10 + i % 3, 14 + i)] for i in range(14)]
 SAMPLING = SamplingParams(max_tokens=30, max_tokens_from=1)
+SHORT = replace(SAMPLING, max_tokens=6)
 
 
 @pytest.fixture
@@ -93,9 +94,9 @@ def test_a_size_that_ran_out_of_memory_is_not_tried_again(backend, model, may_st
         if len(inputs[0]) > 4:
             raise torch.OutOfMemoryError
 
-    expected = sample(backend, model)
+    expected = sample(backend, model, SHORT)
     model.model.embed_tokens.register_forward_pre_hook(limit)
-    assert [sample(backend, model, may_stream=may_stream) for _ in range(2)] == [expected] * 2
+    assert [sample(backend, model, SHORT, may_stream) for _ in range(2)] == [expected] * 2
     assert capsys.readouterr().err.count("out of memory") == 1
 
 
@@ -107,5 +108,5 @@ def test_no_kv_cache_outlives_its_rollout(backend, model, may_stream, dtype):
 
     gc.collect()
     before = caches()
-    sample(backend, model.to(dtype), may_stream=may_stream)  # training follows at once, without a collection
+    sample(backend, model.to(dtype), SHORT, may_stream)  # training follows at once, without a collection
     assert caches() <= before

@@ -14,6 +14,8 @@ from raft.runs.files import read_jsonl
 from tests.conftest import run_raft
 from tests.stages.test_rejection_sampling import ALIGN, align, assert_same, work  # noqa: F401
 
+pytestmark = pytest.mark.usefixtures("no_curves")
+
 BESIDE = "--write_in_background true"
 
 

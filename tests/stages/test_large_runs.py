@@ -30,7 +30,8 @@ def raft(line):
 
 
 def align(flags, iterations=1, out="run"):
-    raft(f"{ALIGN} --num_raft_iteration {iterations} --kl_num_responses 0 --output_dir {out} {flags}")
+    small = "--kl_num_responses 0 --output_max_length 5"
+    raft(f"{ALIGN} {small} --num_raft_iteration {iterations} --output_dir {out} {flags}")
 
 
 def test_a_run_that_cannot_train_is_refused_with_flags_that_fit(monkeypatch, capsys):
@@ -57,7 +58,8 @@ def test_a_resumed_run_takes_flags_that_save_memory(dtype, capsys):
 
 def test_many_prompts_on_one_rank_and_on_two(tiny_reward_model, capsys):
     write_jsonl(Path("prompts.jsonl"), ({"prompt": f"Say {i}", "prompt_id": i} for i in range(600)))
-    flags = f"--output_max_length 2 --inference_batch_size_per_device 64 --judge {tiny_reward_model}"
+    flags = f"--output_max_length 2 --inference_batch_size_per_device 128 --judge {tiny_reward_model}"
+    flags += " --reward_batch_size 128"
     align(flags)
     printed = capsys.readouterr().out
     assert "evaluating the first 512 of 600" in printed

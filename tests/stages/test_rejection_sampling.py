@@ -213,7 +213,8 @@ def test_a_stall_switches(rule):
     assert [row["algorithm/switched"] for row in metrics] == [0, 0, 1]
 
 
-def test_benchmarks_are_measured_and_change_nothing():
+def test_benchmarks_are_measured_and_change_nothing(monkeypatch):
+    monkeypatch.setattr("lm_eval.evaluator.add_env_info", lambda results: None)  # it runs pip
     align("--eval_temperature 0", out="plain")
     first = read_jsonl(Path("plain/held_out/0000.jsonl"))[0]
     write_jsonl(Path("quiz.jsonl"), [{"prompt": "Say 0", "answer": text} for text in (first["response"], "no", "731")])

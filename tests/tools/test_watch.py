@@ -31,7 +31,7 @@ def run(tmp_path: Path) -> Path:
 @pytest.fixture
 def server(run: Path) -> Iterator[Server]:
     server = Server(0, LivePage([str(run)]))
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     yield server
     server.shutdown()
     server.server_close()
