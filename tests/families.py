@@ -132,7 +132,7 @@ def outcome(command: str, work: Path) -> str:
         "per_device_train_batch_size": 4, "dataset_path": work.parent / "pairs.jsonl",
     }  # fmt: skip
     on_policy: dict[str, object] = common | {
-        "eval_dataset_path": "none", "validation_split_percentage": 10, "raft_batch_size": 4,
+        "eval_dataset_path": "none", "validation_split_percentage": 10, "raft_batch_size": 2,
         "reward": "rule:length,max=5,unit=characters",
         "num_samples_per_prompt": 2, "num_raft_iteration": 1, "output_max_length": 12, "num_train_epochs": 1,
         "perplexity_num_texts": 0, "kl_num_responses": 2,

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -144,22 +145,28 @@ def test_tokenizer_parallelism_is_disabled_unless_the_user_set_it(monkeypatch: p
 
 
 PRINT_HELP = """
-import sys
+import contextlib, io, json, sys
 from raft.cli.main import main
-try:
-    main([*sys.argv[1:], "--help"])
-except SystemExit:
-    pass
-print({"torch", "transformers", "deepspeed", "datasets", "yaml"} & set(sys.modules))
+found = {}
+for command in sys.argv[1:]:
+    with contextlib.suppress(SystemExit), contextlib.redirect_stdout(io.StringIO()) as page:
+        main([*command.split(), "--help"])
+    found[command] = page.getvalue(), [*{"torch", "transformers", "deepspeed", "datasets", "yaml"} & set(sys.modules)]
+print(json.dumps(found))
 """
 
 
+@pytest.fixture(scope="module")
+def helps():
+    """Each command's help and the heavy libraries imported so far, in one process: the first to fail is the cause."""
+    return json.loads(subprocess.check_output([sys.executable, "-c", PRINT_HELP, "", *COMMANDS], cwd=ROOT))
+
+
 @pytest.mark.parametrize("command", ["", *COMMANDS])
-def test_help_imports_nothing_heavy(command: str) -> None:
-    program = [sys.executable, "-c", PRINT_HELP, *command.split()]
-    done = subprocess.run(program, capture_output=True, text=True, check=True, cwd=ROOT)
-    assert "--help" in done.stdout
-    assert done.stdout.splitlines()[-1] == "set()"
+def test_help_imports_nothing_heavy(helps, command: str) -> None:
+    page, imported = helps[command]
+    assert "--help" in page
+    assert imported == []
 
 
 @pytest.mark.parametrize("command", [["--help"], ["align", "--help"], ["--version"]])

@@ -813,6 +813,7 @@ def test_zero_stages_ranks_and_lora(align: Align, flags: Flags, tmp_path: Path, 
         }.items()
     }
     settings = {"kl_coefficient": 0.1, "output_max_length": 4, "eval_every_n_iterations": 0}
+    settings |= {"num_samples_per_prompt": 2, "inference_batch_size_per_device": 4}
     arguments = {
         name: [
             *overriding(flags, command_line(per_device_train_batch_size=1, **settings)),

@@ -39,6 +39,7 @@ def contents(run):
     "flags", ["--dtype bf16 --export_every_n_iterations 1", "--deepspeed raft:zero3 --save_steps 1"]
 )
 def test_a_full_disk_stops_the_run_and_it_resumes_from_the_copy(flags, monkeypatch, capsys):
+    flags += " --output_max_length 4 --num_eval_prompts 2"
     align(flags, 3, out="plain")
     write = manifest.write_manifest
 
@@ -70,7 +71,7 @@ def test_weights_are_not_read_back_with_or_without_room_for_a_copy(memory, monke
 def test_two_ranks():
     for name, flags in (("plain", "3"), ("run", f"2 {BESIDE}"), ("run", f"3 {BESIDE} --resume")):
         line = f"{ALIGN} --deepspeed raft:zero2 --pool_iterations 2 --output_dir {name} --num_raft_iteration {flags}"
-        line += " --kl_num_responses 0"
+        line += " --kl_num_responses 0 --output_max_length 4 --num_eval_prompts 2"
         own = ("tiny", "prompts.", "r.py", name)
         run_raft(*(Path.cwd() / word if word.startswith(own) else word for word in line.split()), num_processes=2)
     assert_same("run/final", "plain/final")

@@ -36,6 +36,7 @@ def align(flags, iterations=1, out="run"):
 
 def test_a_run_that_cannot_train_is_refused_with_flags_that_fit(monkeypatch, capsys):
     long = "--output_max_length 200 --raft_batch_size 8 --per_device_train_batch_size 8 --num_samples_per_prompt 2"
+    long += " --num_eval_prompts 2"
     raft(f"plan {ALIGN} {long} --device_memory 1 --json")
     plan = json.loads(capsys.readouterr().out)
     assert plan["on_gpu"]

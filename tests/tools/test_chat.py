@@ -260,16 +260,18 @@ def test_the_old_answer_stays_if_regenerating_fails(monkeypatch: pytest.MonkeyPa
 
 
 FAKE = """
-import gc; gc.disable()  # for speed
 import sys
+from types import SimpleNamespace
+from unittest.mock import Mock
+sys.modules["raft.rollout.responder"] = sys.modules["raft.rollout.episodes"] = Mock()  # models are slow to import
 from raft.cli import main as cli
-from raft.rollout import responder
 from raft.tools import chat
+chat.silence_libraries = lambda: None
 class Model:
     name, reads_system = "model", True
     def answer(self, messages, sampling, seed, on_text):
         on_text("\\x1b]0;owned\\x07hello " + messages[-1]["content"])
-        return responder.Answer("hello", [1], "eos")
+        return SimpleNamespace(text="hello", turns=None, finish_reason="eos")
 chat.load_responder = lambda source, loading: Model()
 chat.find_sources = lambda paths, adapter: [None]
 cli.check_inputs = lambda config: None
