@@ -34,6 +34,7 @@ def loaded(config: C, directory: RunDirectory, make: Callable[[C], Algorithm]) -
         following(config.reading.data_rules),
         started(load_run(config, directory, make(config), reporter, check_memory)) as run,
     ):
+        reporter.config = run.config  # loading has resolved the sampler's settings
         yield run
 
 

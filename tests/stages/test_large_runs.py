@@ -204,7 +204,7 @@ def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chos
         slow = chosen
         align("--resume", 2)
     assert [type(run.backend).__name__.lower() for run in seen] == [f"{chosen}backend"] * 2
-    assert all(run.algorithm.config == run.config for run in seen)
+    assert all(run.algorithm.config == run.reporter.config == run.config for run in seen)
 
 
 @pytest.mark.parametrize("bits", [4, 8])
