@@ -16,7 +16,7 @@ from tests.engine.scenarios import launch
 def tiny_model(made_once) -> str:
     """The tiny model of one layer, for fixtures that outlive a file.
 
-    With this seed no gradient is as small as Adam's epsilon, where rounding errors would be amplified.
+    With this seed, weights stay within 2e-7 of the plain loop's; with others they differ by up to 7e-6.
     """
     return made_once("engine", partial(build_model, num_layers=1, seed=2))
 

@@ -14,6 +14,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.engine.engine import Engine
+from raft.reports import canvas
 from raft.runs.run_directory import RunDirectory
 from raft.stages import ending
 from tests.conftest import run_ranks, skip_curves
@@ -49,7 +50,9 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return train_step(engine, *arguments, **options)
 
     monkeypatch.setattr(Engine, "train_step", counted)
+    save = canvas.save
     skip_curves(monkeypatch)
+    monkeypatch.setattr(canvas, "save", save)  # the trial plot is tested here
     return taken
 
 
