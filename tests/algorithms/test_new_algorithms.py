@@ -32,6 +32,7 @@ from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl
 from raft.runs.journal import use_journal
 from raft.stages.common import claim_run_directory, open_run
+from tests.interruptions import interrupted
 
 
 @pytest.fixture
@@ -147,23 +148,11 @@ def run_twins(settings: dict[str, Any]) -> OnPolicyRun:
     return run
 
 
-def test_engines_step_save_and_resume_together(
-    settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_engines_step_save_and_resume_together(settings: dict[str, Any], tmp_path: Path) -> None:
     """Interrupted after the 2nd of 3 steps of the 2nd iteration: the twins are still the same at the end."""
     settings |= {"save_steps": 1, "per_device_train_batch_size": 4}
-    checkpoint, calls = OnPolicyRun.checkpoint, []
-
-    def interrupt(self: OnPolicyRun, within: bool = False) -> None:
-        checkpoint(self, within)
-        calls.append(within)
-        if len(calls) == 3 + 1 + 2:
-            raise KeyboardInterrupt
-
-    monkeypatch.setattr(OnPolicyRun, "checkpoint", interrupt)
-    with pytest.raises(KeyboardInterrupt):
+    with interrupted("checkpoint", 3 + 1 + 2), pytest.raises(KeyboardInterrupt):
         run_twins(settings)
-    monkeypatch.setattr(OnPolicyRun, "checkpoint", checkpoint)
     run = run_twins(settings | {"resume": "true"})
     steps = [row for row in read_jsonl(tmp_path / "run/metrics.jsonl") if "step" in row]
     assert [row["step"] for row in steps] == [1, 2, 3, 4, 5, 6]

@@ -29,11 +29,11 @@ from raft.functional.selection import shuffled
 from raft.models.logprobs import SampledFrom, logprobs_per_token
 from raft.onpolicy.config import AlgorithmConfig, AlignConfig, RaftConfig, SamplingConfig
 from raft.onpolicy.policy_metrics import with_positions
-from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.scoring import without_kl_differences
 from raft.rewards.config import RewardConfig
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft, skip_reports
+from tests.interruptions import interrupted
 
 REWARD = """
 def vowels(prompts, responses, **columns):
@@ -222,27 +222,17 @@ def test_an_interrupted_run_resumes_exactly(
     prompts: str,
     reward: Path,
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
     command: dict[str, Any],
     num_checkpoints: int,
 ) -> None:
     """Interrupted after the second step of the second iteration, or between the iterations."""
     command |= {"save_steps": 1} | ({"per_device_train_batch_size": 1} if command["algorithm"] == "online-dpo" else {})
     assert cli.main(flags(tiny_model, prompts, reward, tmp_path / "whole", **command)) == 0
-    checkpoint, calls = OnPolicyRun.checkpoint, []
-
-    def stops(self: OnPolicyRun, within: bool = False) -> None:
-        checkpoint(self, within)
-        calls.append(within)
-        if len(calls) == num_checkpoints:
-            raise KeyboardInterrupt
-
-    monkeypatch.setattr(OnPolicyRun, "checkpoint", stops)
     resumed = flags(tiny_model, prompts, reward, tmp_path / "resumed", **command)
-    assert cli.main(resumed) == 130
-    monkeypatch.setattr(OnPolicyRun, "checkpoint", checkpoint)
+    with interrupted("checkpoint", num_checkpoints):
+        assert cli.main(resumed) == 130
+    assert any(tmp_path.glob("resumed/checkpoints/*-*")) == (num_checkpoints > 4)  # within an iteration
     assert cli.main([*resumed, "--resume"]) == 0
-    assert calls[-1] == (num_checkpoints > 4)  # within an iteration
     for key, tensor in weights(tmp_path / "whole").items():
         assert torch.equal(tensor, weights(tmp_path / "resumed")[key])
     whole, again = (

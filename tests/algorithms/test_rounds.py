@@ -25,7 +25,6 @@ from raft.onpolicy.rounds import (
     next_prompts,
     round_metrics,
 )
-from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.scoring import apply_discard_rules
 from raft.rewards.rewards import Scored
 from raft.rewards.rules import DiscardConfig
@@ -35,6 +34,7 @@ from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl
 from tests.algorithms.test_policy_gradient import flags, rows_of, undrawn, weights  # noqa: F401
 from tests.conftest import run_raft
+from tests.interruptions import interrupted
 
 PROMPT = Prompt("p", (), [1], {})
 REWARD = """
@@ -174,18 +174,13 @@ def test_rounds_and_replay_resume_exactly_and_do_not_depend_on_ranks(
         "inference_batch_size_per_device": 4, "per_device_train_batch_size": 2, "save_steps": 1,
     }  # fmt: skip
     whole, resumed, ranks = (tmp_path / name / "run" for name in ("whole", "resumed", "ranks"))
-    generate, checkpoint, calls = NativeBackend.generate, OnPolicyRun.checkpoint, []
+    generate, calls = NativeBackend.generate, []
 
     def count(self: NativeBackend, *arguments: Any) -> Any:
         calls.append("generate")
         if calls.count("generate") == stop_at:
             raise KeyboardInterrupt
         return generate(self, *arguments)
-
-    def stop_within(self: OnPolicyRun, within: bool = False) -> None:
-        checkpoint(self, within)
-        if within and self.progress.iteration == 2:
-            raise KeyboardInterrupt
 
     stop_at = 0
     monkeypatch.setattr(NativeBackend, "generate", count)
@@ -195,9 +190,9 @@ def test_rounds_and_replay_resume_exactly_and_do_not_depend_on_ranks(
     calls, stop_at = [], 1 + 3 + 2  # held-out responses, the first round, and a chunk of the second one
     again = flags(tiny_model, prompts, reward, resumed, **command)
     assert cli.main(again) == 130
-    monkeypatch.setattr(OnPolicyRun, "checkpoint", stop_within)
-    assert cli.main([*again, "--resume"]) == 130
-    monkeypatch.setattr(OnPolicyRun, "checkpoint", checkpoint)
+    with interrupted("checkpoint", len(rows_of(whole, "step")) // 2 + 2):
+        assert cli.main([*again, "--resume"]) == 130
+    assert [*resumed.glob("checkpoints/000001-*")]
     assert cli.main([*again, "--resume"]) == 0
     assert len(calls) == num_chunks + 1  # only the interrupted chunk was sampled twice
     assert differences(whole, resumed) == []

@@ -352,17 +352,12 @@ def test_another_seed_gives_other_samples(first_run: tuple[Path, str], align: Al
 
 
 KILLED = """
-import os, signal, sys
+import signal, sys
 from raft.cli import main as cli
-from raft.onpolicy.run import OnPolicyRun
+from tests.interruptions import interrupted
 
-record = OnPolicyRun.record
-def record_or_die(self, *arguments):
-    if self.progress.iteration == 3:
-        os.kill(os.getpid(), signal.SIGKILL)
-    record(self, *arguments)
-OnPolicyRun.record = record_or_die
-cli.main(sys.argv[1:])
+with interrupted("record", 3, signal.SIGKILL):
+    cli.main(sys.argv[1:])
 """
 
 

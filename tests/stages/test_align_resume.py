@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,7 +23,6 @@ from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
-from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.stopping import decide
 from raft.rewards import reward_model
 from raft.rollout import backend
@@ -32,6 +30,7 @@ from raft.rollout.backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.conftest import skip_curves
 from tests.engine.test_checkpoint import complete_checkpoints
+from tests.interruptions import interrupted
 from tests.processes import run_forked
 
 Run = Callable[..., int]
@@ -345,19 +344,14 @@ def test_resuming_saves_the_best_policy_if_the_run_was_killed_before(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Killed after the checkpoint of the first iteration, the best one. Files of a second iteration are removed."""
-    directory, export = tmp_path / "run", OnPolicyRun.export
+    directory = tmp_path / "run"
     monkeypatch.setattr("raft.onpolicy.progress.decide", partial(first_is_best, decide))
-
-    def killed(self: OnPolicyRun, name: str) -> None:
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(OnPolicyRun, "export", killed)
-    assert run(eval_every_n_iterations=1) == 130
+    with interrupted("export"):
+        assert run(eval_every_n_iterations=1) == 130
     assert [path.name for path in (directory / "checkpoints").iterdir()] == ["000001"]
     assert not (directory / "best").exists()
     shutil.copytree(directory / "iterations/0001", directory / "iterations/0002")
     shutil.copy(directory / "held_out/0001.jsonl", directory / "held_out/0002.jsonl")
-    monkeypatch.setattr(OnPolicyRun, "export", export)
     assert run("--resume", eval_every_n_iterations=1, num_raft_iteration=1) == 0
     best, final = ((directory / name / "model.safetensors").read_bytes() for name in ("best", "final"))
     assert best == final
@@ -370,18 +364,14 @@ def first_is_best(judge: Callable[..., Any], config: Any, evaluations: Any) -> A
     return replace(judge(config, evaluations), best_iteration=min(1, evaluations[-1].iteration))
 
 
-@pytest.mark.parametrize(("stopped", "done"), [("level", False), (None, True)])
-def test_an_iteration_in_training_is_completed(stopped: str | None, done: bool) -> None:
-    """Resumed within the second iteration although early stopping or the step limit ends the run."""
-    progress = SimpleNamespace(iteration=1, stopped=stopped, steps_taken=2)
-    config = SimpleNamespace(raft=SimpleNamespace(num_raft_iteration=4))
-    named = SimpleNamespace(title="RAFT")
-    run: Any = SimpleNamespace(progress=progress, config=config, engine=SimpleNamespace(is_done=done), algorithm=named)
-    found = []
-    for iteration in OnPolicyRun.iterations(run):
-        found.append(iteration)
-        progress.steps_taken = 0
-    assert found == [2]
+def test_an_iteration_in_training_is_completed(run: Run, tmp_path: Path) -> None:
+    """Resumed within the third iteration, with an early stopping that would have ended the run before it."""
+    flags = {"num_raft_iteration": 4, "eval_every_n_iterations": 1, "early_stopping_patience": 1}
+    flags["early_stopping_min_gain"] = 99
+    with interrupted("step", 9, signal.SIGTERM):
+        assert run(**flags) == 143
+    assert run("--resume", early_stopping="level", **flags) == 0
+    assert max(row.get("step", 0) for row in read_jsonl(tmp_path / "run/metrics.jsonl")) == 12
 
 
 def test_a_new_discard_rule_takes_effect_in_the_next_iteration(

@@ -13,11 +13,10 @@ from raft.algorithms.clipped_loss import corrected_for_sampler
 from raft.cli import main
 from raft.data.encoding import TokenRow
 from raft.onpolicy import sampler_setup
-from raft.onpolicy.run import OnPolicyRun
 from raft.planning.machine import Machine
 from raft.rollout.backend_config import BackendConfig
 from raft.runs.files import read_jsonl, write_jsonl
-from raft.stages import memory_check
+from raft.stages import memory_check, onpolicy
 from tests.conftest import run_raft, run_ranks
 from tests.rollout import fake_vllm
 from tests.stages.test_rejection_sampling import ALIGN, assert_same, work  # noqa: F401
@@ -187,7 +186,7 @@ def test_a_merged_copy_samples_the_same_and_leaves_the_policy_alone():
 
 @pytest.mark.parametrize(("slow", "chosen"), [("native", "vllm"), ("vllm", "native"), ("broken", "native")])
 def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chosen, monkeypatch, capsys):
-    probe, finish, seen = sampler_setup.probe_seconds, OnPolicyRun.finish, []
+    probe, started, seen = sampler_setup.probe_seconds, onpolicy.started, []
 
     def delayed(config, *arguments):
         return probe(config, *arguments) + 99 * (config.backend.rollout_backend == slow)
@@ -195,7 +194,7 @@ def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chos
     monkeypatch.setattr(sampler_setup, "may_gain_from_vllm", lambda *_: True)
     monkeypatch.setattr(sampler_setup, "probe_seconds", delayed)
     monkeypatch.setattr(sampler_setup, "PROBE_TOKENS", 2)
-    monkeypatch.setattr(OnPolicyRun, "finish", lambda run: seen.append(run) or finish(run))
+    monkeypatch.setattr(onpolicy, "started", lambda run: seen.append(run) or started(run))
     if slow == "broken":
         monkeypatch.setattr(fake_vllm.LLM, "collective_rpc", lambda *_, **options: None)
     with fake_vllm.installed():
