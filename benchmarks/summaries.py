@@ -28,9 +28,9 @@ if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as
 from benchmarks.learning import MODEL, answers, conversation, difference, once, print_table
 from benchmarks.precision import align
 from raft.core.resources import located
+from raft.examples.summary import conveys, sentences
 from raft.functional.statistics import wilson_interval
 from raft.reports import blind
-from raft.rewards.summary import conveys, sentences
 from raft.runs.files import read_jsonl, write_json
 
 REQUESTS = (  # those of the data, in turn

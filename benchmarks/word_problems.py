@@ -24,7 +24,7 @@ if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as
 
 from benchmarks.common import run_raft
 from benchmarks.learning import MODEL, SEARCH_SEED, Messages, answers, bits, conversation, difference, once, print_table
-from raft.rollout.calculator import calc
+from raft.examples.calculator import calc
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 SYSTEM = "Answer with an arithmetic expression only."
@@ -57,7 +57,7 @@ VARIANTS = {
     "all correct answers": f"{GUIDED} --keep_per_prompt all",
     "pool of 2": f"{GUIDED} --pool_iterations 2",
     "switch to Reinforce-Rej": f"{GUIDED} --algorithm raft,reinforce-rej --switch_when 2",
-    TOOL: "--reward raft.rewards.arithmetic:correct --tools raft.rollout.calculator --max_turns 2 "
+    TOOL: "--reward raft.rewards.arithmetic:correct --tools raft.examples.calculator --max_turns 2 "
     "--output_max_length 64 --prompt_max_length 512 --sampling_examples DATA/calls.jsonl",
 }
 Rows = Sequence[dict[str, Any]]

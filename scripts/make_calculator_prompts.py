@@ -4,7 +4,7 @@ import json
 import random
 from pathlib import Path
 
-from raft.rollout.calculator import calc
+from raft.examples.calculator import calc
 
 FOLDER = Path(__file__).parents[1] / "data/calculator"
 QUESTIONS = ("What is {}?", "Compute {}.", "How much is {}?")

@@ -12,8 +12,8 @@ from raft.cli.main import COMMANDS
 
 # Subpackages from top to bottom: a module imports only from its own and from those below it.
 ORDER = (
-    "api", "cli", "tools", "stages", "planning", "reports", "analysis", "algorithms", "onpolicy", "rollout", "rewards",
-    "engine", "models", "data", "runs", "internals", "core", "functional",
+    "api", "cli", "tools", "stages", "planning", "reports", "analysis", "examples", "algorithms", "onpolicy",
+    "environments", "rollout", "rewards", "engine", "models", "data", "runs", "internals", "core", "functional",
 )  # fmt: skip
 
 REPOSITORY = Path(__file__).parent.parent
@@ -92,3 +92,7 @@ def test_engine_and_models_are_algorithm_independent() -> None:
         for path in paths:
             names = {n.id for n in ast.walk(ast.parse(path.read_text())) if isinstance(n, ast.Name)}
             assert not {"raft_batch_size", "num_raft_iteration", "collection_strategy"} & names, path.name
+
+
+def test_nothing_imports_the_examples() -> None:
+    assert not [name for name, file in MODULES.items() if "examples" in map(subpackage_of, imports_of(file, MODULES))]

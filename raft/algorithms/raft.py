@@ -9,7 +9,7 @@ iterations, and held-out responses have their own temperature.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -25,8 +25,7 @@ from raft.functional import selection
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import max_samples
 from raft.onpolicy.run import Configured, OnPolicyRun
-from raft.rollout.samples import Sample, rewards_of
-from raft.runs.files import read_jsonl
+from raft.rollout.samples import Sample, read_samples, rewards_of
 
 
 @dataclass(frozen=True)
@@ -80,11 +79,9 @@ def earlier_rows(run: OnPolicyRun, count: int) -> list[TokenRow]:
     distributed.barrier()
     rows = []
     for iteration in range(max(1, run.progress.iteration - count), run.progress.iteration):
-        for row in read_jsonl(run.directory.path / run.directory.iteration(iteration) / "selected.jsonl"):
-            prompt, response = run.template.encode_prompt(row["prompt"]), row["response_tokens"]
-            rows.append(
-                TokenRow(prompt + response, [False] * len(prompt) + row.get("response_mask", [True] * len(response)))
-            )
+        for sample in read_samples(run.directory.path / run.directory.iteration(iteration) / "selected.jsonl"):
+            sample.prompt = replace(sample.prompt, tokens=run.template.encode_prompt(sample.prompt.messages))
+            rows.append(sample.token_row())
     return rows
 
 

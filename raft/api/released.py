@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
 
 from raft.functional.selection import Rewards
 from raft.reports.panels import panels_of
+from raft.rollout.samples import Sample
 
 BatchT = TypeVar("BatchT")
 USE_VLLM_HINT = ", or --rollout_backend vllm"
@@ -87,3 +89,32 @@ def check_not_recurrent(config: Any, *, name: str, flag: str, advice: str = "") 
 
 def check_supports_kv_cache(model: Any, *, name: str, flag: str, advice: str = "") -> None:
     """Accept every model, as the sampler does."""
+
+
+def iterations(run: Path) -> Iterator[list[dict[str, Any]]]:
+    """Read the samples of each iteration as rows."""
+    from raft.tools.pairs import samples_by_iteration
+
+    return ([sample.as_json() for sample in samples] for samples in samples_by_iteration(run))
+
+
+def reward_of(sample: dict[str, Any]) -> float | None:
+    """Return the reward of a row, also if it was too low to train on."""
+    return Sample.from_json(sample).known_reward
+
+
+def held_out_responses(run: Path, count: int | None, seed: int) -> dict[str, list[dict[str, Any]]]:
+    """Return the first and the last held-out responses of a run as rows, to ``count`` random prompts."""
+    from raft.tools.compare import before_and_after
+
+    return {name: [one.as_json() for one in its] for name, its in before_and_after(run, count, seed).items()}
+
+
+def sample(config: Any, source: Any, template: Any, prompts: Sequence[Any], sampling: Any) -> list[Sample]:
+    """Generate one answer per prompt, as ``raft compare`` does."""
+    from raft.rollout.model_sampler import ModelSampler
+    from raft.rollout.samplers import Draw
+    from raft.rollout.saved_model import SavedModel
+
+    sampler = ModelSampler(template, SavedModel(source, template, config.sampler_options()))
+    return sampler.sample(prompts, 1, sampling, Draw(config.answers.seed, "held_out", attempt=source.name))

@@ -69,7 +69,10 @@ def _check_model(path: str, flag: str) -> None:
 
 def _check_run(path: str, flag: str) -> None:
     from raft.models.pretrained import check_model_available, model_in
+    from raft.rollout.kinds import names_model
 
+    if not names_model(path):
+        return
     if model_in(path) == path and (Path(path) / "held_out").is_dir():
         return  # a run whose models were deleted: its recorded answers can still be read
     check_model_available(model_in(path), flag)

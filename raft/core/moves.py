@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import re
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -10,7 +11,23 @@ from types import ModuleType
 from typing import Any
 
 MOVES = {
+    # From 4e0ae99
+    "rollout.calculator": "examples.calculator",
+    "rewards.summary": "examples.summary",
+    "rollout.acting_config": "environments.config",
+    "rollout.episodes:Agent": "environments.agent:Agent",
+    "rollout.rollout:PURPOSES": "rollout.samplers:PURPOSES",
     # From 0.2.0
+    "rollout.samples:make_samples": "rollout.model_sampler:make_samples",
+    "rollout.responder:TextStream": "rollout.text_stream:TextStream",
+    **{
+        f"rollout.responder:{name}": f"rollout.saved_model:{name}"
+        for name in ("find_sources", "short_names", "read_config")
+    },
+    "tools.pairs:iterations": "api.released:iterations",
+    "tools.pairs:reward_of": "api.released:reward_of",
+    "tools.compare:sample": "api.released:sample",
+    "tools.compare:held_out_responses": "api.released:held_out_responses",
     "data.locations:conversion": "api.released:conversion",
     "reports.model_card:example": "models.usage:example",
     "reports.model_card:public": "models.usage:public",
@@ -62,7 +79,7 @@ MOVES = {
     "rewards.rule_source": "rewards.batches",
     "reports.learning_curve": "reports.metrics_log",
     "data.prefix_sharing": "data.prefix_tree",
-    "rollout.streaming": "rollout.responder",
+    "rollout.streaming": "rollout.text_stream",
     "algorithms.kl_control": "algorithms.ppo",
     "engine.joint": "engine.loop",
     "models.preferences": "engine.preferences",
@@ -133,6 +150,15 @@ MOVES = {
 }
 """Old place -> new place, below ``raft``: a whole ``module``, or ``module:name``."""
 _OLD_MODULES = {"raft." + place.partition(":")[0] for place in MOVES}
+
+
+def renamed(value: Any) -> Any:
+    """Replace moved modules in the value of a flag, such as ``raft.rewards.summary:conveys``, by their new names."""
+    if isinstance(value, list):
+        return [*map(renamed, value)]
+    if not isinstance(value, str):
+        return value
+    return re.sub(r"(?<![\w./])raft\.([\w.]+)", lambda old: "raft." + MOVES.get(old[1], old[1]), value)
 
 
 def _forward_missing_names(module: ModuleType) -> None:

@@ -121,10 +121,3 @@ def transcript(turns: Iterable[Mapping[str, Any]]) -> str:
             shown = given if isinstance(given, str) else ", ".join(f"{key}={value!r}" for key, value in given.items())
             lines.append(f"assistant calls {call.name}({shown})")
     return "\n".join(lines)
-
-
-def shown_response(row: Mapping[str, Any]) -> str:
-    """Return the response in a row of samples.jsonl; for an episode of several turns, all of them."""
-    turns = row.get("episode") or []
-    has_calls = any(turn.get("tool_calls") for turn in turns)
-    return transcript(turns) if len(turns) > 1 or has_calls else str(row.get("response") or "")

@@ -19,6 +19,7 @@ from raft.core.config import (
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
+from raft.environments.config import ENVIRONMENT_REWARD, ActingConfig
 from raft.onpolicy.algorithm_config import (
     ONLINE_DPO,
     AlgorithmConfig,
@@ -33,7 +34,6 @@ from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig, keep_argu
 from raft.onpolicy.stopping import StoppingConfig
 from raft.rewards.config import RewardConfig
 from raft.rewards.rules import DiscardConfig
-from raft.rollout.acting_config import ActingConfig
 from raft.rollout.backend_config import BackendConfig
 from raft.rollout.sampling import SamplingParams
 
@@ -179,10 +179,15 @@ class SamplingConfig:
         "the number of ranks.",
         resolved_at_start=True,
     )
+    may_be_greedy: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         require(
-            self.temperature > 0,
+            self.temperature >= 0 or not self.may_be_greedy,
+            f"--temperature: got {self.temperature}, expected a number >= 0.",
+        )
+        require(
+            self.temperature > 0 or self.may_be_greedy,
             f"--temperature: got {self.temperature}, expected a number > 0 (greedy samples are identical and cannot be "
             "ranked).",
         )
@@ -267,7 +272,6 @@ class DriftConfig:
         require(0 <= level < 1, f"--drift_false_alarms: got {level}, expected a number in [0, 1).")
 
 
-ENVIRONMENT_REWARD = "environment=raft.rewards.source:of_environment"
 ONLY_FOR_RAFT = {"discard_below", "discard_unfinished", "learning_rate"}
 """Settings of the default run that apply only to raft and raft++: other algorithms learn from wrong answers, too."""
 
@@ -401,10 +405,6 @@ class AlignConfig(OnPolicyConfig):
             allowed = () if self.has_own_steps else ("candidates", "candidates_per_prompt", *vars(self.guidance))
             for flags in (self.guidance, self.pool):
                 check_unchanged(flags, algorithm, expected=why, but=allowed)
-        require(
-            not (self.pool.candidates and self.acting.acts),
-            "--candidates: they are single answers, so they cannot be combined with --tools, --environment or --reply.",
-        )
 
     def phases(self) -> tuple[AlignConfig, AlignConfig]:
         """The settings of the two algorithms in ``--algorithm FIRST,SECOND``."""

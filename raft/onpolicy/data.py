@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 
 from raft.core import distributed
@@ -20,11 +19,11 @@ from raft.engine.build import (
 )
 from raft.engine.engine import Engine
 from raft.engine.replay import Replay
+from raft.environments.agent import Agent, with_schemas
 from raft.models.auto import check_fits_context
 from raft.models.loading import check_context_length
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.held_out_config import MAX_HELD_OUT
-from raft.rollout.episodes import Agent
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts
 from raft.runs.provenance import digest
 
@@ -36,7 +35,7 @@ def load_prompts(
     held_out = config.held_out
     data = load_split(config.raft.dataset_path, held_out, kinds={"prompt"}, reading=config.reading)
     for rows in (data.rows, data.held_out):
-        rows[:] = [replace(row, messages=agent.equipped(row.messages, row.extra)) if agent else row for row in rows]
+        rows[:] = with_schemas(rows, agent)
     limit, system = config.sampling.prompt_max_length, config.sampling.system
     encode = partial(encode_prompts, template=template, max_length=limit, flag="--dataset_path", system=system)
 

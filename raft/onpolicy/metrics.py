@@ -12,7 +12,7 @@ import numpy as np
 from raft.functional import ranking
 from raft.functional.diversity import diversity_report
 from raft.functional.statistics import describe_interval, mean_interval
-from raft.rollout.samples import POLICY, Sample, rewards_of
+from raft.rollout.samples import POLICY, Sample
 
 
 def iteration_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
@@ -61,8 +61,8 @@ def episode_metrics(samples: Sequence[Sample], prefix: str = "episodes/") -> dic
     episodes = [sample.episode for sample in samples if sample.episode]
     if not episodes:
         return {}
-    roles = [Counter(turn["role"] for turn in episode["turns"]) for episode in episodes]
-    calls, failed = _mean([count["tool"] for count in roles]), _mean([episode["failed"] for episode in episodes])
+    roles = [Counter(turn.role for turn in episode.turns) for episode in episodes]
+    calls, failed = _mean([count["tool"] for count in roles]), _mean([one.num_failed_calls for one in episodes])
     return {
         f"{prefix}turns": _mean([count["assistant"] for count in roles]),
         f"{prefix}calls": calls,
@@ -93,8 +93,7 @@ def ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
 
 def _all_rewards(samples: Sequence[Sample]) -> list[float]:
     """Rewards, also those too low for ``--discard_below``; NaN for samples discarded otherwise."""
-    pairs = zip(samples, rewards_of(samples), strict=True)
-    return [reward if sample.low_reward is None else sample.low_reward for sample, reward in pairs]
+    return [math.nan if sample.known_reward is None else sample.known_reward for sample in samples]
 
 
 def held_out_metrics(samples: Sequence[Sample]) -> dict[str, Any]:

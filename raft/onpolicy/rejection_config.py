@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
+from raft.rollout.kinds import HELP
 
 ALL = 10**9
 
@@ -47,8 +48,7 @@ class PoolConfig:
 
     candidates: list[str] = argument(
         [],
-        "Responses that compete with the policy's own: [NAME=] and a model, llm:URL,model=NAME for an "
-        "OpenAI-compatible endpoint, or column:NAME for a text or list of texts in the data.",
+        f"Responses that compete with the policy's own: [NAME=] and a model or run, {HELP}.",
         metavar="SOURCE",
         commas=False,
     )

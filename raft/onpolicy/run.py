@@ -29,8 +29,11 @@ from raft.engine.loop import train_steps
 from raft.engine.nonfinite import NonfiniteHandler
 from raft.engine.replay import Replay
 from raft.engine.sums import LossFn, Sums
+from raft.environments.agent import Agent
+from raft.environments.episodes import acting
 from raft.models.logprobs import SampledFrom, reference_policy
 from raft.models.sharding import layer_by_layer
+from raft.onpolicy.candidates import Candidates
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.metrics import episode_metrics, held_out_metrics, held_out_text, mean_reward, source_metrics
 from raft.onpolicy.policy_metrics import PolicyMetrics
@@ -43,11 +46,10 @@ from raft.rewards.rewards import Rewards, Scale
 from raft.rewards.rules import DiscardConfig
 from raft.rewards.trl_arguments import scoring_at
 from raft.rollout.backend import Backend
-from raft.rollout.candidates import Order, Writer, as_samples
-from raft.rollout.episodes import Acting, Agent
+from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
 from raft.rollout.prompts import Guide, Prompt, draw_prompts
-from raft.rollout.rollout import rollout
-from raft.rollout.samples import Sample, make_samples
+from raft.rollout.samplers import Draw
+from raft.rollout.samples import Sample
 from raft.runs.journal import Journal, compute_once
 from raft.runs.run_directory import RunDirectory
 
@@ -135,8 +137,8 @@ class OnPolicyRun:
     recorded: int = 0
     saved_steps: int = 0
     guide: Guide = field(default_factory=Guide)
-    writers: Mapping[str, Writer] = field(default_factory=dict)
-    candidates_per_prompt: int = 1
+    candidates: Sequence[Candidates] = ()
+    max_prompt_length: int | None = None
     agent: Agent | None = None
     benchmarks: Benchmarks | None = None
     saved_at: float = field(default_factory=time.monotonic)
@@ -190,12 +192,12 @@ class OnPolicyRun:
         """Get and score the responses of ``--candidates`` to the prompts of the policy's samples."""
         prompts, others = {sample.prompt_index: sample.prompt for sample in own}, list[Sample]()
         sampling, seed = self.config.sampling.for_training(), self.config.run.seed
-        order = Order([*prompts.values()], self.candidates_per_prompt, sampling, seed, self.progress.iteration)
-        for name, writer in () if self.progress.has_switched else self.writers.items():
+        for source in () if self.progress.has_switched else self.candidates:
+            draw = Draw(seed, iteration=self.progress.iteration, first_id=len(own) + len(others))
             with self.progress.timed("sampling"):
-                others += as_samples(
-                    name, writer, replace(order, first_id=len(own) + len(others)), [*prompts], self.template
-                )
+                others += source.sample([*prompts.values()], sampling, draw)
+        for sample in others:
+            sample.prompt_index = [*prompts][sample.prompt_index]
         if others:
             self.score(others)
         return others
@@ -220,22 +222,14 @@ class OnPolicyRun:
         temperature = config.held_out.eval_temperature if temperature is None else temperature
         sampling = config.sampling.at(temperature) if held_out else config.sampling.for_training()
         num_samples, phase = (count, "evaluation") if held_out else (config.raft.samples_per_prompt, "sampling")
-        policy = self.engine.generating(by_layer=config.backend.reads_by_layer)
-        with self.progress.timed(phase), self.backend.sampling_from(policy):
-            generated = rollout(
-                Acting(self.backend, self.agent, [*prompts.values()]) if self.agent and acts else self.backend,
-                [prompt.context for prompt in prompts.values()],
-                num_samples=num_samples,
-                sampling=sampling,
-                rollout_batch_size=config.sampling.rollout_batch_size,
-                seed=config.run.seed,
-                iteration=0 if held_out else iteration,
-                purpose="held_out" if held_out else "sampling",
-                attempt=str(iteration),
-                first_id=first_id,
-                may_stream=rules() >= 3,  # older journals have chunks
-            )
-        return make_samples(prompts, generated, num_samples, sampling, self.tokenizer, first_id=first_id)
+        running = Running(self.backend, config.sampling.rollout_batch_size, may_stream=rules() >= 3)
+        model = LiveModel(running, lambda: self.engine.generating(by_layer=config.backend.reads_by_layer), 10**9)
+        sampler = acting(ModelSampler(self.template, model), self.agent if acts else None, self.max_prompt_length)
+        purpose, numbers = "held_out" if held_out else "sampling", [*prompts]
+        draw = Draw(config.run.seed, purpose, 0 if held_out else iteration, first_id, attempt=str(iteration))
+        with self.progress.timed(phase):
+            samples = sampler.sample([*prompts.values()], num_samples, sampling, draw)
+        return [replace(sample, prompt_index=numbers[sample.prompt_index]) for sample in samples]
 
     def score(self, samples: Sequence[Sample], *, held_out: bool = False) -> None:
         """Set the reward of each sample of a round; discard rules and penalties are for training samples."""

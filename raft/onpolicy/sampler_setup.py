@@ -36,7 +36,7 @@ from raft.rollout.compatibility import (
     rope_warning,
 )
 from raft.rollout.prompts import Prompt
-from raft.rollout.rollout import default_rollout_batch_size
+from raft.rollout.rollout import fitting_batch_size
 from raft.rollout.sampling import SamplingParams
 
 C = TypeVar("C", bound=OnPolicyConfig)
@@ -172,11 +172,9 @@ def resolve_rollout_batch_size(config: C, engine: Engine, prompts: Sequence[Prom
         return config
     width = sampling.prompt_max_length + num_guiding + sampling.output_max_length
     num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
-    dtype = DTYPES[config.model.dtype]
     with engine.generating(by_layer=True) as policy:
-        size = measured_cache_bytes(policy, width)
-    rows = default_rollout_batch_size(policy.config, width, dtype, num_samples=num_samples, row_bytes=size)
-    return with_settings(config, sampling={"inference_batch_size_per_device": distributed.broadcast(rows)})
+        rows = fitting_batch_size(policy, width, num_samples)
+    return with_settings(config, sampling={"inference_batch_size_per_device": rows})
 
 
 def resolve_sampling_weights(config: C, engine: Engine) -> C:

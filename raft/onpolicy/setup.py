@@ -24,11 +24,13 @@ from raft.engine.build import (
 )
 from raft.engine.engine import Engine
 from raft.engine.export import adopt_template
+from raft.environments.agent import Agent, load_agent
 from raft.models.end_token import warn_of_untrained_end
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase
+from raft.onpolicy.candidates import load_candidates
 from raft.onpolicy.config import ENVIRONMENT_REWARD, AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import (
     check_texts,
@@ -48,15 +50,14 @@ from raft.onpolicy.sampler_setup import (
     load_sampler,
 )
 from raft.onpolicy.skills import Benchmarks
-from raft.rewards.function import FunctionSource
 from raft.rewards.http_client import RemoteSettings
 from raft.rewards.loading import load_judges, load_rewards
 from raft.rewards.registered import source_code
 from raft.rewards.reward_model import RewardModel
-from raft.rewards.rewards import NamedSource, Rewards
-from raft.rewards.source import check_needs, of_environment, with_all_columns
-from raft.rollout.candidates import load_writers
-from raft.rollout.episodes import Agent
+from raft.rewards.rewards import Rewards
+from raft.rewards.source import check_needs, with_all_columns
+from raft.rollout.answering_config import LoadingConfig
+from raft.rollout.kinds import SamplerOptions
 from raft.rollout.prompts import Guide, Prompt
 from raft.runs.journal import Journal
 from raft.runs.provenance import digest, digest_of_code
@@ -84,7 +85,7 @@ def load_run(
         template = ConversationTemplate(tokenizer, config.model.template)
         config = with_settings(config, sampling={"stop": config.sampling.stop or [*stop_strings(tokenizer)]})
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
-        agent = Agent(config.acting, template) if config.acting.acts else None
+        agent = load_agent(config.acting)
         prompts, held_out = load_prompts(config, template, agent)
         adopt_template(template, (prompt.messages for prompt in prompts), directory)
         check(config, max(len(prompt.tokens) for prompt in prompts))
@@ -236,27 +237,23 @@ class Helpers:
         longest = max(prompts, key=lambda prompt: len(prompt.tokens))
         self.num_tokens = max(0, len(self.guide.applied(longest, template).context) - len(longest.tokens))
         if agent:
-            agent.max_prompt_length = config.sampling.prompt_max_length + self.num_tokens
             require(
                 agent.has_reward or ENVIRONMENT_REWARD not in reward.reward,
                 "--environment: it has no get_reward. Add that method, or pass --reward.",
             )
         settings = RemoteSettings(reward.reward_timeout, reward.reward_retries, 1, reward.reward_requests)
-        self.writers = load_writers(pool.candidates, prompts, config.model, settings)
+        loading = LoadingConfig(dtype=config.model.dtype, trust_remote_code=config.model.trust_remote_code)
+        options = SamplerOptions(loading, remote=settings, is_guest=True)
+        self.candidates = load_candidates(pool, prompts, template, options, agent)
         self.parts: dict[str, Any] = {"guide": self.guide, "agent": agent, "benchmarks": Benchmarks(config, template)}
-        self.parts |= {"writers": self.writers, "candidates_per_prompt": pool.candidates_per_prompt}
+        self.parts |= {
+            "candidates": self.candidates,
+            "max_prompt_length": config.sampling.prompt_max_length + self.num_tokens,
+        }
 
     def connect(self, rewards: Rewards, judges: Rewards) -> Rewards:
         """Let reward functions see the environments, and add ``get_reward`` to the rewards."""
-        if not (self.agent and self.agent.factories):
-            return rewards
-        for scorer in (*rewards.sources, *judges.sources):
-            if isinstance(source := scorer.source, FunctionSource) and source.reads_environments:
-                self.agent.scorers[source.flag] = source.score_ending
-        if not self.agent.has_reward or ENVIRONMENT_REWARD in self.config.reward.reward:
-            return rewards
-        own = FunctionSource(of_environment, flag="--environment", batch_size=1024)
-        return Rewards([*rewards.sources, NamedSource("environment", own, flag=own.flag)], rewards.combination)
+        return self.agent.connect(rewards, judges) if self.agent else rewards
 
     def digests(self) -> dict[str, str]:
         """Digests of these inputs, by flag: see ``raft.runs.provenance``."""
@@ -270,7 +267,7 @@ class Helpers:
             )
         }
         inputs["--sampling_examples"] = [*self.guide.examples]
-        inputs["--candidates"] = [writer.identity for writer in self.writers.values()]
+        inputs["--candidates"] = [source.sampler.identity for source in self.candidates]
         return {flag: digest([parts]) for flag, parts in inputs.items() if parts}
 
 

@@ -10,9 +10,9 @@ from typing import Any
 from raft.analysis.drift.run import drift_summary
 from raft.analysis.drift.text import summary_lines as drift_lines
 from raft.core.terminal import visible
-from raft.data.tool_calls import shown_response
 from raft.functional.statistics import describe_interval
 from raft.reports.changes import describe_changes, held_out_changes, no_change, paired
+from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import read_jsonl, write_text
 
 MAX_REPLAY_FRACTION = 0.9  # the replay's gradient is then about twice the policy's
@@ -52,7 +52,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     metrics = [row for row in read_jsonl(run / "metrics.jsonl") if row.get("iteration", 0) <= progress["iteration"]]
     rows = {row["iteration"]: row for row in metrics if "held_out/reward_mean" in row}
     initial, final = rows[0], rows[progress["iteration"]]
-    before, after = (read_jsonl(run / f"held_out/{i:04d}.jsonl") for i in (0, progress["iteration"]))
+    before, after = _held_out(run, 0), _held_out(run, progress["iteration"])
     changes = held_out_changes(before, after, group_by)
     reward = changes["reward"]["all"]
     has_other_prompts = len(paired(before, after)) < max(len(before), len(after))
@@ -84,20 +84,23 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
 
 def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
     """Write ``before_after.md`` with all held-out responses; print the summary and a few examples."""
-    pairs = paired(*(read_jsonl(run / f"held_out/{i:04d}.jsonl") for i in (0, summary["num_iterations"])))
-    before, after = ({i: pair[side] for i, pair in enumerate(pairs)} for side in (0, 1))
-    scored = [i for i in before if before[i]["reward"] is not None and after[i]["reward"] is not None]
-    changes = sorted(((after[i]["reward"] - before[i]["reward"], i) for i in scored), reverse=True)
+    pairs = paired(_held_out(run, 0), _held_out(run, summary["num_iterations"]))
+    scored = (
+        (after.reward - before.reward, i)
+        for i, (before, after) in enumerate(pairs)
+        if before.reward is not None and after.reward is not None
+    )
+    changes = sorted(scored, reverse=True)
     parts = [f"# Held-out responses before and after training\n\n{len(changes)} prompts by change in reward.\n"]
-    parts += [_entry(change, before[i], after[i]) for change, i in changes]
+    parts += [_entry(change, *pairs[i]) for change, i in changes]
     write_text(run / "before_after.md", "\n".join(parts))
     print("\n" + describe(summary))
     for title, number in examples(len(changes)):
-        _, i = changes[number]
+        before, after = pairs[changes[number][1]]
         print(f"\n{title}")
-        rows = (("before", before[i]), ("after", after[i]))
-        responses = [f"  {when} ({row['reward']:.2f}): {row['response']}" for when, row in rows]
-        print(visible("\n".join([_prompt_text(before[i]), *responses])))
+        both = (("before", before), ("after", after))
+        responses = [f"  {when} ({sample.reward:.2f}): {sample.response}" for when, sample in both]
+        print(visible("\n".join([_prompt_text(before), *responses])))
     print(f"\nall responses: {run}/before_after.md   curves: {run}/plots   model: {run}/final")
 
 
@@ -137,21 +140,25 @@ def describe(summary: Mapping[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def _prompt_text(row: Mapping[str, Any]) -> str:
-    return "\n".join(f"{message['role']}: {message['content']}" for message in row["prompt"])
+def _held_out(run: Path, iteration: int) -> list[Sample]:
+    return [*read_samples(run / f"held_out/{iteration:04d}.jsonl")]
 
 
-def _entry(change: float, before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
+def _prompt_text(sample: Sample) -> str:
+    return "\n".join(f"{message['role']}: {message['content']}" for message in sample.prompt.messages)
+
+
+def _entry(change: float, before: Sample, after: Sample) -> str:
     def quoted(text: str) -> str:
         return "\n".join("    " + line for line in text.splitlines())
 
     return "\n".join(
         [
-            f"## {change:+.2f} · {before['prompt_id']}\n",
+            f"## {change:+.2f} · {before.prompt.prompt_id}\n",
             quoted(_prompt_text(before)),
-            f"\nbefore ({before['reward']:.2f})\n",
-            quoted(shown_response(before)),
-            f"\nafter ({after['reward']:.2f})\n",
-            quoted(shown_response(after)) + "\n",
+            f"\nbefore ({before.reward:.2f})\n",
+            quoted(before.text),
+            f"\nafter ({after.reward:.2f})\n",
+            quoted(after.text) + "\n",
         ]
     )

@@ -17,9 +17,9 @@ import numpy as np
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.reports.changes import group_name
+from raft.rollout.samples import Row, Sample, as_sample
 from raft.runs.files import write_json, write_text
 
-Row = Mapping[str, Any]  # of held_out/*.jsonl
 T = TypeVar("T")
 
 SIDES = ("A", "B")
@@ -31,7 +31,9 @@ def draw(items: Sequence[T], count: int | None, seed: int) -> list[T]:
     return [items[i] for i in np.random.default_rng(seed).permutation(len(items))[:count]]
 
 
-def write_sheet(path: Path, responses: Mapping[str, Sequence[Row]], seed: int, models: Sequence[str] = ()) -> Path:
+def write_sheet(
+    path: Path, responses: Mapping[str, Sequence[Sample | Row]], seed: int, models: Sequence[str] = ()
+) -> Path:
     """Write the sheet, with an empty column for verdicts, and its key.
 
     Args:
@@ -45,12 +47,13 @@ def write_sheet(path: Path, responses: Mapping[str, Sequence[Row]], seed: int, m
     file, key = io.StringIO(), []
     sheet = csv.writer(file)
     sheet.writerow(["pair", "prompt", *SIDES, "verdict"])
-    for i, (pair, flip) in enumerate(zip(zip(*responses.values(), strict=True), flips, strict=True), start=1):
-        order = (1, 0) if flip else (0, 1)
-        prompt = "\n\n".join(message["content"] for message in pair[0]["prompt"])
-        sheet.writerow([i, *map(_inert, [prompt, *(pair[j]["response"] for j in order)]), ""])
+    for i, (rows, flip) in enumerate(zip(zip(*responses.values(), strict=True), flips, strict=True), start=1):
+        order, pair = (1, 0) if flip else (0, 1), [*map(as_sample, rows)]
+        prompt = pair[0].prompt
+        asked = "\n\n".join(message["content"] for message in prompt.messages)
+        sheet.writerow([i, *map(_inert, [asked, *(pair[j].response for j in order)]), ""])
         names = dict(zip(SIDES, (list(responses)[j] for j in order), strict=True))
-        key.append({"pair": i, **names, "prompt_id": pair[0]["prompt_id"], "columns": pair[0].get("columns", {})})
+        key.append({"pair": i, **names, "prompt_id": prompt.prompt_id, "columns": pair[0].as_json()["columns"]})
     write_text(path, file.getvalue())
     write_json(key_of(path), {"names": list(responses), "models": list(models), "seed": seed, "pairs": key})
     return key_of(path)

@@ -11,21 +11,27 @@ from typing import Any
 import numpy as np
 
 from raft.functional.statistics import describe_interval, mean_interval
+from raft.rollout.samples import Row, Sample, as_sample
 
-Row = Mapping[str, Any]  # of held_out/*.jsonl
 Change = dict[str, Any]
-Pair = tuple[Row, Row]
+Pair = tuple[Sample, Sample]
 
 
-def paired(before: Iterable[Row], after: Iterable[Row]) -> list[Pair]:
+def paired(before: Iterable[Sample], after: Iterable[Sample]) -> list[Pair]:
     """Pair the responses of two evaluations by prompt, repeated prompts in their order; the data may have changed."""
-    later: dict[str, deque[Row]] = defaultdict(deque)
-    for row in after:
-        later[repr(row.get("prompt", row["sample_id"]))].append(row)
-    return [(row, same.popleft()) for row in before if (same := later[repr(row.get("prompt", row["sample_id"]))])]
+    later: dict[str, deque[Sample]] = defaultdict(deque)
+    for sample in after:
+        later[_asked(sample)].append(sample)
+    return [(sample, same.popleft()) for sample in before if (same := later[_asked(sample)])]
 
 
-def held_out_changes(before: Iterable[Row], after: Iterable[Row], group_by: str) -> dict[str, dict[str, Change]]:
+def _asked(sample: Sample) -> str:
+    return repr(sample.prompt.messages or sample.sample_id)
+
+
+def held_out_changes(
+    before: Iterable[Sample | Row], after: Iterable[Sample | Row], group_by: str
+) -> dict[str, dict[str, Change]]:
     """Compare the first and the last held-out evaluation.
 
     Args:
@@ -36,15 +42,15 @@ def held_out_changes(before: Iterable[Row], after: Iterable[Row], group_by: str)
         ``final``, their ``difference`` with its 95% interval ``ci95``, and the number of prompts with both scores.
         A judge that scored only one group of prompts has only ``all``.
     """
-    pairs = paired(before, after)
+    pairs = paired(map(as_sample, before), map(as_sample, after))
     groups: dict[str, list[Pair]] = {}
     for pair in pairs:
-        value = pair[0].get("columns", {}).get(group_by)
+        value = pair[0].prompt.extra.get(group_by)
         if value is not None:
             groups.setdefault(group_name(group_by, value), []).append(pair)
     if len(groups) == 1:  # all prompts
         groups = {}
-    names = dict.fromkeys(name for row, _ in pairs for name in row.get("judges", {}))
+    names = dict.fromkeys(name for sample, _ in pairs for name in sample.judges)
     ordered = {"all": pairs, **dict(sorted(groups.items()))}
     changes = {name: {group: _change(name, own) for group, own in ordered.items()} for name in ("reward", *names)}
     return {
@@ -65,8 +71,8 @@ def group_name(column: str, value: object) -> str:
 
 
 def _change(name: str, pairs: Sequence[Pair]) -> Change:
-    scores = [[row["reward"] if name == "reward" else row["judges"].get(name) for row in pair] for pair in pairs]
-    known = [(before, after) for before, after in scores if before is not None and after is not None]
+    scores = [[one.reward if name == "reward" else one.judges.get(name) for one in pair] for pair in pairs]
+    known = [(old, new) for old, new in scores if old is not None and new is not None and not math.isnan(new - old)]
     differences = [after - before for before, after in known]
     columns = {"initial": [before for before, _ in known], "final": [after for _, after in known]}
     means = {key: float(np.mean(values)) if known else math.nan for key, values in columns.items()}

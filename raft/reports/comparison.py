@@ -25,13 +25,14 @@ class Response:
     """One model's response to one prompt.
 
     Attributes:
+        num_tokens: None for a sampler of texts, such as an endpoint.
         finish_reason: eos, stop or length.
         scores: by reward source.
         reward: weighted sum of the scores; None if not scored.
     """
 
     text: str
-    num_tokens: int
+    num_tokens: int | None
     finish_reason: str
     scores: dict[str, float] = field(default_factory=dict)
     reward: float | None = None
@@ -77,7 +78,8 @@ def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
                 "num_prompts": len(differences),
                 "wins": float(np.mean([difference > 0 for difference in differences])),
             }
-        summary["length"] = float(np.mean([response.num_tokens for response in responses]))
+        if lengths := [response.num_tokens for response in responses if response.num_tokens is not None]:
+            summary["length"] = float(np.mean(lengths))
         summary["eos_share"] = float(np.mean([response.finish_reason == "eos" for response in responses]))
         summary["distinct-2"] = diversity_report([response.text for response in responses])["distinct-2"]
         summaries[name] = summary
@@ -130,7 +132,8 @@ def _note(response: Response) -> str:
     if len(response.scores) > 1:
         parts += [f"{name} {score:.3f}" for name, score in response.scores.items()]
     parts += ["no reward"] if response.scores and response.reward is None else []
-    return ", ".join([*parts, f"{response.num_tokens} tokens", *(["truncated"] * (response.finish_reason == "length"))])
+    length = f"{len(response.text)} characters" if response.num_tokens is None else f"{response.num_tokens} tokens"
+    return ", ".join([*parts, length, *(["truncated"] * (response.finish_reason == "length"))])
 
 
 def _prompt_text(messages: Sequence[Message]) -> str:

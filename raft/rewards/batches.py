@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
 from typing import Any, TypeVar
 
 from raft.core import distributed
@@ -66,7 +65,7 @@ def score_in_batches(
         name,
         batches,
         work,
-        key=lambda batch: [asdict(candidate) for candidate in batch],
+        key=lambda batch: [candidate.key() for candidate in batch],
         progress=progress,
         num_threads=num_threads,
     )

@@ -28,7 +28,7 @@ from raft.data.dialogues import assistant
 from raft.rewards import trl_arguments as trl
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.registered import describe, one_line
-from raft.rewards.source import MIN_FAILED, Candidate, EpisodeCandidate, NoScore
+from raft.rewards.source import MIN_FAILED, Candidate, NoScore
 
 REST = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 FAILURES = (Exception, SystemExit, asyncio.CancelledError)
@@ -65,9 +65,7 @@ class FunctionSource:
         self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
     ) -> list[float | NoScore]:
         """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
-        known = [
-            one.scores[self.flag] for one in candidates if isinstance(one, EpisodeCandidate) and self.flag in one.scores
-        ]
+        known = [one.scores[self.flag] for one in candidates if self.flag in one.scores]
         if known:
             return [NoScore(*score) if isinstance(score, list) else score for score in known]
         logs = self._logs if self._services else None
@@ -123,10 +121,7 @@ class FunctionSource:
     def _call(self, batch: Sequence[Candidate]) -> Scores:
         """Call the function; again with strings if it has treated lists of messages as texts."""
         unknown = [name for name in trl.CONVERSATIONS if name not in self._takes_strings]
-        uses = {
-            name: trl.Use(is_single=name == "completions" and not isinstance(batch[0], EpisodeCandidate))
-            for name in unknown
-        }
+        uses = {name: trl.Use(is_single=name == "completions" and not batch[0].turns) for name in unknown}
         try:
             scores = self._call_with(batch, self._takes_strings, uses)
             if not any(use.expects_text and not use.reads_messages for use in uses.values()):
@@ -178,7 +173,7 @@ class FunctionSource:
         if "prompt_tails" not in self.parameters:  # with them, a function completes its texts itself
             available["completions"] = [[assistant(candidate.opening + candidate.response)] for candidate in batch]
         for i, candidate in enumerate(batch):
-            if isinstance(candidate, EpisodeCandidate):
+            if candidate.turns:
                 available["completions"][i] = deepcopy([*candidate.turns])
         if self._environments:
             available["environments"] = [self._environments[id(candidate)] for candidate in batch]

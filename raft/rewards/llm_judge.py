@@ -20,6 +20,7 @@ from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.text_file import decode
 from raft.core.versions import rules
+from raft.data.tool_calls import calls_in, with_calls
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.http_client import HttpClient, Refused, RemoteSettings, TransientError
 from raft.rewards.protocol import token_of_environment
@@ -55,14 +56,21 @@ class ChatEndpoint:
     def __init__(self, client: HttpClient, model: str) -> None:
         self.client, self.model, self._refused = client, model, set[str]()
 
-    def complete(self, messages: Sequence[Mapping[str, str]], fields: Mapping[str, Any]) -> tuple[str, str | None]:
-        """Return the text of the reply and its finish reason; raise Refused if the server rejects the messages."""
+    def complete(
+        self, messages: Sequence[Mapping[str, Any]], fields: Mapping[str, Any], tools: Sequence[Mapping[str, Any]] = ()
+    ) -> tuple[str, str | None]:
+        """Return the text of the reply, followed by its calls, and its finish reason.
+
+        Raises:
+            Refused: if the server rejects the messages or the tools.
+        """
+        asked = {"model": self.model, "messages": [*messages]} | ({"tools": [*tools]} if tools else {})
         refused = set(self._refused)
         while True:
             # Reasoning models take no temperature, and max_completion_tokens in place of max_tokens.
             renamed = {"max_completion_tokens": fields["max_tokens"]} if "max_tokens" in refused else {}
             sent = {name: value for name, value in {**fields, **renamed}.items() if name not in refused}
-            request = json.dumps({"model": self.model, "messages": [*messages], **sent}).encode()
+            request = json.dumps(asked | sent).encode()
             try:
                 reply = self.client.request("POST", "/chat/completions", request, check=_text)
                 break
@@ -171,6 +179,8 @@ def _text(body: bytes) -> str:
     """The text of a reply; "" if the model wrote none, as after too many reasoning tokens."""
     try:
         reply: Any = json_file.parse(body, "")
-        return str(reply["choices"][0]["message"]["content"] or "")
-    except (UserError, LookupError, TypeError) as error:
+        message = reply["choices"][0]["message"]
+        calls = calls_in(message.get("tool_calls") or [])
+        return with_calls(str((message.get("content") if calls else message["content"]) or ""), calls)
+    except (UserError, LookupError, TypeError, AttributeError, ValueError) as error:
         raise TransientError(f"expected a chat completion, got {body[:100]!r}") from error

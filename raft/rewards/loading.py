@@ -116,7 +116,11 @@ def identify(source: RewardSource, spec: RewardSpec, scale: Scale | None = None)
             weights += digest_of_file(head)
         return digest([contract, weights, scale])
     if spec.kind == "function":  # the toolkit's own code changes with an upgrade, like that of its rules
-        return None if spec.target.startswith("raft.rewards.") else digest_of_code(source_code(spec.target))
+        return (
+            None
+            if spec.target.startswith(("raft.rewards.", "raft.examples."))
+            else digest_of_code(source_code(spec.target))
+        )
     options = {
         key: digest_of_file(Path(value)) if key in FILE_OPTIONS else value for key, value in spec.options.items()
     }

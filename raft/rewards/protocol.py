@@ -18,7 +18,6 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict
 from typing import Any
 
 from raft.core import json_file
@@ -55,7 +54,7 @@ def decode_identity(body: bytes) -> str | None:
 
 def encode_request(batch: Sequence[Candidate]) -> bytes:
     """Write the body of POST /score. Column values without a JSON type, such as dates, become strings."""
-    rows = [asdict(candidate) for candidate in batch]
+    rows = [candidate.key() for candidate in batch]
     for row in rows:
         row["columns"] = json_safe(row.pop("extra"))
     return json.dumps({"candidates": rows}, default=str).encode()

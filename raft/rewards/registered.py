@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import importlib.util
 import inspect
@@ -14,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from raft.core import moves
 from raft.core.errors import UserError, nearest
 
 registered: dict[str, Callable[..., Any]] = {}
@@ -72,7 +74,7 @@ def _import(module_name: str) -> Any:
     here = str(Path.cwd())
     if here not in sys.path:  # as for an installed command, where sys.path starts with the command's directory
         sys.path.insert(0, here)
-    return importlib.import_module(module_name)
+    return importlib.import_module(moves.renamed(module_name))
 
 
 def source_code(target: str) -> bytes | None:
@@ -85,10 +87,26 @@ def source_code(target: str) -> bytes | None:
         if target in registered:
             own = name.startswith("lambda") or inspect.getsource(registered[target])
             return None if own is True else textwrap.dedent(own).encode()
-        file = module_name if module_name.endswith(".py") else getattr(sys.modules[module_name], "__file__", None)
+        file = module_name if module_name.endswith(".py") else getattr(sys.modules.get(module_name), "__file__", None)
         return Path(file or "").read_bytes()
     except (OSError, TypeError):  # a compiled module, a callable object
         return None
+
+
+def completed(result: Any) -> Any:
+    """Return the result of a call, also of an ``async`` function."""
+    return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+
+def call_own_code(flag: str, function: Callable[..., Any], /, *arguments: Any, **columns: Any) -> Any:
+    """Call the user's code with the columns that it takes; its errors become a UserError."""
+    parameters = inspect.signature(function).parameters if columns else {}
+    if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        columns = {name: value for name, value in columns.items() if name in parameters}
+    try:
+        return completed(function(*arguments, **columns))
+    except Exception as error:
+        raise UserError(f"{flag}: {getattr(function, '__qualname__', function)} raised {describe(error)}.") from error
 
 
 def describe(error: BaseException) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol, TypeVar
 
 from raft.core.errors import UserError, nearest
@@ -27,6 +27,8 @@ class Candidate:
         prompt_tail: text that the policy's template wrote between the last message and the response, such as
             ``<|im_end|>\\n<|im_start|>assistant\\n<think>``; None if no policy rendered the prompt.
         response_tokens: the policy's token IDs, EOS included; None if the response was not sampled.
+        turns: of an episode, whose last answer is the response, as messages of transformers; else empty.
+        scores: that were taken as the episode ended, by flag.
     """
 
     messages: Sequence[Message]
@@ -35,6 +37,12 @@ class Candidate:
     extra: Mapping[str, object] = field(default_factory=dict)
     prompt_tail: str | None = None
     response_tokens: Sequence[int] | None = None
+    turns: Sequence[Mapping[str, Any]] = ()
+    scores: Mapping[str, Any] = field(default_factory=dict)
+
+    def key(self) -> dict[str, Any]:
+        """Return all that determines a score, for the journal."""
+        return {name: value for name, value in asdict(self).items() if self.turns or name not in ("turns", "scores")}
 
     @property
     def opening(self) -> str:
@@ -98,14 +106,6 @@ class RewardSource(Protocol):
         if the source does not work.
         """
         ...
-
-
-@dataclass(frozen=True)
-class EpisodeCandidate(Candidate):
-    """The last answer of an episode, with all its ``turns``, and the ``scores`` taken as it ended, by flag."""
-
-    turns: Sequence[Mapping[str, Any]] = ()
-    scores: Mapping[str, Any] = field(default_factory=dict)
 
 
 def of_environment(environment_reward: Sequence[float | None] = ()) -> list[float | None]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 from raft.core.argument import argument
-from raft.core.config import Template, require
+from raft.core.config import ModelConfig, Template, require
 from raft.core.precision import Dtype
 
 
@@ -23,6 +23,11 @@ class LoadingConfig:
         "it, else eager.",
     )
     trust_remote_code: bool = argument(False, "Run Python code that comes with the model. Read that code first.")
+
+    @classmethod
+    def of(cls, model: ModelConfig) -> LoadingConfig:
+        """Take these settings from the flags of a model."""
+        return cls(**{flag.name: getattr(model, flag.name) for flag in fields(cls)})
 
 
 @dataclass(frozen=True)

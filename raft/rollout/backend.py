@@ -82,11 +82,15 @@ class NativeBackend:
     Args:
         tokenizer: defines EOS, and decodes responses to find stop strings.
         merges: whether LoRA layers are merged into copies of their weights.
+
+    Attributes:
+        on_step: gets the tokens of every decode step, to show a response while it grows.
     """
 
     def __init__(self, tokenizer: Any, *, merges: bool = False) -> None:
         self.identity: list[Any] = []  # empty, as in journals written before there were other backends
         self._tokenizer, self._merges = tokenizer, merges
+        self.on_step: Callable[[torch.Tensor], object] | None = None
         self._model: Any = None
         self._graphs: CudaGraphs | None = None
         self._streams: bool | None = None
@@ -122,7 +126,7 @@ class NativeBackend:
         limits = [sampling.limit(key) for key in random_keys]
         arguments = (self._model, texts, places, numbers, sampling, self._tokenizer, on_tokens, self._graphs)
         try:
-            return generate(*arguments, limits=limits)
+            return generate(*arguments, on_step=self.on_step or (lambda tokens: None), limits=limits)
         except (MemoryError, RuntimeError) as error:
             if len(rows) == 1 or not is_out_of_memory(error):
                 raise

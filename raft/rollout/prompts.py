@@ -28,7 +28,7 @@ class Prompt:
     messages: tuple[Message, ...]
     tokens: list[int]
     extra: dict[str, object]
-    tail: str = ""  # template text after the last message: see ``raft.rewards.source.Candidate``
+    tail: str | None = ""  # template text after the last message: see ``raft.rewards.source.Candidate``
     source: str = ""  # file and line
     guided: tuple[Message, ...] = ()  # the messages with the help that only sampling gets, and their tokens
     guided_tokens: list[int] | None = None
@@ -38,14 +38,27 @@ class Prompt:
         """The tokens that sampling continues."""
         return self.guided_tokens or self.tokens
 
-    def extended(self, text: str, template: ConversationTemplate) -> Prompt:
+    def encoded(self, template: ConversationTemplate | None) -> Prompt:
+        """Return the prompt in the tokens of a template; without one, as text only."""
+        tokens = template.encode_prompt(self.messages) if template else []
+        guided_tokens = template.encode_prompt(self.guided) if template and self.guided else None
+        return replace(self, tokens=tokens, guided_tokens=guided_tokens)
+
+    def extended(self, text: str, template: ConversationTemplate | None) -> Prompt:
         """Append a text to the last message."""
         messages, guided = (
             (*turns[:-1], turns[-1] | {"content": turns[-1]["content"] + text}) if turns else ()
             for turns in (self.messages, self.guided)
         )
-        tokens, guided_tokens = template.encode_prompt(messages), template.encode_prompt(guided) if guided else None
-        return replace(self, messages=messages, tokens=tokens, guided=guided, guided_tokens=guided_tokens)
+        return replace(self, messages=messages, guided=guided).encoded(template)
+
+
+def prompt_of(row: Row, template: ConversationTemplate | None = None) -> Prompt:
+    """Make a prompt of a row, whatever its length; without a template, as text only."""
+    with row.named():
+        tokens = template.encode_prompt(row.messages) if template else []
+        tail = prompt_tail(template, row.messages) if template else ""
+    return Prompt(str(row.extra.get("prompt_id", row.source)), row.messages, tokens, dict(row.extra), tail, row.source)
 
 
 @dataclass(frozen=True)
@@ -68,12 +81,12 @@ class Guide:
         system = [first | {"content": f"{first['content']}\n\n{self.system}".lstrip()}] if self.system else own
         return (*system, *self.examples, *messages[len(own) :])
 
-    def applied(self, prompt: Prompt, template: ConversationTemplate) -> Prompt:
+    def applied(self, prompt: Prompt, template: ConversationTemplate | None) -> Prompt:
         """Return a prompt that is sampled with the help."""
         if not (self.system or self.examples):
             return prompt
         guided = self.before(prompt.messages)
-        return replace(prompt, guided=guided, guided_tokens=template.encode_prompt(guided))
+        return replace(prompt, guided=guided, guided_tokens=template.encode_prompt(guided) if template else None)
 
 
 def encode_prompts(

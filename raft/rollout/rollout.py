@@ -9,7 +9,8 @@ do not change the samples, except through rounding.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from math import ceil
 from typing import Any
@@ -19,12 +20,11 @@ import torch
 from raft.core import distributed, signals
 from raft.core.memory import device_memory
 from raft.core.progress import tqdm
-from raft.models.kv_cache import cache_bytes
+from raft.models.kv_cache import cache_bytes, measured_cache_bytes
 from raft.rollout.backend import Backend, Streaming
+from raft.rollout.samplers import Draw
 from raft.rollout.sampling import GeneratedResponse, SamplingParams
 from raft.runs import journal
-
-PURPOSES = {"sampling": 0, "held_out": 1}
 
 
 @dataclass(frozen=True)
@@ -88,6 +88,17 @@ def default_rollout_batch_size(
     return ceil(num_samples / num_chunks)
 
 
+def fitting_batch_size(model: Any, width: int, num_samples: int | None = None) -> int:
+    """Choose the responses per batch of a loaded model; the same on all ranks.
+
+    Args:
+        num_samples: to distribute over the ranks; None: choose as for one process.
+    """
+    shares: dict[str, Any] = {"num_samples": num_samples or 1, "num_processes": None if num_samples else 1}
+    size = measured_cache_bytes(model, width)
+    return distributed.broadcast(default_rollout_batch_size(model.config, width, model.dtype, row_bytes=size, **shares))
+
+
 def rollout(
     backend: Backend,
     prompts: Sequence[Sequence[int]],
@@ -107,51 +118,57 @@ def rollout(
     Args:
         backend: of the same kind on every rank; the caller has entered its ``sampling_from``.
         prompts: token IDs.
-        attempt: distinguishes repeated calls for one iteration; the same on every rank.
-        first_id: ID of the first response, so that those of several rounds have different random numbers.
+        seed, iteration, purpose, attempt, first_id: see :class:`raft.rollout.samplers.Draw`.
         may_stream: whether new responses start as others end, if there are more than one batch holds.
 
     Returns:
         On every rank, all responses, ordered by sample ID.
     """
-    total = len(prompts) * num_samples
+    total, draw = len(prompts) * num_samples, Draw(seed, purpose, iteration, first_id, attempt)
     streaming = backend if may_stream and total > rollout_batch_size and isinstance(backend, Streaming) else None
     streaming = streaming if streaming and all(distributed.all_gather(streaming.streams())) else None
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streaming else rollout_batch_size)
-    with tqdm(total=total, desc=purpose, unit="response", leave=False, disable=not distributed.is_main()) as progress:
-        speed = _SpeedDisplay(progress)
-
-        def random_keys(chunk: Chunk) -> list[list[int]]:
-            return [[seed, PURPOSES[purpose], iteration, first_id + sample] for sample in chunk.sample_ids]
-
-        def key(number: int) -> list[Any]:
+    with shared_chunks(chunks, prompts, sampling, draw, backend.identity) as (units, speed):
+        if streaming:
+            mine = _share(total, num_samples)
+            texts = [prompts[chunks[number].prompt_indices[0]] for number in mine]
+            keys = [draw.key(chunks[number].sample_ids[0]) for number in mine]
+            known = {i: GeneratedResponse.from_json(units.known[n][0]) for i, n in enumerate(mine) if n in units.known}
+            _record(streaming.stream(texts, keys, sampling, known, rollout_batch_size), mine, units, speed)
+        for number in () if streaming else units:
             chunk = chunks[number]
-            chunk_prompts = [list(prompts[i]) for i in chunk.prompt_indices]
-            return [random_keys(chunk), chunk_prompts, asdict(sampling), *backend.identity]
+            keys = [*map(draw.key, chunk.sample_ids)]
+            generated = backend.generate(prompts, chunk.prompt_indices, keys, sampling, speed)
+            units.finish(number, [one.as_json() for one in generated])
+    return [*map(GeneratedResponse.from_json, in_order(chunks, units.results))]
 
-        with journal.share_units(
-            f"{purpose}/{iteration}/{attempt}" + (f"/{first_id}" if first_id else ""),
-            len(chunks),
-            key=key,
-            on_done=lambda number: progress.update(len(chunks[number].sample_ids)),
-        ) as units:
-            if streaming:
-                mine = _share(total, num_samples)
-                texts = [prompts[chunks[number].prompt_indices[0]] for number in mine]
-                keys = [random_keys(chunks[number])[0] for number in mine]
-                known = {i: GeneratedResponse(*units.known[n][0]) for i, n in enumerate(mine) if n in units.known}
-                _record(streaming.stream(texts, keys, sampling, known, rollout_batch_size), mine, units, speed)
-            for number in () if streaming else units:
-                chunk = chunks[number]
-                generated = backend.generate(prompts, chunk.prompt_indices, random_keys(chunk), sampling, speed)
-                units.finish(number, [one.as_json() for one in generated])
-    responses = {
-        sample: GeneratedResponse(*response)
-        for chunk, part in zip(chunks, units.results, strict=True)
-        for sample, response in zip(chunk.sample_ids, part, strict=True)
-    }
-    assert len(responses) == total, "every sample is generated exactly once"
-    return [responses[i] for i in range(total)]
+
+@contextmanager
+def shared_chunks(
+    chunks: Sequence[Chunk], prompts: Sequence[Sequence[int]], sampling: SamplingParams, draw: Draw, identity: list[Any]
+) -> Iterator[tuple[journal.Units, Callable[[int], None]]]:
+    """Share chunks between the ranks and the journal, under a progress bar.
+
+    Yields:
+        The units of this rank (see :func:`raft.runs.journal.share_units`), and a function that counts new tokens.
+    """
+
+    def key(number: int) -> list[Any]:
+        chunk = chunks[number]
+        tokens = [list(prompts[i]) for i in chunk.prompt_indices]
+        return [[*map(draw.key, chunk.sample_ids)], tokens, asdict(sampling), *identity]
+
+    sizes, hidden = [len(chunk.sample_ids) for chunk in chunks], not distributed.is_main()
+    with (
+        tqdm(total=sum(sizes), desc=draw.purpose, unit="response", leave=False, disable=hidden) as bar,
+        journal.share_units(draw.name, len(chunks), key=key, on_done=lambda n: bar.update(sizes[n])) as units,
+    ):
+        yield units, _SpeedDisplay(bar)
+
+
+def in_order(chunks: Sequence[Chunk], results: Sequence[Sequence[Any]]) -> list[Any]:
+    """Order the results of chunks by sample ID."""
+    return journal.flatten_units([chunk.sample_ids for chunk in chunks], results)
 
 
 def _share(total: int, num_samples: int) -> list[int]:
@@ -162,7 +179,10 @@ def _share(total: int, num_samples: int) -> list[int]:
 
 
 def _record(
-    steps: Iterable[dict[int, GeneratedResponse]], numbers: Sequence[int], units: journal.Units, speed: _SpeedDisplay
+    steps: Iterable[dict[int, GeneratedResponse]],
+    numbers: Sequence[int],
+    units: journal.Units,
+    speed: Callable[[int], None],
 ) -> None:
     for ended in steps:
         for i, response in ended.items():

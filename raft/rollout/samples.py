@@ -1,42 +1,91 @@
-"""Samples: responses with their prompts, scores and rewards, as in samples.jsonl."""
+"""The one type of a response, and its stored form: a row of samples.jsonl. Does not import torch."""
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import NoneType
 from typing import Any
 
-from raft.core import distributed
+from raft.core import json_file
+from raft.core.errors import UserError
+from raft.data.dialogues import Message
 from raft.data.encoding import TokenRow
-from raft.data.tool_calls import transcript
-from raft.rewards.source import Candidate, EpisodeCandidate
+from raft.data.tool_calls import Call, calls_in, structured, transcript, with_calls
+from raft.rewards.source import Candidate
 from raft.rollout.prompts import Prompt
-from raft.rollout.sampler import response_text
-from raft.rollout.sampling import GeneratedResponse, SamplingParams
 
 POLICY = "policy"
 MAX_COLUMN = 200  # characters of a column that every sample repeats
+Row = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Turn:
+    """One message after the prompt: an answer with its tool calls, the result of a call, or the user's reply."""
+
+    content: str
+    calls: tuple[Call, ...] = ()
+    role: str = "assistant"
+
+    def as_message(self) -> Message:
+        """Return the message that templates render."""
+        return {"role": self.role, "content": with_calls(self.content, self.calls)}
+
+
+def turns_as_json(turns: Iterable[Turn]) -> list[dict[str, Any]]:
+    """Convert turns to messages in the form of transformers, with ``tool_calls``."""
+    return structured([turn.as_message() for turn in turns])
+
+
+def turns_from_json(messages: Iterable[Row]) -> tuple[Turn, ...]:
+    """Undo :func:`turns_as_json`."""
+    return tuple(
+        Turn(str(one.get("content") or ""), tuple(calls_in(one.get("tool_calls") or [])), str(one["role"]))
+        for one in messages
+    )
+
+
+@dataclass(frozen=True)
+class Episode:
+    """The course of a sample for which tools, an environment or a user could reply.
+
+    Attributes:
+        loss_mask: for each of the sample's tokens, whether the model wrote it.
+        reward: of the environment's ``get_reward``.
+        scores: of the reward functions that need the living environment, by flag.
+    """
+
+    turns: tuple[Turn, ...]
+    loss_mask: list[bool]
+    num_failed_calls: int = 0
+    reward: float | None = None
+    scores: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass
 class Sample:
-    """One response.
+    """One response: a conversation of one turn, or of several in an episode.
 
     Attributes:
         sample_id: number in its iteration.
         prompt_index: number of its prompt in the iteration; the same prompt can occur under two numbers.
-        response_tokens: token IDs as sampled, EOS included. Training uses these, never the text.
+        response: the text of the last answer.
+        response_tokens: token IDs of all turns as sampled, EOS included; empty if only the text is known. Training
+            uses these, never the text.
         finish_reason: eos, stop or length.
         scores: by the name of the reward source.
         judges: scores that have no influence on the run, by the name of the judge.
         reward: the ranking value, after penalties; None if discarded.
-        low_reward: the reward of a sample discarded for being below ``--discard_below``; None otherwise.
+        low_reward: the reward of a sample that was discarded because of that reward; None otherwise.
         discarded: why the sample cannot be selected, or None.
         selected: whether training makes it more likely; None before selection.
         logs: of reward functions: see ``raft.rewards.trl_arguments``.
-        source: the policy, or the name of a source of ``--candidates``.
-        episode: see ``Agent.finish``. The response is then the last answer, and the tokens are those of all turns.
+        source: the policy, or the name of another sampler.
         logprobs: of the response's tokens according to vLLM, if an algorithm asked for them.
     """
 
@@ -44,8 +93,8 @@ class Sample:
     prompt_index: int
     prompt: Prompt
     response: str
-    response_tokens: list[int]
-    finish_reason: str
+    response_tokens: list[int] = field(default_factory=list)
+    finish_reason: str = "eos"
     scores: dict[str, float] = field(default_factory=dict)
     judges: dict[str, float] = field(default_factory=dict)
     reward: float | None = None
@@ -54,96 +103,169 @@ class Sample:
     selected: bool | None = None
     logs: dict[str, dict[str, Any]] = field(default_factory=dict)
     source: str = POLICY
-    episode: dict[str, Any] | None = None
+    episode: Episode | None = None
     logprobs: list[float] | None = None
 
     @property
+    def turns(self) -> tuple[Turn, ...]:
+        """The conversation after the prompt."""
+        return self.episode.turns if self.episode else (Turn(self.response),)
+
+    @property
+    def loss_mask(self) -> list[bool]:
+        """For each of ``response_tokens``, whether the model wrote it."""
+        return self.episode.loss_mask if self.episode else [True] * len(self.response_tokens)
+
+    @property
     def text(self) -> str:
-        """The response, or all turns of an episode."""
-        return transcript(self.episode["turns"]) if self.episode else self.response
+        """The response for a reader: a single answer, or a line for each answer, call and result."""
+        turns = self.turns
+        return transcript(turns_as_json(turns)) if turns[1:] or turns[0].calls else self.response
+
+    @property
+    def known_reward(self) -> float | None:
+        """The reward, also if the sample was discarded because of it."""
+        return self.low_reward if self.reward is None else self.reward
 
     def token_row(self) -> TokenRow:
-        """Prompt and response as training data, with loss only on the response."""
+        """Prompt and response as training data, with loss only on the tokens that the model wrote."""
         prompt = self.prompt.tokens
-        mask = self.episode["mask"] if self.episode else [True] * len(self.response_tokens)
-        return TokenRow(prompt + self.response_tokens, [False] * len(prompt) + mask)
+        return TokenRow(prompt + self.response_tokens, [False] * len(prompt) + self.loss_mask)
 
     def as_candidate(self) -> Candidate:
         """The input of a reward source."""
-        prompt = self.prompt
-        if episode := self.episode:
-            columns = prompt.extra | {"environment_reward": episode["reward"]}
-            return EpisodeCandidate(
-                prompt.messages, self.response, self.finish_reason, columns, prompt.tail, self.response_tokens,
-                episode["turns"], episode["scores"],
-            )  # fmt: skip
+        prompt, episode = self.prompt, self.episode
         return Candidate(
-            prompt.messages, self.response, self.finish_reason, prompt.extra, prompt.tail, self.response_tokens
+            prompt.messages,
+            self.response,
+            self.finish_reason or None,
+            {"environment_reward": None} | prompt.extra | self.environment_columns() if episode else prompt.extra,
+            prompt.tail,
+            self.response_tokens or None,
+            turns_as_json(episode.turns) if episode else (),
+            episode.scores if episode else {},
         )
 
-    def as_json(self) -> dict[str, Any]:
-        """The row of samples.jsonl; ``columns`` has the short ones of the prompt's other columns."""
-        columns = {key: value for key, value in self.prompt.extra.items() if key != "prompt_id" and _is_short(value)}
-        return {
-            "prompt_id": self.prompt.prompt_id,
+    def environment_columns(self) -> dict[str, float]:
+        """The column through which reward sources see the result of ``get_reward``, if there is one."""
+        reward = self.episode.reward if self.episode else None
+        return {} if reward is None else {"environment_reward": reward}
+
+    def as_json(self, *, standalone: bool = False) -> dict[str, Any]:
+        """Return the row of samples.jsonl; ``columns`` has the short ones of the prompt's other columns.
+
+        Args:
+            standalone: add all that a run keeps in memory for its rewards, so that the row can be scored later.
+        """
+        prompt, episode = self.prompt, self.episode
+        columns = {key: value for key, value in prompt.extra.items() if key != "prompt_id" and _is_short(value)}
+        row = {
+            "prompt_id": prompt.prompt_id,
             "sample_id": self.sample_id,
-            "prompt": list(self.prompt.messages),
+            "prompt": list(prompt.messages),
             "response": self.response,
-            "response_tokens": self.response_tokens,
+            "response_tokens": self.response_tokens or None,
             "finish_reason": self.finish_reason,
-            "columns": columns,
+            "columns": prompt.extra | self.environment_columns() if standalone else columns,
             "scores": self.scores,
             "judges": self.judges,
             "reward": self.reward,
             "low_reward": self.low_reward,
             "discarded": self.discarded,
             "selected": self.selected,
-            **({"source": self.source} if self.source != POLICY else {}),
-            **({"episode": self.episode["turns"], "response_mask": self.episode["mask"]} if self.episode else {}),
-            **({"logged": self.logs["extra"]} if "extra" in self.logs else {}),
         }
+        row |= {"source": self.source} if self.source != POLICY else {}
+        row |= {"episode": turns_as_json(episode.turns), "response_mask": episode.loss_mask} if episode else {}
+        row |= {"logged": self.logs["extra"]} if "extra" in self.logs else {}
+        return row | ({"prompt_tail": prompt.tail, "prompt_index": self.prompt_index} if standalone else {})
+
+    @classmethod
+    def from_json(cls, row: Row, where: str = "a sample", required: Collection[str] = ()) -> Sample:
+        """Undo :meth:`as_json`, for rows of every version. The prompt has no tokens.
+
+        Args:
+            where: file and line, for errors.
+            required: keys whose absence or wrong type raises UserError. Other such keys get their defaults.
+        """
+        for key in required:
+            if key not in row or not isinstance(row[key], _TYPES[key][0]):
+                found = json_file.type_name(row[key]) if key in row else "nothing"
+                raise UserError(f'{where}: "{key}": found {found}, expected {_TYPES[key][1]}, as in samples.jsonl.')
+        get = {key: row[key] for key in _TYPES.keys() & row.keys() if isinstance(row[key], _TYPES[key][0])}.get
+        messages, columns = _messages(get("prompt", ())), get("columns", {})
+        return cls(
+            sample_id=get("sample_id", 0),
+            prompt_index=get("prompt_index", 0),
+            prompt=Prompt(str(get("prompt_id", "")), messages, [], columns, get("prompt_tail"), where),
+            response=get("response", ""),
+            response_tokens=get("response_tokens", []),
+            finish_reason=get("finish_reason", ""),
+            scores=_scores(get("scores", {})),
+            judges=_scores(get("judges", {})),
+            reward=_finite(get("reward")),
+            low_reward=_finite(get("low_reward")),
+            discarded=get("discarded"),
+            selected=get("selected"),
+            logs={"extra": get("logged", {})} if get("logged") else {},
+            source=get("source", POLICY),
+            episode=_episode(get("episode"), get("response_mask", []), where),
+        )
+
+
+_TEXT, _LIST, _OBJECT, _NUMBER = (str, "a string"), (list, "a list"), (dict, "an object"), (int, "an integer")
+_TYPES: dict[str, tuple[Any, str]] = {
+    **dict.fromkeys(("response", "finish_reason", "discarded", "source", "prompt_tail"), _TEXT),
+    **dict.fromkeys(("response_tokens", "episode", "response_mask"), _LIST),
+    **dict.fromkeys(("columns", "scores", "judges", "logged"), _OBJECT),
+    **dict.fromkeys(("sample_id", "prompt_index"), _NUMBER),
+    **dict.fromkeys(("reward", "low_reward"), ((int, float, NoneType), "a number or null")),
+    "prompt": ((list, str), "messages or a text"),
+    "prompt_id": ((str, int), "a string"),
+    "selected": (bool, "true or false"),
+}
+
+
+def read_samples(path: Path, required: Collection[str] = ()) -> Iterator[Sample]:
+    """Read a samples.jsonl, selected.jsonl or held_out/*.jsonl: see :meth:`Sample.from_json`."""
+    return (Sample.from_json(row, where, required) for where, row in json_file.read_lines(path))
+
+
+def as_sample(value: Sample | Row) -> Sample:
+    """Accept a sample, or its row as released functions do."""
+    return value if isinstance(value, Sample) else Sample.from_json(value)
+
+
+def rewards_of(samples: Sequence[Sample]) -> list[float]:
+    """The reward of each sample; NaN if it was discarded."""
+    return [math.nan if sample.reward is None else sample.reward for sample in samples]
 
 
 def _is_short(value: object) -> bool:
     return isinstance(value, int | float) or (isinstance(value, str) and len(value) <= MAX_COLUMN)
 
 
-def make_samples(
-    prompts: Mapping[int, Prompt],
-    generated: Sequence[GeneratedResponse],
-    num_samples: int,
-    sampling: SamplingParams,
-    tokenizer: Any,
-    *,
-    first_id: int = 0,
-) -> list[Sample]:
-    """Join the responses of a rollout, ``num_samples`` to each prompt, with their prompts; on all ranks together."""
-    texts = distributed.map_shares(lambda part: [response_text(one, sampling, tokenizer) for one in part], generated)
-    numbers = [number for number in prompts for _ in range(num_samples)]
-    return [
-        Sample(
-            sample_id=sample_id,
-            prompt_index=number,
-            prompt=_as_started(prompts[number], response.episode or {}),
-            response=response.episode["answer"] if response.episode else texts[sample_id - first_id],
-            response_tokens=response.tokens,
-            finish_reason=response.finish_reason,
-            episode=response.episode,
-            logprobs=response.logprobs,
-        )
-        for sample_id, (number, response) in enumerate(zip(numbers, generated, strict=True), first_id)
-    ]
+def _messages(prompt: str | Sequence[Any]) -> tuple[Message, ...]:
+    """Read a prompt as messages whose role and content are texts."""
+    messages = []
+    for one in [prompt] if isinstance(prompt, str) else prompt:
+        message = one if isinstance(one, dict) else {"content": one}
+        content = message.get("content", "")
+        text = content if isinstance(content, str) else json.dumps(content)
+        messages.append(message | {"role": str(message.get("role", "")), "content": text})
+    return tuple(messages)
 
 
-def _as_started(prompt: Prompt, episode: Mapping[str, Any]) -> Prompt:
-    """Return the prompt with the text of an environment's ``reset``."""
-    return (
-        replace(prompt, messages=tuple(episode["messages"]), tokens=episode["prompt_tokens"])
-        if "messages" in episode
-        else prompt
-    )
+def _finite(value: Any) -> float | None:
+    return value if type(value) in (int, float) and abs(value) <= sys.float_info.max else None
 
 
-def rewards_of(samples: Sequence[Sample]) -> list[float]:
-    """The reward of each sample; NaN if it was discarded."""
-    return [math.nan if sample.reward is None else sample.reward for sample in samples]
+def _scores(stored: Row) -> dict[str, float]:
+    """Read scores by name; files have null for NaN."""
+    return {name: math.nan if _finite(score) is None else score for name, score in stored.items()}
+
+
+def _episode(turns: Sequence[Any] | None, mask: list[bool], where: str) -> Episode | None:
+    try:
+        return Episode(turns_from_json(turns), mask) if turns else None
+    except (ValueError, LookupError, AttributeError, RecursionError):
+        raise UserError(f'{where}: "episode": found {turns!r:.60}, expected a list of messages.') from None

@@ -46,14 +46,17 @@ class SamplingParams:
 
 @dataclass
 class GeneratedResponse:
-    """One response: the token IDs as sampled (EOS included) and why it ended; see ``Agent.finish`` for an episode."""
+    """The output of a backend for one response: the token IDs as sampled (EOS included) and why it ended."""
 
     tokens: list[int]
     finish_reason: FinishReason
-    episode: dict[str, Any] | None = None
-    logprobs: list[float] | None = None  # of the tokens, by a sampler other than the policy itself
+    logprobs: list[float] | None = None  # of the tokens, by a backend other than the policy itself
 
     def as_json(self) -> list[Any]:
-        """List the fields for the journal, without empty ones at the end."""
-        fields = [self.tokens, self.finish_reason, self.episode, self.logprobs]
-        return fields[: 4 if self.logprobs else 3 if self.episode else 2]
+        """Return the value in the journal, whose third place belongs to episodes."""
+        return [self.tokens, self.finish_reason, *([None, self.logprobs] if self.logprobs else [])]
+
+    @classmethod
+    def from_json(cls, value: Sequence[Any]) -> GeneratedResponse:
+        """Undo :meth:`as_json`."""
+        return cls(value[0], value[1], *value[3:])

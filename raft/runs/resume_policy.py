@@ -13,6 +13,7 @@ from raft.core import json_file
 from raft.core.argument import with_settings
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
+from raft.core.moves import renamed
 from raft.core.resources import located
 
 C = TypeVar("C")
@@ -45,7 +46,7 @@ def check_settings_unchanged(config: Any, recorded: Mapping[str, Mapping[str, An
         before = _group(recorded, group).get(name, (recorded and declared["legacy_value"]) or value)
         if declared["resolved_at_start"] and value == "auto":
             continue  # it takes the recorded value
-        if located(before) == located(value) or declared["on_resume"] in ("free", "step_size"):
+        if renamed(located(before)) == renamed(located(value)) or declared["on_resume"] in ("free", "step_size"):
             continue
         if declared["on_resume"] == "fixed":
             raise UserError(

@@ -11,6 +11,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from raft.core import distributed
@@ -18,9 +19,12 @@ from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.terminal import side_by_side, visible
 from raft.data.dialogues import Message
+from raft.environments.agent import load_agent
+from raft.environments.episodes import acting
 from raft.models.pretrained import silence_libraries
-from raft.rollout.episodes import Agent
-from raft.rollout.responder import Answer, Responder, find_sources, load_responder, sampling_of
+from raft.rollout.kinds import SamplerOptions, load_sampler, names_model
+from raft.rollout.responder import Answer, Responder, load_responder, sampling_of
+from raft.rollout.saved_model import find_sources, sampler_names
 from raft.runs.files import write_jsonl
 from raft.tools.chat_config import ChatConfig
 
@@ -40,9 +44,17 @@ def main(config: ChatConfig) -> None:
     silence_libraries()
     models = config.models
     paths = [("--model_name_or_path", models.model_name_or_path), *(("--compare", path) for path in models.compare)]
-    responders = [load_responder(source, config.loading) for source in find_sources(paths, models.adapter)]
-    for responder in responders if config.acting.acts else ():
-        responder.agent = Agent(config.acting, responder.template)
+    agent, responders = load_agent(config.acting), []
+    require(not models.adapter or names_model(paths[0][1]), f"--adapter: got {paths[0][1]}, expected a model for it.")
+    sources = find_sources([(flag, text) for flag, text in paths if names_model(text)], models.adapter)
+    for (flag, text), name in zip(paths, sampler_names([text for _, text in paths], sources), strict=True):
+        if names_model(text):
+            responder = load_responder(next(source for source in sources if source.name == name), config.loading)
+        else:
+            responder = Responder(name, load_sampler(text, flag, SamplerOptions(config.loading)))
+        if agent:
+            responder.sampler, responder.equip = acting(responder.sampler, agent), partial(agent.equipped, columns={})
+        responders.append(responder)
     Chat(config, responders).run()
 
 

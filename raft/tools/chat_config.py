@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from raft.core.argument import argument
-from raft.rollout.acting_config import ActingConfig
+from raft.environments.config import ActingConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 
 
@@ -16,14 +16,15 @@ class ChatModels:
 
     model_name_or_path: str = argument(
         "HuggingFaceTB/SmolLM2-135M-Instruct",
-        "Model to chat with: directory or hub name of a model, a LoRA adapter, or a run directory (its final/).",
+        "Model to chat with: directory or hub name of a model, a LoRA adapter, a run directory (its final/), or "
+        "llm:URL,model=NAME for an OpenAI-compatible endpoint.",
         metavar="MODEL",
         positional=True,
         reads="run",
     )
     adapter: str | None = argument(None, "LoRA adapter to load on that model.", metavar="DIRECTORY", reads="adapter")
     compare: list[str] = argument(
-        [], "More models, adapters or runs that get the same messages.", metavar="MODEL", reads="run"
+        [], "More models, adapters, runs or endpoints that get the same messages.", metavar="MODEL", reads="run"
     )
     json: bool = argument(False, "Print one JSON object per message, with every model's answer.")
 

@@ -6,18 +6,14 @@ first and last policy give the responses in its ``held_out/``.
 
 from __future__ import annotations
 
-import gc
 import html
 import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from itertools import chain
 from pathlib import Path
 from typing import Any
-
-import torch
 
 from raft.core import distributed
 from raft.core.errors import UserError
@@ -27,33 +23,33 @@ from raft.core.versions import scoring_as
 from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.data.templates import ConversationTemplate
-from raft.models.kv_cache import measured_cache_bytes
-from raft.models.loading import max_context_length, num_token_ids
+from raft.environments.agent import load_agent, with_schemas
+from raft.environments.episodes import acting
+from raft.models.loading import num_token_ids
 from raft.models.pretrained import silence_libraries
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
 from raft.reports.changes import paired
 from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown
 from raft.rewards.loading import load_rewards
-from raft.rollout.backend import NativeBackend
-from raft.rollout.compatibility import (
-    check_tokenizer_matches_model,
-    refuse_unknown_tokens,
-    rope_warning,
-)
-from raft.rollout.prompts import Prompt, prompt_tail
-from raft.rollout.responder import Source, find_sources, load_model, load_template, read_config, sampling_of
-from raft.rollout.rollout import default_rollout_batch_size, rollout
-from raft.rollout.samples import Sample, make_samples
-from raft.rollout.sampling import SamplingParams
-from raft.runs.files import read_jsonl, refuse_input, refuse_unwritable, write_text
+from raft.rewards.rewards import Rewards
+from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
+from raft.rollout.kinds import load_sampler, names_model
+from raft.rollout.model_sampler import ModelSampler
+from raft.rollout.prompts import Prompt, prompt_of
+from raft.rollout.responder import sampling_of
+from raft.rollout.samplers import Draw
+from raft.rollout.samples import Sample, read_samples
+from raft.rollout.saved_model import Source, find_sources, read_config, sampler_names
+from raft.runs.files import refuse_input, refuse_unwritable, write_text
 from raft.tools.compare_config import SUFFIXES, CompareConfig
 
+FLAG = "--models"
 WRITERS: dict[str, Callable[[Comparison], str]] = dict(zip(SUFFIXES, (as_markdown, as_html, as_json), strict=True))
 
 
 def main(config: CompareConfig) -> None:
     """Generate the answers on all ranks, one model at a time, then score them and write the tables."""
-    options, sampling = config.compare, sampling_of(config.answers)
+    options = config.compare
     if options.blind and options.output_file:
         raise UserError("--output_file cannot be combined with --blind, which writes its own sheet.")
     if options.blind and Path(options.blind).exists():
@@ -63,7 +59,7 @@ def main(config: CompareConfig) -> None:
     if options.blind:
         refuse_unwritable(Path(options.blind), "--blind", is_file=True)
     if options.blind and len(options.models) == 1:
-        write_blind(config, held_out_responses(Path(options.models[0]), options.num_rows, config.answers.seed))
+        write_blind(config, before_and_after(Path(options.models[0]), options.num_rows, config.answers.seed))
         return
     silence_libraries()
     if distributed.world_size() > 1:
@@ -71,55 +67,69 @@ def main(config: CompareConfig) -> None:
     for file in options.output_file:
         refuse_unwritable(Path(file), "--output_file", is_file=True)
         refuse_input(Path(file), "--output_file", options.dataset_path)
-    sources = find_sources([("--models", path) for path in options.models])
-    templates = [load_template(source, config.loading) for source in sources]
-    rows = load_rows(
-        options.dataset_path,
-        kinds={"prompt"},
-        reading=config.reading,
-        max_rows=None if options.blind else options.num_rows,
-    ).rows
+    samples = answer(config)
     if options.blind:
-        rows = draw(rows, options.num_rows, config.answers.seed)
-    configs = [read_config(source, config.loading) for source in sources]
-    limits = [max_context_length(model_config) - sampling.max_tokens for model_config in configs]
-    prompts_by_model = encode(rows, config.answers.system, templates, limits)
-    for source, model_config, template, prompts in zip(sources, configs, templates, prompts_by_model, strict=True):
-        check_model(source, model_config, template, prompts)
-    samples_by_model = {
-        source.name: sample(config, source, template, prompts, sampling)
-        for source, template, prompts in zip(sources, templates, prompts_by_model, strict=True)
-    }
-    if options.blind:
-        write_blind(config, {name: [x.as_json() for x in samples] for name, samples in samples_by_model.items()})
-        return
-    if config.scores:
-        score(config, list(chain.from_iterable(samples_by_model.values())))
-    if distributed.is_main():
+        write_blind(config, samples)
+    elif distributed.is_main():
         responses = {
-            name: [Response(x.response, len(x.response_tokens), x.finish_reason, x.scores, x.reward) for x in samples]
-            for name, samples in samples_by_model.items()
+            name: [Response(x.text, len(x.response_tokens) or None, x.finish_reason, x.scores, x.reward) for x in its]
+            for name, its in samples.items()
         }
-        prompts = prompts_by_model[0]
+        prompts = [sample.prompt for sample in next(iter(samples.values()))]
         ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
         write(Comparison(ids, messages, responses, settings(config)), options.output_file)
 
 
-def held_out_responses(run: Path, count: int | None, seed: int) -> dict[str, list[dict[str, Any]]]:
-    """The first and the last held-out responses of a run, to ``count`` random prompts."""
+def answer(config: CompareConfig) -> dict[str, list[Sample]]:
+    """Return one answer of every sampler to each prompt, by its name; scored, if there is a reward."""
+    options, sampling, agent = config.compare, sampling_of(config.answers), load_agent(config.acting)
+    sources = find_sources([(FLAG, text) for text in options.models if names_model(text)])
+    loaded = [load_sampler(text, FLAG, config.sampler_options()) for text in options.models]
+    samplers = dict(zip(sampler_names(options.models, sources), loaded, strict=True))
+    max_rows = None if options.blind else options.num_rows
+    rows = load_rows(options.dataset_path, kinds={"prompt"}, reading=config.reading, max_rows=max_rows).rows
+    rows = with_schemas(draw(rows, options.num_rows, config.answers.seed) if options.blind else rows, agent)
+    limits = [one.model.context - sampling.max_tokens if isinstance(one, ModelSampler) else 10**9 for one in loaded]
+    prompts = dict(
+        zip(samplers, encode(rows, config.answers.system, [one.template for one in loaded], limits), strict=True)
+    )
+    for source in sources:
+        check_model(source, read_config(source, config.loading), samplers[source.name].template, prompts[source.name])
+    scores = not options.blind and options.score is not False
+    # Functions may need the environments while they exist; other rewards load when the models' memory is free.
+    rewards = agent.connect(load_scorers(config)) if scores and agent and agent.factories else None
+    samples = {}
+    for name, sampler in samplers.items():
+        where = Draw(config.answers.seed, "held_out", attempt=name)
+        samples[name] = one_each(name, acting(sampler, agent).sample(prompts[name], 1, sampling, where), prompts[name])
+    if scores:
+        score(config, [*chain(*samples.values())], rewards)
+    return samples
+
+
+def one_each(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sample]:
+    """Take the first answer to each prompt; raise UserError if one has none, as in a column with gaps."""
+    first = {sample.prompt_index: sample for sample in reversed(samples)}
+    if missing := [prompt.source for i, prompt in enumerate(prompts) if i not in first]:
+        raise UserError(f"{FLAG}: {name} has no answer to {len(missing)} prompts, expected one to each: {missing[0]}.")
+    return [first[i] for i in range(len(prompts))]
+
+
+def before_and_after(run: Path, count: int | None, seed: int) -> dict[str, list[Sample]]:
+    """Read the first and the last held-out responses of a run, to ``count`` random prompts."""
     files = entries(run, "held_out/*.jsonl")
     if len(files) < 2:
         raise UserError(
             f"--blind: {run} has {len(files)} held-out evaluations, expected at least 2. Add another model."
         )
-    before, after = read_jsonl(files[0]), read_jsonl(files[-1])
-    pairs = [(dict(first), dict(last)) for first, last in draw(paired(before, after), count, seed)]
+    pairs = paired(*(read_samples(file, ("prompt", "response")) for file in (files[0], files[-1])))
+    pairs = draw([pair for pair in pairs if pair[0].prompt.messages == pair[1].prompt.messages], count, seed)
     if not pairs:
         raise UserError(f"--blind: {files[0]} and {files[-1]} have no prompt in common. Compare two models instead.")
     return {"before": [pair[0] for pair in pairs], "after": [pair[1] for pair in pairs]}
 
 
-def write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Mapping[str, Any]]]) -> None:
+def write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Sample]]) -> None:
     """Write the sheet of a blind comparison and its key, on rank 0."""
     sheet = Path(config.compare.blind or "")
     if distributed.is_main():
@@ -128,14 +138,14 @@ def write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Mapping[
 
 
 def encode(
-    rows: Sequence[Row], system: str | None, templates: Sequence[ConversationTemplate], limits: Sequence[int]
+    rows: Sequence[Row], system: str | None, templates: Sequence[ConversationTemplate | None], limits: Sequence[int]
 ) -> list[list[Prompt]]:
     """Encode the prompts for every model; skip those that exceed any model's limit.
 
     Raises:
         UserError: if none is left, or a template rejects one.
     """
-    encoded = [[_prompt(row, system, template) for row in rows] for template in templates]
+    encoded = [[prompt_of(row.with_system(system), template) for row in rows] for template in templates]
     kept = [
         i
         for i in range(len(rows))
@@ -148,16 +158,7 @@ def encode(
     return [[prompts[i] for i in kept] for prompts in encoded]
 
 
-def _prompt(row: Row, system: str | None, template: ConversationTemplate) -> Prompt:
-    """Encode a row for a model, with the system message of the flags unless it has its own."""
-    own = row.messages[0]["role"] == "system"
-    messages = row.messages if own or not system else ({"role": "system", "content": system}, *row.messages)
-    with row.named():
-        tokens, tail = template.encode_prompt(messages), prompt_tail(template, messages)
-    return Prompt(str(row.extra.get("prompt_id", row.source)), messages, tokens, dict(row.extra), tail)
-
-
-def check_model(source: Source, model_config: Any, template: ConversationTemplate, prompts: Sequence[Prompt]) -> None:
+def check_model(source: Source, model_config: Any, template: Any, prompts: Sequence[Prompt]) -> None:
     """Refuse a model that lacks tokens of its tokenizer; print how its template changes prompts."""
     num_ids = num_token_ids(model_config)
     check_tokenizer_matches_model(template.tokenizer, num_ids, name=source.path, where=source.flag)
@@ -167,47 +168,21 @@ def check_model(source: Source, model_config: Any, template: ConversationTemplat
         print(f"{source.name}: {count} of {len(prompts)} prompts: {remark}", file=sys.stderr)
 
 
-def sample(
-    config: CompareConfig,
-    source: Source,
-    template: ConversationTemplate,
-    prompts: Sequence[Prompt],
-    sampling: SamplingParams,
-) -> list[Sample]:
-    """Generate one answer per prompt. The model is in memory only during this call."""
-    model, sampling = load_model(source, config.loading), sampling.for_model(template.tokenizer)
-    tokens = [prompt.tokens for prompt in prompts]
-    width = max(map(len, tokens)) + sampling.max_tokens
-    warning = rope_warning(model.config, width, name=source.path, flags="--max_new_tokens")
-    if warning and distributed.is_main():
-        print(warning, file=sys.stderr)
-    batch_size = config.compare.inference_batch_size_per_device
-    size = measured_cache_bytes(model, width)
-    rows = default_rollout_batch_size(model.config, width, model.dtype, num_samples=len(prompts), row_bytes=size)
-    backend = NativeBackend(template.tokenizer)
-    with backend.sampling_from(nullcontext(model)):
-        generated = rollout(
-            backend,
-            tokens,
-            num_samples=1,
-            sampling=sampling,
-            rollout_batch_size=batch_size or distributed.broadcast(rows),
-            seed=config.answers.seed,
-            iteration=0,
-            purpose="held_out",
-            attempt=source.name,
-        )
-    del model
-    gc.collect()
-    if torch.cuda.is_available():
-        torch.cuda.empty_cache()
-    return make_samples(dict(enumerate(prompts)), generated, 1, sampling, template.tokenizer)
-
-
-def score(config: CompareConfig, samples: Sequence[Sample]) -> None:
-    """Set scores and rewards of the samples of all models together, so that they are normalised alike."""
+def load_scorers(config: CompareConfig) -> Rewards:
+    """Load the reward sources that the flags name, if any."""
     with scoring_as(config.reading.data_rules):
-        rewards = load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code)
+        return (
+            load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code)
+            if config.scores
+            else Rewards([])
+        )
+
+
+def score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | None = None) -> None:
+    """Set scores and rewards of the samples of all models together, so that they are normalised alike."""
+    rewards = rewards or load_scorers(config)
+    if not rewards.sources:
+        return
     scored = rewards.score([one.as_candidate() for one in samples], name="compare")
     for i, one in enumerate(samples):
         one.scores = scored.of(i)

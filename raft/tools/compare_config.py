@@ -10,8 +10,11 @@ from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.reading import ReadingConfig
+from raft.environments.config import ActingConfig
 from raft.rewards.config import RewardConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
+from raft.rollout.backend_config import BackendConfig
+from raft.rollout.kinds import HELP, SamplerOptions
 
 SUFFIXES = (".md", ".html", ".json")
 
@@ -22,7 +25,7 @@ class CompareOptions:
 
     models: list[str] = argument(
         [],
-        "Models, LoRA adapters or run directories (their final/) to compare; differences are relative to the first.",
+        f"Models, LoRA adapters, runs (their final/), {HELP}. Differences are relative to the first.",
         metavar="MODEL",
         positional=True,
         required=True,
@@ -74,6 +77,13 @@ class CompareConfig(HasInputs):
     answers: AnswerConfig = field(default_factory=lambda: AnswerConfig(temperature=0.5))
     reward: RewardConfig = field(default_factory=RewardConfig)
     loading: LoadingConfig = field(default_factory=LoadingConfig)
+    backend: BackendConfig = field(default_factory=BackendConfig)
+    acting: ActingConfig = field(default_factory=ActingConfig)
+
+    def sampler_options(self) -> SamplerOptions:
+        """Collect the settings that samplers are loaded with."""
+        size = self.compare.inference_batch_size_per_device
+        return SamplerOptions(self.loading, self.backend, batch_size=size, length_flags="--max_new_tokens")
 
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""

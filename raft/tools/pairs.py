@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,8 +14,10 @@ from raft.core import json_file
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
+from raft.data.dialogues import assistant, user
 from raft.functional.pairing import select_pairs
-from raft.runs.files import read_jsonl, refuse_input, refuse_unwritable, write_jsonl
+from raft.rollout.samples import Row, Sample, as_sample, read_samples, turns_as_json
+from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
 
 
 @dataclass(frozen=True)
@@ -66,11 +67,11 @@ def main(config: PairsConfig) -> None:
     refuse_input(Path(options.output_file), "--output_file", str(source if source.is_file() else source / "iterations"))
     generator = np.random.default_rng(options.seed) if options.pairing == "best-random" else None
     pairs, num_ties, num_unscored = [], 0, 0
-    for samples in scored_samples(source) if source.is_file() else iterations(source):
+    for samples in scored_samples(source) if source.is_file() else samples_by_iteration(source):
         # A file of pairs cannot hold an empty response.
-        rewards = [reward_of(sample) if sample["response"].strip() else None for sample in samples]
-        prompts = [json.dumps(sample["prompt"], sort_keys=True) for sample in samples]
-        found = select_pairs(rewards, prompts, [sample["response"] for sample in samples], generator)
+        rewards = [sample.known_reward if sample.response.strip() else None for sample in samples]
+        prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
+        found = select_pairs(rewards, prompts, [sample.response for sample in samples], generator)
         pairs += [as_row(samples[chosen], samples[rejected]) for chosen, rejected in found.pairs]
         num_ties, num_unscored = num_ties + found.num_ties, num_unscored + found.num_unscored
     counts = f"prompts without one: {num_ties} with equal rewards, {num_unscored} with fewer than two scored responses"
@@ -82,57 +83,51 @@ def main(config: PairsConfig) -> None:
     print(f"{len(clear)} pairs in {options.output_file}; {counts}")
 
 
-def scored_samples(file: Path) -> Iterator[list[dict[str, Any]]]:
+def scored_samples(file: Path) -> Iterator[list[Sample]]:
     """Read the output of ``raft score`` as groups of samples: each scored pair, then all single responses."""
     singles = []
     for where, row in json_file.read_lines(file):
         if "chosen_score" in row:
             yield [_sample(row, side, f"{side}_score", where) for side in ("chosen", "rejected")]
+        elif "score" not in row and "sample_id" in row and "reward" in row:  # of a run
+            singles.append(Sample.from_json(row, where, ("prompt", "response", "reward")))
         elif not {"accuracy", "num_pairs"} <= row.keys():  # the last line of raft score's stdout
-            is_of_run = "score" not in row and "sample_id" in row and "reward" in row
-            row = row | {"score": reward_of(row)} if is_of_run else row
-            singles.append(row | _sample(row, "response", "score", where))
+            singles.append(_sample(row, "response", "score", where))
     yield singles
 
 
-def _sample(row: dict[str, Any], text: str, score: str, where: str) -> dict[str, Any]:
-    """Check the fields of a scored response, and name them as in a run's samples."""
+def _sample(row: dict[str, Any], text: str, score: str, where: str) -> Sample:
+    """Read a scored response whose fields have the names ``text`` and ``score``."""
     kinds: dict[str, Any] = {"prompt": str | list, text: str, score: int | float | None}
     for name, kind in kinds.items():
         if name not in row or not isinstance(row[name], kind):
             found = f"{name} {row[name]!r:.40}" if name in row else f"no field {name}"
             raise UserError(f"{where}: found {found}, expected {', '.join(kinds)} as raft score writes them.")
-    prompt = [{"role": "user", "content": row["prompt"]}] if isinstance(row["prompt"], str) else row["prompt"]
-    named = {"prompt_id": row["prompt_id"]} if "prompt_id" in row else {}
-    named |= {"episode": row[f"{text}_episode"]} if f"{text}_episode" in row else {}
-    reward = float(row[score]) if row[score] is not None and math.isfinite(row[score]) else None
-    return named | {"prompt": prompt, "response": row[text], "reward": reward, "low_reward": None}
+    named = {"response": row[text], "reward": row[score], "low_reward": None}
+    named["prompt"] = [user(row["prompt"])] if isinstance(row["prompt"], str) else row["prompt"]
+    if text != "response":
+        named |= {"episode": row.get(f"{text}_episode"), "response_tokens": None}
+    return Sample.from_json(row | named, where)
 
 
-def iterations(run: Path) -> Iterator[list[dict[str, Any]]]:
-    """The samples of each iteration; UserError without any."""
+def samples_by_iteration(run: Path) -> Iterator[list[Sample]]:
+    """Read the samples of each iteration; UserError without any."""
     files = sorted(run.glob("iterations/*/samples.jsonl"))
     if not files:
         raise UserError(
             f"--run_dir: got {run} without iterations/0001/samples.jsonl, expected a run of raft align or a file of "
             "raft score."
         )
-    yield from map(read_jsonl, files)
+    return ([*read_samples(file, ("prompt", "response", "reward"))] for file in files)
 
 
-def reward_of(sample: dict[str, Any]) -> float | None:
-    """The reward, also if it was too low to train on; None if there is none."""
-    return sample["reward"] if sample["reward"] is not None else sample.get("low_reward")
-
-
-def as_row(chosen: dict[str, Any], rejected: dict[str, Any]) -> dict[str, Any]:
+def as_row(chosen: Sample | Row, rejected: Sample | Row) -> dict[str, Any]:
     """A row of the file, in the conversational format of docs/data.md."""
-    row: dict[str, Any] = {name: chosen[name] for name in ("prompt_id", "prompt") if name in chosen}
-    for name, sample in (("chosen", chosen), ("rejected", rejected)):
-        if "episode" in sample:
-            row[name] = sample["episode"]
-            continue
-        row[name] = [{"role": "assistant", "content": sample["response"]}]
-        if chosen.get("response_tokens") and rejected.get("response_tokens"):
-            row[f"{name}_tokens"] = sample["response_tokens"]
-    return row | {"margin": (reward_of(chosen) or 0.0) - (reward_of(rejected) or 0.0)}
+    better, worse = as_sample(chosen), as_sample(rejected)
+    row: dict[str, Any] = {"prompt_id": better.prompt.prompt_id} if better.prompt.prompt_id else {}
+    row["prompt"] = [*better.prompt.messages]
+    for name, sample in (("chosen", better), ("rejected", worse)):
+        row[name] = turns_as_json(sample.turns) if sample.episode else [assistant(sample.response)]
+        if better.response_tokens and worse.response_tokens and not sample.episode:
+            row[f"{name}_tokens"] = sample.response_tokens
+    return row | {"margin": (better.known_reward or 0.0) - (worse.known_reward or 0.0)}

@@ -27,6 +27,7 @@ from raft.models.pretrained import silence_libraries
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Scored
 from raft.rewards.source import Candidate
+from raft.rollout.samples import Sample
 from raft.runs.files import json_line, json_safe, refuse_input, refuse_unwritable, write_jsonl
 from raft.tools.score_config import FileOptions, ScoreConfig
 
@@ -81,17 +82,16 @@ def candidates(row: Row) -> list[Candidate]:
         return [Candidate([{"role": "user", "content": ""}], row.text)]
     if row.chosen is not None and row.rejected is not None:
         return [Candidate(*side, extra=row.extra) for side in row.sides()]
-    finish_reason, columns = row.extra.get("finish_reason"), row.extra.get("columns")  # of a run's samples
-    return [
-        Candidate(
-            row.messages[:-1],
-            row.messages[-1]["content"],
-            finish_reason if isinstance(finish_reason, str) else None,
-            {**row.extra, **columns} if isinstance(columns, dict) else row.extra,
-            prompt_tail=row.extra.get("prompt_tail"),
-            response_tokens=row.response_tokens,
-        )
-    ]
+    *prompt, answer = row.messages
+    columns = row.extra.get("columns")  # of stored samples
+    stored: dict[str, Any] = {
+        "prompt": prompt,
+        "response": answer["content"],
+        "response_tokens": [*(row.response_tokens or ())],
+    }
+    stored["columns"] = {**row.extra, **columns} if isinstance(columns, dict) else row.extra
+    own = row.extra if "sample_id" in row.extra else {**row.extra, "episode": None}
+    return [Sample.from_json({**own, **stored}, row.source).as_candidate()]
 
 
 def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from raft.core.argument import argument
 from raft.core.config import ModelConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.reading import ReadingConfig
+from raft.environments.config import ActingConfig
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept
 from raft.rewards.rules import DiscardConfig
 from raft.rollout.backend_config import BackendConfig
+from raft.rollout.kinds import HELP
 
 
 @dataclass(frozen=True)
@@ -51,8 +54,16 @@ class SampledModel(ModelConfig):
 
     model_name_or_path: str = argument(
         ModelConfig.model_name_or_path,
-        "Model, adapter or run, or llm:URL,model=NAME for an OpenAI-compatible endpoint.",
+        f"Model, adapter or run, {HELP}.",
     )
+
+
+@dataclass(frozen=True)
+class StepSampling(SamplingConfig):
+    """Sampling"""
+
+    temperature: float = argument(SamplingConfig.temperature, "Sampling temperature; 0: greedy, with one response.")
+    may_be_greedy: ClassVar[bool] = True
 
 
 @dataclass(frozen=True)
@@ -62,9 +73,16 @@ class SampleConfig:
     step: SampleOptions = field(default_factory=SampleOptions)
     model: SampledModel = field(default_factory=SampledModel)
     reading: ReadingConfig = field(default_factory=ReadingConfig)
-    sampling: SamplingConfig = field(default_factory=SamplingConfig)
+    sampling: StepSampling = field(default_factory=StepSampling)
     guidance: GuidanceConfig = field(default_factory=GuidanceConfig)
     backend: BackendConfig = field(default_factory=BackendConfig)
+    acting: ActingConfig = field(default_factory=ActingConfig)
+
+    @staticmethod
+    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Defaults that depend on other flags: greedy responses to a prompt are all equal."""
+        is_repeated = given.get("temperature") == 0 and given.get("collection_strategy") != "top"
+        return {"num_samples_per_prompt": 1} if is_repeated else {}
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft sample --dataset_path raft:sums --raft_batch_size 4 --output_file samples.jsonl",

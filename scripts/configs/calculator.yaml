@@ -2,7 +2,7 @@
 # bash scripts/run_raft_align.sh --config raft:calculator
 dataset_path: raft:calculations
 eval_dataset_path: raft:held_out_calculations
-tools: [raft.rollout.calculator]
+tools: [raft.examples.calculator]
 sampling_examples: raft:calculator_examples # training rows and held-out prompts have none
 max_turns: 2
 reward: ["raft.rewards.arithmetic:correct"]

@@ -2,7 +2,7 @@
 # bash scripts/run_raft_align.sh --config raft:summaries
 dataset_path: raft:texts
 eval_dataset_path: raft:held_out_texts
-reward: ["raft.rewards.summary:conveys"]
+reward: ["raft.examples.summary:conveys"]
 discard_unfinished: true
 discard_below: 0.35 # the main point alone scores about 0.6, any other 0.2
 num_raft_iteration: 11

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raft.core.resources import located
-from raft.rewards.summary import conveys, sentences
+from raft.examples.summary import conveys, sentences
 from raft.runs.files import read_jsonl
 
 TEXT = "The pool has a cracked pipe. Repairs start on Monday. They take a week. Members may use the gym."

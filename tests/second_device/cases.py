@@ -28,7 +28,7 @@ CASES = {  # name: (ranks, command); "reward" comes first, because others read i
     "online-dpo": (1, f"{ALIGN} --algorithm online-dpo"),
     "ppo": (1, PPO),
     "ppo-full": (1, f"{PPO} {FULL}"),
-    "tools": (1, f"{ALIGN} --tools raft.rollout.calculator --prompt_max_length 480"),
+    "tools": (1, f"{ALIGN} --tools raft.examples.calculator --prompt_max_length 480"),
     "offload": (1, f"{ALIGN} --deepspeed raft:zero2_offload"),
     "align-2": (2, f"{ALIGN} {SLOTS}"),
     "ppo-2-zero2": (2, f"{PPO} --deepspeed raft:zero2"),

@@ -3,6 +3,7 @@
 import io
 import json
 import threading
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -16,11 +17,14 @@ from raft.data.formats import parse_row
 from raft.data.loading import load_rows
 from raft.data.preferences import encode_preferences
 from raft.data.templates import ConversationTemplate
+from raft.environments.agent import Agent
+from raft.environments.config import ActingConfig, schemas_for
+from raft.environments.episodes import acting
+from raft.examples.calculator import calc
 from raft.rewards.registered import register
-from raft.rollout.acting_config import ActingConfig, schemas_for
-from raft.rollout.calculator import calc
-from raft.rollout.episodes import Acting, Agent
+from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
 from raft.rollout.prompts import Prompt
+from raft.rollout.samplers import Draw
 from raft.rollout.sampling import GeneratedResponse, SamplingParams
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
@@ -70,6 +74,9 @@ class Script:
         ]
         self.seen = []
 
+    def sampling_from(self, policy):
+        return policy
+
     def generate(self, prompts, rows, keys, sampling, on_tokens):
         turn, limit = self.turns[len(self.seen)], sampling.limit(keys[0])
         self.seen.append(prompts[0])
@@ -77,10 +84,11 @@ class Script:
 
 
 def play(template, *turns, tool=calc, budget=500, count=1, **flags):
-    agent, policy = Agent(ActingConfig([register(tool)], **flags), template), Script(template, *turns)
+    agent, policy = Agent(ActingConfig([register(tool)], **flags)), Script(template, *turns)
     messages = agent.equipped(TURNS[:1], {})
-    acting = Acting(policy, agent, [Prompt("", messages, template.encode_prompt(messages), {})])
-    return acting.generate([], [0] * count, [[0]] * count, SamplingParams(max_tokens=budget))[0], policy
+    sampler = acting(ModelSampler(template, LiveModel(Running(policy, count), nullcontext, 10**9)), agent)
+    prompt = Prompt("", messages, [], {}).encoded(template)
+    return sampler.sample([prompt], count, SamplingParams(max_tokens=budget), Draw())[0], policy
 
 
 @pytest.mark.parametrize(("syntax", "opened"), [("tags", ""), ("json", ""), ("xml", ""), ("json", "<think></think>")])
@@ -89,11 +97,11 @@ def test_data_and_episodes_have_the_same_text_with_a_loss_on_the_models_own(tiny
     (row,) = encode_rows(parse_row(ROW, "row"), template, max_length=999).rows
     acted, policy = play(template, call, "Six")
     assert own_text(template, row.tokens, row.loss_mask) == f"{call}{END}Six{END}"
-    assert own_text(template, acted.tokens, acted.episode["mask"]) == f"{call}{END}Six{END}"
-    assert policy.seen[0] + acted.tokens == policy.seen[1] + policy.turns[1]
-    assert acted.tokens[: len(policy.turns[0])] == policy.turns[0]
+    assert own_text(template, acted.response_tokens, acted.loss_mask) == f"{call}{END}Six{END}"
+    assert policy.seen[0] + acted.response_tokens == policy.seen[1] + policy.turns[1]
+    assert acted.response_tokens[: len(policy.turns[0])] == policy.turns[0]
     text = template.tokenizer.decode(row.tokens)
-    assert template.tokenizer.decode(policy.seen[0] + acted.tokens) == text
+    assert template.tokenizer.decode(policy.seen[0] + acted.response_tokens) == text
     assert "Compute an arithmetic" in text
 
 
@@ -118,8 +126,12 @@ def test_sharegpts_form_and_pairs(tiny_model):
     ],
 )
 def test_an_error_goes_back_as_the_result(tiny_model, call, result):
-    episode = play(template_of(tiny_model, "json"), f"[use]{call}[/use]", "Sorry")[0].episode
-    assert (episode["turns"][1]["content"][: len(result)], episode["failed"], episode["answer"]) == (result, 1, "Sorry")
+    acted, _ = play(template_of(tiny_model, "json"), f"[use]{call}[/use]", "Sorry")
+    assert (acted.turns[1].content[: len(result)], acted.episode.num_failed_calls, acted.response) == (
+        result,
+        1,
+        "Sorry",
+    )
 
 
 def test_calls_run_side_by_side_within_limits(tiny_model):
@@ -131,15 +143,12 @@ def test_calls_run_side_by_side_within_limits(tiny_model):
         return END
 
     acted, _ = play(template, "<meet></meet>", "A", tool=meet, count=3)
-    assert (acted.episode["failed"], acted.tokens.count(template.tokenizer.eos_token_id)) == (0, 3)
-    assert (
-        "no result within"
-        in play(template, "<meet></meet>", "A", tool=meet, tool_timeout=0.01)[0].episode["turns"][1]["content"]
-    )
+    assert (acted.episode.num_failed_calls, acted.response_tokens.count(template.tokenizer.eos_token_id)) == (0, 3)
+    assert "no result within" in play(template, "<meet></meet>", "A", tool=meet, tool_timeout=0.01)[0].turns[1].content
     barrier.abort()
     acted, policy = play(template, *["<calc>1</calc>"] * 3, max_turns=2)
     assert (acted.finish_reason, len(policy.seen)) == ("length", 2)
-    assert len(play(template, "<calc>1</calc>", "A" * 99, budget=80)[0].tokens) == 80
+    assert len(play(template, "<calc>1</calc>", "A" * 99, budget=80)[0].response_tokens) == 80
 
 
 def test_the_calculator_does_only_arithmetic():
@@ -177,7 +186,7 @@ def flags_of(caller, out):
 )
 def test_every_algorithm_trains_on_the_masked_rows(caller, command, tmp_path):
     flags = [f"--{name}={value}" for name, value in flags_of(caller, tmp_path).items()]
-    flags += ["--tools=raft.rollout.calculator", "--reward=rule:regex,pattern=No", "--logging_steps=1"]
+    flags += ["--tools=raft.examples.calculator", "--reward=rule:regex,pattern=No", "--logging_steps=1"]
     assert families.run(command.split() + flags, caller) == families.YES
     metrics, file = (
         json.loads((tmp_path / "iterations/0001/metrics.json").read_text()),
@@ -248,7 +257,7 @@ def test_chat_shows_calls_results_and_replies(caller, tmp_path, monkeypatch, cap
     monkeypatch.setattr("sys.stdin", io.StringIO("Q\n"))
     assert (
         main(
-            f"chat {caller}/sft --tools raft.rollout.calculator --reply {file}:reply "
+            f"chat {caller}/sft --tools raft.examples.calculator --reply {file}:reply "
             "--temperature 0 --max_new_tokens 110".split()
         )
         == 0

@@ -263,7 +263,8 @@ FAKE = """
 import sys
 from types import SimpleNamespace
 from unittest.mock import Mock
-sys.modules["raft.rollout.responder"] = sys.modules["raft.rollout.episodes"] = Mock()  # models are slow to import
+for slow in ("rollout.responder", "rollout.saved_model", "environments.agent", "environments.episodes"):
+    sys.modules[f"raft.{slow}"] = Mock()
 from raft.cli import main as cli
 from raft.tools import chat
 chat.silence_libraries = lambda: None
@@ -273,7 +274,8 @@ class Model:
         on_text("\\x1b]0;owned\\x07hello " + messages[-1]["content"])
         return SimpleNamespace(text="hello", turns=None, finish_reason="eos")
 chat.load_responder = lambda source, loading: Model()
-chat.find_sources = lambda paths, adapter: [None]
+chat.find_sources = lambda paths, adapter: [Model]
+chat.sampler_names, chat.load_agent = lambda *_: ["model"], lambda config: None
 cli.check_inputs = lambda config: None
 sys.exit(cli.main(["chat", "model"]))
 """

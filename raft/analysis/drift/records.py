@@ -9,9 +9,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from raft.core import json_file
 from raft.core.errors import UserError
 from raft.functional.text_features import KINDS, Lengths, response_features
+from raft.rollout.samples import POLICY, Sample, read_samples
 
 
 @dataclass
@@ -36,15 +36,16 @@ class Records:
         Args:
             written: its rows, if they are in memory.
         """
-        lines = [(str(path), row) for row in written] or json_file.read_lines(path)
-        rows = [(where, row) for where, row in lines if "source" not in row]  # the policy's own
-        if not rows:
+        keys = ("response", "prompt_id", "finish_reason")
+        read = [Sample.from_json(row, str(path)) for row in written] or read_samples(path, keys)
+        samples = [sample for sample in read if sample.source == POLICY]
+        if not samples:
             raise UserError(f"{path}: found no responses.")
         return cls(
-            texts=[_text(row, "response", where) for where, row in rows],
-            prompts=[_text(row, "prompt_id", where) for where, row in rows],
-            finish_reasons=[_text(row, "finish_reason", where) for where, row in rows],
-            selected=[row.get("selected") is True for _, row in rows],
+            texts=[_writable(sample.response) for sample in samples],
+            prompts=[_writable(sample.prompt.prompt_id) for sample in samples],
+            finish_reasons=[_writable(sample.finish_reason) for sample in samples],
+            selected=[bool(sample.selected) for sample in samples],
         )
 
     def analyse(self, lengths: Lengths) -> None:
@@ -69,12 +70,8 @@ def mean_length(parts: Sequence[Records]) -> float:
     return sum(map(len, texts)) / len(texts)
 
 
-def _text(row: dict[str, Any], key: str, where: str) -> str:
-    value = row.get(key)
-    if not isinstance(value, str):
-        found = type(value).__name__ if key in row else "nothing"
-        raise UserError(f'{where}: "{key}": found {found}, expected a string, as written by `raft align`.')
-    return value.encode("utf-8", "replace").decode()  # a lone surrogate cannot be written to a file
+def _writable(text: str) -> str:
+    return text.encode("utf-8", "replace").decode()  # a lone surrogate cannot be written to a file
 
 
 @dataclass

@@ -10,8 +10,9 @@ from typing import Any
 
 from raft.functional.statistics import mean_interval
 from raft.reports.metrics_log import learning_curve
-from raft.reports.page.records import Records, read_rows
+from raft.reports.page.records import Records
 from raft.reports.page.texts import number
+from raft.rollout.samples import read_samples
 
 PER_RUN = ("seed", "output_dir", "resume")
 """Settings that may differ between the runs of a group."""
@@ -104,11 +105,10 @@ def finals(runs: Sequence[Records]) -> list[dict[str, Any]]:
     scores: dict[str, dict[Any, list[float]]] = defaultdict(lambda: defaultdict(list))
     for run in runs:
         for path in list(run.held_out_files().values())[-1:]:
-            for row in read_rows(path):
-                judges = row["judges"] if isinstance(row.get("judges"), dict) else {}
-                for name, value in ({"reward": row.get("reward")} | judges).items():
-                    if number(value) is not None:
-                        scores[name][row.get("sample_id")].append(float(value))
+            for sample in read_samples(path):
+                for name, value in {"reward": sample.reward, **sample.judges}.items():
+                    if value is not None and number(value) is not None:
+                        scores[name][sample.sample_id].append(float(value))
     rows = []
     for name, by_prompt in scores.items():
         complete = [values for values in by_prompt.values() if len(values) == len(runs)]

@@ -30,10 +30,10 @@ from raft.reports.page.records import (
     read_changes,
     read_records,
     read_risen,
-    read_rows,
 )
 from raft.reports.page.summary import FACT_LABELS, RESULT_LABELS, alarm_count, comparison, facts, results, same_rewards
 from raft.reports.page.texts import Choice, Group, Prompts, choose, columns, number
+from raft.rollout.samples import read_samples
 from raft.runs.files import json_safe, write_text
 
 PARTS = ("format.js", "charts.js", "tables.js", "samples.js", "methods.js", "page.js")  # concatenated in this order
@@ -205,10 +205,10 @@ def gather(run: Records, budget: float) -> Texts:
     held_out, samples = run.held_out_files(), run.sample_files()
     return {
         "held_out": {
-            i: choose(read_rows(path), budget=budget / 2 / len(held_out), extremes=False)
+            i: choose(read_samples(path), budget=budget / 2 / len(held_out), extremes=False)
             for i, path in held_out.items()
         },
-        "samples": {i: choose(read_rows(path), budget=budget / len(samples)) for i, path in samples.items()},
+        "samples": {i: choose(read_samples(path), budget=budget / len(samples)) for i, path in samples.items()},
     }
 
 
@@ -237,6 +237,6 @@ def _tally(iteration: int, choice: Choice, groups: Sequence[Group]) -> dict[str,
         "prompts": choice.num_prompts,
         "selected": choice.num_selected,
         "discarded": dict(choice.discarded.most_common()),
-        "shown_samples": sum(len(group.rows) for group in groups),
+        "shown_samples": sum(len(group.samples) for group in groups),
         "shown_prompts": len(groups),
     }

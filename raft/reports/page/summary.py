@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from raft.functional.statistics import MIN_PAIRS, mean_interval
-from raft.reports.page.records import Records, Row, read_rows
+from raft.reports.page.records import Records, Row
 from raft.reports.page.texts import Prompt, messages, number
+from raft.rollout.samples import read_samples
 
 Fact = tuple[str, str]
 
@@ -202,11 +203,11 @@ def _first_and_last(run: Records) -> tuple[Rewards, Rewards]:
 def _rewards(path: Path) -> Rewards:
     rewards: Rewards = {}
     counts: Counter[Prompt] = Counter()
-    for row in read_rows(path):
-        prompt = messages(row.get("prompt"))
+    for sample in read_samples(path):
+        prompt = messages([*sample.prompt.messages])
         counts[prompt] += 1
-        if number(row.get("reward")) is not None:
-            rewards[prompt, counts[prompt]] = float(row["reward"])
+        if sample.reward is not None:
+            rewards[prompt, counts[prompt]] = float(sample.reward)
     return rewards
 
 

@@ -16,8 +16,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any
 
-from raft.data.tool_calls import shown_response
-from raft.reports.page.records import Row
+from raft.rollout.samples import POLICY, Row, Sample, as_sample
 
 Prompt = tuple[tuple[str, str], ...]  # messages: role, content
 
@@ -25,18 +24,21 @@ MAX_CHARACTERS = 4000  # per text; the middle of longer ones is omitted
 EXTREMES = 3  # per kind and iteration
 
 
-@dataclass(frozen=True)
 class Group:
     """All responses to a prompt in one iteration or evaluation."""
 
-    prompt: Prompt
-    prompt_id: str
-    rows: list[Row]
+    def __init__(self, prompt: Prompt, prompt_id: str, rows: Iterable[Sample | Row] = ()) -> None:
+        self.prompt, self.prompt_id, self.samples = prompt, prompt_id, [*map(as_sample, rows)]
+
+    @property
+    def rows(self) -> list[dict[str, Any]]:
+        """The samples as they are stored."""
+        return [sample.as_json() for sample in self.samples]
 
     @property
     def size(self) -> int:
-        """Size in characters, with 40 for the numbers of a row."""
-        return sum(len(text) for _, text in self.prompt) + sum(len(text_of(row)) + 40 for row in self.rows)
+        """Size in characters, with 40 for the numbers of a sample."""
+        return sum(len(text) for _, text in self.prompt) + sum(len(text_of(sample)) + 40 for sample in self.samples)
 
 
 @dataclass
@@ -60,25 +62,24 @@ class Choice:
         return self.groups[: max(1, sum(size <= budget for size in sizes))]
 
 
-def choose(rows: Iterable[Row], *, budget: float, extremes: bool = True) -> Choice:
+def choose(rows: Iterable[Sample | Row], *, budget: float, extremes: bool = True) -> Choice:
     """Group the samples of an iteration or evaluation by prompt and keep the most important ones.
 
     Args:
-        rows: of samples.jsonl or a held-out file; modified.
+        rows: of samples.jsonl or a held-out file.
         budget: in characters.
         extremes: put prompts with extreme responses first; otherwise the order only depends on the prompts.
     """
     choice, by_prompt = Choice(), dict[Prompt, Group]()
-    for row in rows:
-        prompt, tokens = messages(row.pop("prompt", None)), row.pop("response_tokens", None)
+    for sample in map(as_sample, rows):
+        prompt = _roles_and_texts(sample)
         if prompt not in by_prompt:
-            by_prompt[prompt] = Group(prompt, str(row.get("prompt_id", "")), [])
-        by_prompt[prompt].rows.append(row)
-        row["num_tokens"] = len(tokens) if isinstance(tokens, list) else None
+            by_prompt[prompt] = Group(prompt, sample.prompt.prompt_id)
+        by_prompt[prompt].samples.append(sample)
         choice.num_samples += 1
-        choice.num_selected += bool(row.get("selected"))
-        if row.get("discarded"):
-            choice.discarded[str(row["discarded"])] += 1
+        choice.num_selected += bool(sample.selected)
+        if sample.discarded:
+            choice.discarded[sample.discarded] += 1
     choice.num_prompts = len(by_prompt)
     first = extreme_prompts(by_prompt) if extremes else set()
     choice.groups = sorted(by_prompt.values(), key=lambda group: (group.prompt not in first, _shuffled(group.prompt)))
@@ -88,16 +89,15 @@ def choose(rows: Iterable[Row], *, budget: float, extremes: bool = True) -> Choi
 
 def extreme_prompts(by_prompt: dict[Prompt, Group]) -> set[Prompt]:
     """Find the prompts of the best, worst, longest, shortest and, for each reason, discarded responses."""
-    samples = [(prompt, row) for prompt, group in by_prompt.items() for row in group.rows]
-    by_reward = sorted((s for s in samples if number(s[1].get("reward")) is not None), key=lambda s: s[1]["reward"])
-    by_length = sorted(samples, key=lambda sample: len(text_of(sample[1])))
+    samples = [(prompt, sample) for prompt, group in by_prompt.items() for sample in group.samples]
+    by_reward = sorted((pair for pair in samples if pair[1].reward is not None), key=lambda pair: pair[1].reward or 0.0)
+    by_length = sorted(samples, key=lambda pair: len(text_of(pair[1])))
     extremes = [*by_reward[:EXTREMES], *by_reward[-EXTREMES:], *by_length[:EXTREMES], *by_length[-EXTREMES:]]
     num_discarded: Counter[str] = Counter()
-    for prompt, row in samples:
-        reason = str(row.get("discarded") or "")
-        if reason and num_discarded[reason] < EXTREMES:
-            num_discarded[reason] += 1
-            extremes.append((prompt, row))
+    for prompt, sample in samples:
+        if sample.discarded and num_discarded[sample.discarded] < EXTREMES:
+            num_discarded[sample.discarded] += 1
+            extremes.append((prompt, sample))
     return {prompt for prompt, _ in extremes}
 
 
@@ -131,21 +131,18 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
     table: dict[str, list[Any]] = {name: [] for name in _COLUMNS}
     for iteration, group in groups:
         prompt = prompts.number(group)
-        for row in group.rows:
-            response, omitted = clipped(text_of(row))
-            scores = row.get("scores") if isinstance(row.get("scores"), dict) else {}
+        for sample in group.samples:
             values = (
                 iteration,
                 prompt,
-                number(row.get("sample_id")),
-                response,
-                omitted,
-                number(row.get("reward")),
-                {str(name): number(value) for name, value in scores.items()},  # type: ignore[union-attr]
-                row.get("num_tokens"),
-                _text(row.get("finish_reason")),
-                _text(row.get("discarded")),
-                _flag(row.get("selected")),
+                sample.sample_id,
+                *clipped(text_of(sample)),
+                number(sample.reward),
+                {name: number(value) for name, value in sample.scores.items()},
+                len(sample.response_tokens) or None,
+                sample.finish_reason or None,
+                sample.discarded,
+                sample.selected,
             )
             for name, value in zip(_COLUMNS, values, strict=True):
                 table[name].append(value)
@@ -159,15 +156,17 @@ _COLUMNS = (
 
 def messages(prompt: Any) -> Prompt:
     """Convert a prompt, a list of messages or a text, to (role, content) pairs."""
-    if not isinstance(prompt, list):
-        return (("", str(prompt or "")),)
-    pairs = ((m.get("role", ""), m.get("content", "")) if isinstance(m, dict) else ("", m) for m in prompt)
-    return tuple((str(role), text if isinstance(text, str) else json.dumps(text)) for role, text in pairs)
+    return _roles_and_texts(Sample.from_json({"prompt": prompt}))
 
 
-def text_of(row: Row) -> str:
-    """Return the response, or "" if missing."""
-    return (f"[from {row['source']}] " if row.get("source") else "") + shown_response(row)
+def _roles_and_texts(sample: Sample) -> Prompt:
+    return tuple((message["role"], message["content"]) for message in sample.prompt.messages) or (("", ""),)
+
+
+def text_of(row: Sample | Row) -> str:
+    """Return the response as the page shows it."""
+    sample = as_sample(row)
+    return sample.text if sample.source == POLICY else f"[from {sample.source}] {sample.text}"
 
 
 def clipped(text: str) -> tuple[str, int]:
@@ -183,14 +182,6 @@ def number(value: Any) -> float | None:
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) <= sys.float_info.max:
         return None
     return round(value, 4)
-
-
-def _text(value: Any) -> str | None:
-    return None if value is None else str(value)
-
-
-def _flag(value: Any) -> bool | None:
-    return value if isinstance(value, bool) else None
 
 
 def _shuffled(prompt: Prompt) -> bytes:

@@ -13,6 +13,7 @@ from raft.core.errors import UserError
 from raft.rewards.registered import describe, load_function, load_module
 
 Tools = dict[str, Callable[..., Any]]
+ENVIRONMENT_REWARD = "environment=raft.rewards.source:of_environment"
 
 
 @dataclass(frozen=True)

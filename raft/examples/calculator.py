@@ -1,4 +1,4 @@
-"""A calculator as a tool: ``--tools raft.rollout.calculator``.
+"""A calculator as a tool: ``--tools raft.examples.calculator``.
 
 It has numbers, ``+ - * /`` and brackets. Without powers, the limit on an expression's length also limits the time.
 """

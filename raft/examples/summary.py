@@ -1,4 +1,4 @@
-"""A reward for one-sentence summaries, from a checklist: ``--reward raft.rewards.summary:conveys``
+"""A reward for one-sentence summaries, from a checklist: ``--reward raft.examples.summary:conveys``
 
 Each text comes with the points that a summary should make, the main one first. A summary earns their words, and pays
 for invented words, broken phrases and excess length. ``data/summaries`` has the columns ``document`` and ``points``.

@@ -1,0 +1,233 @@
+"""An agent around a sampler: the sampler writes a turn, tools or the user's function answer, and the sampler continues.
+
+A model continues its own tokens; a sampler of texts gets the conversation so far. All running episodes of a chunk
+share a batch in each round. One rank plays a chunk, which is a unit of the journal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.data.dialogues import Message
+from raft.data.templates import ConversationTemplate
+from raft.data.tool_calls import schemas_of, split_calls
+from raft.environments.agent import Agent, Session
+from raft.rollout.model_sampler import ModelSampler
+from raft.rollout.prompts import Prompt
+from raft.rollout.rollout import in_order, plan_chunks, shared_chunks
+from raft.rollout.samplers import Draw, Sampler, TurnDraw
+from raft.rollout.samples import POLICY, Episode, Sample, Turn, turns_as_json, turns_from_json
+from raft.rollout.sampling import SamplingParams
+from raft.runs.provenance import digest
+
+EPISODES_AT_ONCE = 64  # whose calls run side by side
+RESET_TOKENS = 1024  # that the text of reset may add to the longest prompt, if no flag sets a limit
+
+
+def acting(sampler: Sampler, agent: Agent | None, max_prompt_length: int | None = None) -> Sampler:
+    """Return a sampler of episodes; without an agent, the sampler itself."""
+    return Episodes(sampler, agent, max_prompt_length) if agent else sampler
+
+
+@dataclass
+class Playing:
+    """An episode in progress; ``mask`` is true for those of its ``tokens`` that the model wrote."""
+
+    prompt: Prompt
+    session: Session
+    key: Sequence[int]
+    choice: int
+    budget: int
+    tokens: list[int] = field(default_factory=list)
+    mask: list[bool] = field(default_factory=list)
+    turns: list[Turn] = field(default_factory=list)
+    last: Sample | None = None  # the sampler's last turn
+    finish_reason: str = "eos"
+
+    @property
+    def messages(self) -> list[Message]:
+        """The whole conversation."""
+        return [*self.prompt.messages, *(turn.as_message() for turn in self.turns)]
+
+    def as_prompt(self) -> Prompt:
+        """Return the conversation so far as the prompt of the next turn."""
+        prompt = self.prompt
+        messages = (*(prompt.guided or prompt.messages), *(turn.as_message() for turn in self.turns))
+        return replace(prompt, messages=messages, tokens=[*prompt.context, *self.tokens], guided=(), guided_tokens=None)
+
+    def extend(self, tokens: Sequence[int], *, is_own: bool) -> None:
+        """Append tokens of the model, or of what answers it."""
+        self.tokens += tokens
+        self.mask += [is_own] * len(tokens)
+
+    def as_sample(self, reward: float | None) -> Sample:
+        """Return the episode as it has ended."""
+        answer = next((turn.content for turn in reversed(self.turns) if turn.role == "assistant"), "")
+        episode = Episode(tuple(self.turns), self.mask, self.session.num_failed_calls, reward)
+        source = self.last.source if self.last else POLICY
+        return Sample(0, 0, self.prompt, answer, self.tokens, self.finish_reason, source=source, episode=episode)
+
+
+class _LaterTurn(SamplingParams):
+    """The random key of a later turn ends with the tokens that its episode has left."""
+
+    def limit(self, random_key: Sequence[int]) -> int:
+        return random_key[-1]
+
+
+@dataclass(frozen=True)
+class Episodes:
+    """A sampler whose samples are whole episodes of another one. Prompts must have their tools' schemas.
+
+    Attributes:
+        max_prompt_length: limits a prompt with the text of ``reset``, in tokens.
+    """
+
+    sampler: Sampler
+    agent: Agent
+    max_prompt_length: int | None = None
+
+    @property
+    def identity(self) -> str:
+        """That of the sampler."""
+        return self.sampler.identity
+
+    @property
+    def template(self) -> ConversationTemplate | None:
+        """That of the sampler."""
+        return self.sampler.template
+
+    def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
+        """See :class:`raft.rollout.samplers.Sampler`. A prompt that the sampler does not answer has no episode."""
+        params = params.for_model(self.template.tokenizer) if self.template else params
+        tokens = [prompt.context for prompt in prompts]
+        with self._running(prompts, k, params) as (batch_size, identity, limit):
+            if isinstance(draw, TurnDraw):
+                episodes = [self._start(prompt, draw.key(i), 0, params, limit) for i, prompt in enumerate(prompts)]
+                records = self._play(episodes, params, draw.on_tokens)
+            else:
+                chunks = plan_chunks([*map(len, tokens)], k, batch_size)
+                with shared_chunks(chunks, tokens, params, draw, [*identity, "episodes"]) as (units, on_tokens):
+                    for number in units:
+                        ids = chunks[number].sample_ids
+                        episodes = [self._start(prompts[i // k], draw.key(i), i % k, params, limit) for i in ids]
+                        units.finish(number, self._play(episodes, params, on_tokens))
+                records = in_order(chunks, units.results)
+        played = [(i // k, record) for i, record in enumerate(records) if record]
+        return [_from_record(record, n, i, prompts[i]) for n, (i, record) in enumerate(played, draw.first_id)]
+
+    @contextmanager
+    def _running(
+        self, prompts: Sequence[Prompt], k: int, params: SamplingParams
+    ) -> Iterator[tuple[int, list[Any], int]]:
+        """Start a model once for all turns; yield episodes per chunk, their journal key, and the limit of a prompt."""
+        if not isinstance(self.sampler, ModelSampler):
+            asked = digest([prompt.guided or prompt.messages, prompt.extra] for prompt in prompts)
+            yield EPISODES_AT_ONCE, [self.identity, asked], 0
+            return
+        longest, room = max(len(prompt.context) for prompt in prompts), self.sampler.model.context - params.max_tokens
+        limit = min(self.max_prompt_length or longest + RESET_TOKENS, room) if self.agent.factories else longest
+        with self.sampler.running(max(longest, limit) + params.max_tokens, len(prompts) * k) as running:
+            yield running.batch_size, running.backend.identity, limit
+
+    def _start(self, prompt: Prompt, key: Sequence[int], choice: int, params: SamplingParams, limit: int) -> Playing:
+        session, text = self.agent.start(prompt)
+        if text:
+            prompt = prompt.extended(text, self.template)
+            if len(prompt.context) > limit:
+                flag = "--prompt_max_length" if limit == self.max_prompt_length else "--environment: prompts end at"
+                raise UserError(
+                    f"{flag} {limit}: {prompt.source} has {len(prompt.context)} tokens with the text of reset."
+                )
+        return Playing(prompt, session, key, choice, params.limit(key))
+
+    def _play(self, episodes: Sequence[Playing], params: SamplingParams, on_tokens: Callable[[int], None]) -> list[Any]:
+        """Play episodes to their end on this rank, and return their records for the journal."""
+        running, max_turns = [*episodes], self.agent.config.max_turns
+        later = _LaterTurn(**vars(replace(params, min_tokens=0)))
+        for turn in range(max_turns):
+            keys = [[*one.key, turn, one.budget - len(one.tokens)] if turn else one.key for one in running]
+            draw = TurnDraw(keys=keys, choices=[one.choice for one in running], turn=turn, on_tokens=on_tokens)
+            answers = self.sampler.sample([one.as_prompt() for one in running], 1, later if turn else params, draw)
+            first = {answer.prompt_index: answer for answer in reversed(answers)}
+            running = [self._take(one, first[i]) for i, one in enumerate(running) if i in first]
+            with ThreadPoolExecutor(EPISODES_AT_ONCE) as pool:
+                answered = [*zip(running, pool.map(self._respond, running), strict=True)]
+            running = [one for one, new in answered if new and self._continue(one, new, turn == max_turns - 1)]
+            if not running:
+                break
+        return self._finish(episodes)
+
+    def _take(self, episode: Playing, answer: Sample) -> Playing:
+        """Add a turn of the sampler; the calls of one that was cut off are not run."""
+        if self.template:
+            said, calls = self.template.tool_turns.read(episode.prompt.messages, answer.response_tokens)
+        else:
+            said, calls = split_calls(answer.response) if schemas_of(episode.prompt.messages) else ("", [])
+        has_calls = calls and answer.finish_reason != "length"
+        episode.turns.append(Turn(said, tuple(calls)) if has_calls else Turn(answer.response))
+        episode.extend(answer.response_tokens, is_own=True)
+        episode.last, episode.finish_reason = answer, answer.finish_reason
+        return episode
+
+    def _respond(self, episode: Playing) -> list[Turn]:
+        """Run the calls of the last turn, or ask for the user's reply; nothing ends the episode."""
+        if calls := episode.turns[-1].calls:
+            return self.agent.results(episode.session, calls)
+        return [] if episode.finish_reason == "length" else self.agent.replies(episode.messages, episode.prompt.extra)
+
+    def _continue(self, episode: Playing, replies: Sequence[Turn], is_last: bool) -> bool:
+        """Append the replies; return whether the limits leave room for another turn."""
+        tokens, messages = list[int](), [turn.as_message() for turn in replies]
+        if self.template and episode.last:
+            tokens = self.template.tool_turns.between(episode.messages, messages, episode.last.response_tokens)
+        episode.turns += replies
+        if is_last or len(episode.tokens) + len(tokens) >= episode.budget:
+            episode.finish_reason = "length"
+            return False
+        episode.extend(tokens, is_own=False)
+        return True
+
+    def _finish(self, episodes: Sequence[Playing]) -> list[Any]:
+        """Ask for the rewards that need the environments; the record of an episode without a turn is None."""
+        played = [one for one in episodes if one.turns]
+        samples = [one.as_sample(self.agent.reward(one.session)) for one in played]
+        candidates, environments = [one.as_candidate() for one in samples], [one.session.environment for one in played]
+        scores = {flag: score(candidates, environments) for flag, score in self.agent.scorers.items() if played}
+        records = (
+            _as_record(sample, {flag: its[i] for flag, its in scores.items()}, with_prompt=bool(self.agent.factories))
+            for i, sample in enumerate(samples)
+        )
+        return [next(records) if one.turns else None for one in episodes]
+
+
+def _as_record(sample: Sample, scores: dict[str, Any], *, with_prompt: bool) -> list[Any]:
+    """Convert an episode to its value in the journal, whose keys are part of the format of runs."""
+    episode, prompt = sample.episode, sample.prompt
+    assert episode is not None
+    record = {"turns": turns_as_json(episode.turns), "mask": episode.loss_mask, "answer": sample.response}
+    record |= {"failed": episode.num_failed_calls}
+    record |= {"messages": prompt.messages, "prompt_tokens": prompt.tokens} if with_prompt else {}
+    record |= {"reward": episode.reward, "scores": scores} | (
+        {} if sample.source == POLICY else {"source": sample.source}
+    )
+    return [sample.response_tokens, sample.finish_reason, record]
+
+
+def _from_record(value: Sequence[Any], sample_id: int, prompt_index: int, prompt: Prompt) -> Sample:
+    """Undo :func:`_as_record`."""
+    tokens, finish_reason, record = value
+    if "messages" in record:  # with the text of reset
+        prompt = replace(prompt, messages=tuple(record["messages"]), tokens=record["prompt_tokens"])
+    episode = Episode(
+        turns_from_json(record["turns"]), record["mask"], record["failed"], record["reward"], record["scores"]
+    )
+    source = record.get("source", POLICY)
+    return Sample(
+        sample_id, prompt_index, prompt, record["answer"], tokens, finish_reason, source=source, episode=episode
+    )

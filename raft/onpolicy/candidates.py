@@ -1,0 +1,87 @@
+"""Responses from other samplers than the policy, in the tokens that the policy would write."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from raft.core.config import require
+from raft.data.dialogues import Message
+from raft.data.templates import ConversationTemplate
+from raft.environments.agent import Agent
+from raft.environments.episodes import Episodes, acting
+from raft.onpolicy.rejection_config import PoolConfig
+from raft.rollout.column import Column
+from raft.rollout.kinds import SamplerOptions, load_sampler, short_name
+from raft.rollout.prompts import Prompt
+from raft.rollout.samplers import Draw, Sampler
+from raft.rollout.samples import POLICY, Sample, Turn
+from raft.rollout.sampling import SamplingParams
+
+FLAG = "--candidates"
+
+
+@dataclass(frozen=True)
+class Candidates:
+    """A source of ``--candidates``, which gives each prompt up to ``k`` responses."""
+
+    name: str
+    sampler: Sampler
+    k: int
+    template: ConversationTemplate  # of the policy
+
+    def sample(self, prompts: Sequence[Prompt], params: SamplingParams, draw: Draw) -> list[Sample]:
+        """Return the responses to the policy's prompts; those beyond ``params.max_tokens`` count as cut off."""
+        asked = [prompt.encoded(self.sampler.template) for prompt in prompts]
+        samples, is_acting = [], isinstance(self.sampler, Episodes)
+        draw = replace(draw, attempt=self.name) if is_acting else draw  # a column may have had no episode before it
+        for sample in self.sampler.sample(asked, self.k, params, draw):
+            prompt = sample.prompt.encoded(self.template) if sample.episode else prompts[sample.prompt_index]
+            tokens, mask = encode_turns(prompt.messages, sample.turns, self.template)
+            limit = params.max_tokens
+            episode = sample.episode and replace(sample.episode, loss_mask=mask[:limit])
+            reason = "length" if len(tokens) > limit else sample.finish_reason
+            own = replace(sample, prompt=prompt, response_tokens=tokens[:limit], episode=episode, logprobs=None)
+            samples.append(replace(own, finish_reason=reason, source=self.name))
+        return samples
+
+
+def encode_turns(
+    prompt: Sequence[Message], turns: Sequence[Turn], template: ConversationTemplate
+) -> tuple[list[int], list[bool]]:
+    """Encode turns as an episode of the template's model has them; return the tokens and their loss mask."""
+    messages, replies, tokens, mask = [*prompt], list[Message](), list[int](), list[bool]()
+    for turn in turns:
+        if turn.role != "assistant":
+            replies.append(turn.as_message())
+            continue
+        gap = template.tool_turns.between(messages, replies, tokens) if replies else []
+        before, replies = [*messages, *replies], []
+        messages = [
+            *before,
+            replace(turn, content=template.space_before(before, turn.content) + turn.content).as_message(),
+        ]
+        parts = template.encode_segments(template.segments(messages, last_only=True))
+        own = [token for part in parts for token in part.tokens][len(template.encode_prompt(before)) :]
+        tokens += gap + own
+        mask += [False] * len(gap) + [True] * len(own)
+    return tokens, mask
+
+
+def load_candidates(
+    config: PoolConfig,
+    prompts: Sequence[Prompt],
+    template: ConversationTemplate,
+    options: SamplerOptions,
+    agent: Agent | None,
+) -> list[Candidates]:
+    """Load the sources of ``--candidates``; raise UserError if one does not exist."""
+    sources: dict[str, Candidates] = {}
+    for text in config.candidates:
+        name, target = text.split("=", 1) if re.match(r"[\w.-]+=", text) else (short_name(text), text)
+        require(name not in (POLICY, *sources), f"{FLAG}: the name {name} is taken; write NAME={target}.")
+        sampler = load_sampler(target, FLAG, options)
+        k = sampler.max_per_prompt(prompts) if isinstance(sampler, Column) else config.candidates_per_prompt
+        sources[name] = Candidates(name, acting(sampler, agent), k, template)
+    return [*sources.values()]

@@ -1,0 +1,64 @@
+"""Answers that the data has beside its prompts, as a sampler."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raft.core.config import require
+from raft.core.errors import UserError, nearest
+from raft.data.dialogues import parse_messages
+from raft.rollout.kinds import SamplerOptions
+from raft.rollout.prompts import Prompt
+from raft.rollout.samplers import Draw, TurnDraw, text_samples
+from raft.rollout.samples import Sample
+from raft.rollout.sampling import SamplingParams
+
+
+class Column:
+    """A column with a text, a list of texts, or a conversation.
+
+    Of a conversation, the last answer counts. An agent replays all answers after the last user message, and runs
+    their calls.
+    """
+
+    template = None
+
+    def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
+        self.identity, self.flag = text.removeprefix("column:"), flag
+
+    def max_per_prompt(self, prompts: Sequence[Prompt]) -> int:
+        """Count the most responses to one prompt; raise UserError if the column is missing or invalid."""
+        name, columns = self.identity, {key for prompt in prompts for key in prompt.extra}
+        require(name in columns, f"{self.flag}: no prompt has the column {name}.{nearest(name, columns)}")
+        return max(1, *(len(self._responses(prompt)) for prompt in prompts))
+
+    def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
+        """See :class:`raft.rollout.samplers.Sampler`."""
+        written = []
+        for i, prompt in enumerate(prompts):
+            responses = self._responses(prompt)
+            if isinstance(draw, TurnDraw):
+                texts = [text for turns in responses[draw.choices[i] :][:1] for text in turns[draw.turn :][:1]]
+            else:
+                texts = [turns[-1] for turns in responses]
+            written += [(i, text, "eos") for text in texts]
+        return text_samples(written, prompts, draw, self.identity)
+
+    def _responses(self, prompt: Prompt) -> list[list[str]]:
+        """Read the responses to a prompt, each as the texts of its turns."""
+        value = prompt.extra.get(self.identity)
+        values = value if isinstance(value, list) else [value]
+        if any(isinstance(one, dict) and one.get("role", one.get("from")) not in (None, "assistant") for one in values):
+            return self._conversation(values, prompt)
+        texts = [one.get("content", one) if isinstance(one, dict) else one for one in values]
+        if any(isinstance(one, dict | list) for one in texts):
+            raise UserError(f'{prompt.source}: field "{self.identity}": got {value!r:.40}, expected one or more texts.')
+        return [[str(one).strip()] for one in texts if one is not None and str(one).strip()]
+
+    def _conversation(self, value: Sequence[object], prompt: Prompt) -> list[list[str]]:
+        messages = parse_messages(value, prompt.source, self.identity)
+        if messages[-1]["role"] != "assistant":
+            found = f"a conversation that ends with a {messages[-1]['role']} message"
+            raise UserError(f'{prompt.source}: field "{self.identity}": got {found}, expected an answer at its end.')
+        start = max((i for i, message in enumerate(messages) if message["role"] == "user"), default=0)
+        return [[message["content"].strip() for message in messages[start:] if message["role"] == "assistant"]]
