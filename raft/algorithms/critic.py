@@ -13,7 +13,7 @@ from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.engine.build import loading_for
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
@@ -108,7 +108,9 @@ def _may_pool(path: str, policy: ModelConfig) -> bool:
     """Whether a reward model may score only whole texts: an encoder, or a class of its own."""
     if is_adapter(path):
         return False
-    is_own = rules() > 3 and needs_own_code(load_config(path, trust_remote_code=policy.trust_remote_code))
+    is_own = Since.SCORES_OF_CARDS.applies() and needs_own_code(
+        load_config(path, trust_remote_code=policy.trust_remote_code)
+    )
     return is_own or is_encoder(replace(policy, model_name_or_path=path))
 
 

@@ -20,6 +20,7 @@ from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
 from raft.core.errors import UserError, closest, nearest
 from raft.core.resources import located
+from raft.core.versions import Since
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.runs import formats
 
@@ -40,7 +41,7 @@ def _build(config_class: type[C], schema: Schema, values: Mapping[str, Any]) -> 
     """
     defaults_for: Any = getattr(config_class, "defaults_for", lambda given: {})
     values = {**_run_to_resume(schema, values), **values}
-    if values.get("data_rules") == 1:
+    if not Since.ROWS_OF_0_2.applies(values.get("data_rules")):
         values = formats.with_first_prompts(values)
     values = {**_default_run(config_class, schema, values), **defaults_for(values), **values}
     given: dict[str, dict[str, Any]] = {group: {} for group in schema.groups}

@@ -1,46 +1,68 @@
-"""The version whose rules turn files into rows and models: stored runs and reward models keep those they had."""
+"""The rules that have changed between formats: stored runs and reward models keep those that they had."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import wraps
-from typing import Any, TypeVar, cast
+from enum import Enum
 
 FORMAT = 4
 """Recorded in environment.json. Formats 1 (raft 0.1.0) and 2 (0.2.0) are recognised by their settings."""
 
-Main = TypeVar("Main", bound=Callable[..., Any])
-_RULES = ContextVar("rules", default=FORMAT)
+_FORMAT = ContextVar("format", default=FORMAT)
+
+
+class Since(Enum):
+    """Every rule that an earlier format lacks: the first format that has it, and what it does."""
+
+    # Reading data. A new run gets earlier ones of these with --data_rules, and of no others.
+    ROWS_OF_0_2 = 2, "reward functions get a column named response, and the included prompts are today's"
+    BEST_FIT_PACKING = 2, "packing fills the row with the least room that suffices"
+    OTHER_COLUMNS = 3, "columns such as context and choices join the prompt, and rows with a bad label are skipped"
+    ONE_SPLIT = 3, "a folder with the files of two splits is refused"
+    TOOLS_IN_DATA = 3, "rows may have tools, calls and results"
+    PAIRS_OF_SEVERAL_TURNS = 3, "the sides of a pair may differ in more than their last answer"
+    SCHEMAS_AS_TEXT = 4, "parts of a tool's schema may be JSON text"
+    WHOLE_THREADS = 4, "files with one message of a thread per row are refused"
+    ARROW_AS_DATASETS = 4, "Parquet and Arrow files have a size limit, and their Json columns are decoded"
+    CELLS_AS_SHOWN = 4, "Excel's ties round up, and formulas without a value are refused"
+    # Tokenizers and templates
+    VERIFIED_TOKENIZER = 3, "a tokenizer follows its tokenizer.json"
+    ANSWER_LEADS = 3, "all that a chat template writes before an answer is trained, and is not part of a response"
+    ANCHORED_ENCODING = 3, "a text that is encoded separately gets no space from SentencePiece"
+    WHOLE_CHARACTERS = 3, "a response that is cut off inside a character loses that character"
+    RAW_SPACE = 4, "the raw template separates prompt and response by a space"
+    # Models
+    WHOLE_MULTIMODAL = 3, "vision-language models keep their other modalities"
+    CLASSIFIERS_BY_BODY = 3, "families whose classifier has another head get a score head on their body"
+    LORA_LAYERS = 3, "LoRA reaches fused experts, and skips layers that are linear in name only"
+    ROUTER_LOSS = 3, "mixtures of experts train with their load-balancing loss"
+    TRAINED_END_TOKEN = 4, "LoRA also trains an end token that the base never learned"
+    # Rewards
+    JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"
+    SCORES_OF_CARDS = 4, "reward models without a contract are read as their cards read them"
+    # Runs
+    TREES_ON_GPUS = 3, "batches are not sorted by length for padding"
+    SLOTS = 3, "responses stream through slots, and not in chunks"
+    SAMPLER_CORRECTION = 3, "policy gradients correct for the probabilities of vLLM"
+    UNIQUE_TRACKER_NAMES = 3, "trackio's name of a run has an ID"
+
+    def applies(self, version: int | None = None) -> bool:
+        """Whether a format has this rule; by default, the format that is being followed."""
+        return bool((version or _FORMAT.get()) >= self.value[0])
 
 
 def rules() -> int:
     """Return the format whose rules apply now."""
-    return _RULES.get()
+    return _FORMAT.get()
 
 
 @contextmanager
 def following(version: int) -> Iterator[None]:
-    """Load tokenizers, templates and models by the rules of a format."""
-    token = _RULES.set(version)
+    """Apply the rules of a format within this context."""
+    token = _FORMAT.set(version)
     try:
         yield
     finally:
-        _RULES.reset(token)
-
-
-def scoring_as(data_rules: int) -> AbstractContextManager[None]:
-    """Load the rewards of a command that does not train; up to format 3, its ``--data_rules`` did not reach them."""
-    return following(max(3, data_rules))
-
-
-def follows_data_rules(main: Main) -> Main:
-    """Run a command by the rules that its ``--data_rules`` name."""
-
-    @wraps(main)
-    def run(config: Any, *arguments: Any, **options: Any) -> Any:
-        with following(config.reading.data_rules):
-            return main(config, *arguments, **options)
-
-    return cast(Main, run)
+        _FORMAT.reset(token)

@@ -8,13 +8,13 @@ from contextlib import suppress
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.streams import check_expansion, compression_of, is_small, open_bytes, refuse_foreign
 
 
 def arrow_rows(path: str, kind: str) -> Iterator[Any]:
     """Yield the rows of a file of the ``kind`` parquet or arrow."""
-    is_current = rules() > 3
+    is_current = Since.ARROW_AS_DATASETS.applies()
     if is_current and is_small(path):
         for _ in _limited(path, kind, batch_size=16):  # before the first row, since converting rows takes far longer
             pass

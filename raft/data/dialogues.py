@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 from raft.core.errors import UserError
 from raft.core.json_file import MAX_DEPTH, type_name
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.tool_calls import calls_in, decoded_schema, objects_in, with_calls, with_tools
 
 Message = dict[str, str]  # {"role": "system" | "user" | "assistant", "content": str}
@@ -95,7 +95,9 @@ def check_encodable(columns: dict[str, Any], source: str) -> dict[str, Any]:
 def check_text_only(columns: dict[str, Any], source: str, within: str = "") -> None:
     """Raise UserError for images and the like, which would be lost."""
     for name, content in UNSUPPORTED_COLUMNS.items():
-        if not _is_blank(columns.get(name)) and (name not in ("tools", "functions") or rules() < 3 or within):
+        if not _is_blank(columns.get(name)) and (
+            name not in ("tools", "functions") or not Since.TOOLS_IN_DATA.applies() or within
+        ):
             raise_field_error(source, f"{within}{name}", content, "none (not supported)")
 
 
@@ -227,7 +229,7 @@ def parse_message(value: object, source: str, field: str) -> Message:
         raise_field_error(source, field, type_name(value), 'an object with "role" and "content"')
     role_key = "role" if value.get("role") is not None or "from" not in value else "from"
     content_key = "content" if value.get("content") is not None or "value" not in value else "value"
-    if rules() > 2 and (with_tool := _tool_message(value, role_key, content_key, source, field)):
+    if Since.TOOLS_IN_DATA.applies() and (with_tool := _tool_message(value, role_key, content_key, source, field)):
         return with_tool
     _check_no_unsupported_keys(value, source, field)
     for key in (role_key, content_key):
@@ -270,7 +272,7 @@ def with_tool_column(messages: list[Message], columns: dict[str, Any], source: s
         return messages
     try:
         schemas = objects_in(value)
-        messages = with_tools(messages, [*map(decoded_schema, schemas)] if rules() > 3 else schemas)
+        messages = with_tools(messages, [*map(decoded_schema, schemas)] if Since.SCHEMAS_AS_TEXT.applies() else schemas)
     except (ValueError, RecursionError):
         raise_field_error(source, name, describe_value(value), 'a list of tools with "name" and "parameters"')
     string(messages[0]["tools"], source, name)

@@ -15,7 +15,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.json_file import type_name
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.columns import PAIR_PROMPTS, ColumnFormat, check_pair_is_complete, describe_unknown, format_of
 from raft.data.dialogues import (
     LOSS_KEYS,
@@ -111,7 +111,7 @@ def _parse(raw: object, source: str) -> Row:
 
 def _text(columns: dict[str, Any], source: str) -> Row:
     """Parse a text column: a document, or a dialogue with markup."""
-    if "role" in columns and columns.keys() & _THREAD_KEYS and rules() > 3:
+    if "role" in columns and columns.keys() & _THREAD_KEYS and Since.WHOLE_THREADS.applies():
         raise UserError(
             f"{source}: found one message of a thread, as in OpenAssistant's files, expected a whole conversation in "
             'each row. Join each thread into a list "messages"'
@@ -207,7 +207,7 @@ def _preference(layout: ColumnFormat, columns: dict[str, Any], source: str) -> R
         # Some files repeat the prompt in each reply, others do not.
         turns = parse_reply(value, source, name, prompt, is_marked_up=is_marked_up, is_candidate=True)
         dialogues.append(take_flags(_with_system_column(turns, columns, source))[0])
-    branches = take_branches(dialogues) if rules() > 2 else ((), ())
+    branches = take_branches(dialogues) if Since.PAIRS_OF_SEVERAL_TURNS.applies() else ((), ())
     messages, chosen, rejected = split_common_turns(*dialogues, has_branches=any(branches))
     margin = _margin(columns.get("margin"), source)
     extra = _extra(layout, columns, source)

@@ -14,7 +14,7 @@ from typing import NoReturn, Protocol
 from raft.core.errors import UserError
 from raft.core.resources import named
 from raft.core.terminal import note
-from raft.core.versions import following, rules
+from raft.core.versions import Since, following, rules
 from raft.data.dialects import standardized
 from raft.data.files import is_local, iter_values
 from raft.data.formats import instances_of, parse_row
@@ -101,7 +101,7 @@ def load_rows(
     remaining = ROWS_AFTER_INVALID
     others = OtherColumns(trains="prompt" not in kinds)
     documents = others.trains and "text" in kinds
-    with following(min(rules(), max(3, reading.data_rules))):  # _rows_of applies earlier ones
+    with following(min(rules(), reading.data_rules)):
         for source, raw in _values(
             find_files(dataset_path, flag, splits, reading), flag, splits, reading, documents, files
         ):
@@ -123,9 +123,11 @@ def load_rows(
                 reading.check_found(columns, dataset_path)
     if invalid:
         _refuse(invalid)
-    if others.trains and not others.labels_are_classes and reading.data_rules > 2:
+    if others.trains and not others.labels_are_classes and Since.OTHER_COLUMNS.applies(reading.data_rules):
         rows = _without_bad_responses(rows, skipped)
-    rows = [_as_in_first_release(row) for row in rows[:max_rows]] if reading.data_rules == 1 else rows[:max_rows]
+    rows = [
+        row if Since.ROWS_OF_0_2.applies(reading.data_rules) else _as_in_first_release(row) for row in rows[:max_rows]
+    ]
     for line in others.notes():
         say(f"{named(dataset_path)}: {line}")
     if not rows:
@@ -142,10 +144,8 @@ def _rows_of(
     if isinstance(raw, UserError):
         raise raw
     raw = reading.renamed(raw)
-    if reading.data_rules < 3 or not isinstance(raw, dict):
-        with following(reading.data_rules):
-            rows = parse_row(raw, source, skipped)
-        yield from rows
+    if not Since.OTHER_COLUMNS.applies(reading.data_rules) or not isinstance(raw, dict):
+        yield from parse_row(raw, source, skipped)
         return
     ranked = raw.get("output")
     if takes_pairs and isinstance(ranked, list) and [*map(type, ranked)] == [str, str] and "chosen" not in raw:

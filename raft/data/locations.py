@@ -13,6 +13,7 @@ from raft.core.errors import UserError, nearest_path, reason_of
 from raft.core.folders import is_leftover
 from raft.core.requirements import install_libraries
 from raft.core.terminal import note, warn_once
+from raft.core.versions import Since
 from raft.data.columns import plain_name
 from raft.data.files import FORMATS, SUFFIXES, in_memory, is_local, iter_values, suffix_of
 from raft.data.reading import ReadingConfig
@@ -58,7 +59,11 @@ def find_files(dataset_path: str, flag: str, splits: Sequence[str], reading: Rea
         if os.path.isdir(name):
             files = _of_one_format(files, name, reading)
             files = files if split else _of_split(files, name, splits)
-            files = _of_one_named_split(files, name, split, flag) if split or reading.data_rules > 2 else files
+            files = (
+                _of_one_named_split(files, name, split, flag)
+                if split or Since.ONE_SPLIT.applies(reading.data_rules)
+                else files
+            )
         paths += files
     return paths
 

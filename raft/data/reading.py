@@ -50,7 +50,7 @@ class ReadingConfig:
     encoding: str | None = encoding_argument()
     data_rules: int = argument(
         FORMAT,
-        "Read rows as an earlier version did: 1 as 0.1.0, 2 as 0.2.0, 3 as 4e0ae99. A resumed run keeps its own.",
+        "Read rows as an earlier version did: 1 as 0.1.0, 2 as 0.2.0, 3 as 4e0ae99. Nothing else changes.",
     )
 
     def __post_init__(self) -> None:

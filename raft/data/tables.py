@@ -17,7 +17,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.columns import plain_name
 from raft.data.dialogues import quote
 from raft.data.streams import MAX_LINE, TextFile, check_expansion, open_bytes, refuse_foreign
@@ -129,7 +129,9 @@ def _read_sheets(path: str) -> dict[str, list[list[str]]]:
             check_expansion(path, sum(part.file_size for part in archive.infolist()), "zip")
             values = dict(_cells(data, data_only=True))
             sheets = {title: [[*map(_shown, row)] for row in rows] for title, rows in values.items()}
-            if rules() > 3 and any(_FORMULA.search(archive.read(n)) for n in archive.namelist() if "sheets/" in n):
+            if Since.CELLS_AS_SHOWN.applies() and any(
+                _FORMULA.search(archive.read(n)) for n in archive.namelist() if "sheets/" in n
+            ):
                 _add_formulas(path, sheets, values, data, is_stale=bool(_STALE.search(_workbook_part(archive))))
             return sheets
     except (UserError, MemoryError):
@@ -183,7 +185,7 @@ def _shown(cell: Any) -> str:
         return "" if value is None else str(value).replace("_x000D_", "")
     if form := re.fullmatch(r"(0+(?:\.(0+))?)(%?)", cell.number_format or ""):
         layout = f"0{len(form[1])}.{len(form[2] or '')}f"
-        if rules() < 4:
+        if not Since.CELLS_AS_SHOWN.applies():
             return f"{value * (100 if form[3] else 1):{layout}}{form[3]}"
         with localcontext() as context:
             context.rounding = ROUND_HALF_UP

@@ -20,7 +20,7 @@ from typing import Any, Literal
 
 from raft.core.config import Template
 from raft.core.errors import UserError
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.dialogues import Message
 from raft.data.prefix_tree import common_prefix_length
 from raft.data.tokenizing import MARK, THINK, THOUGHT, WRITTEN, TextEncoder
@@ -107,8 +107,8 @@ class ConversationTemplate:
         self.tokenizer = tokenizer
         self.template, self.time = template, time
         self.tool_turns = ToolTurns(self)
-        self._writes_lead = template == "chat" and rules() > 2
-        self._separates_words = template == "raw" and rules() > 3
+        self._writes_lead = template == "chat" and Since.ANSWER_LEADS.applies()
+        self._separates_words = template == "raw" and Since.RAW_SPACE.applies()
         self.texts = TextEncoder(tokenizer, tokenizer.get_chat_template() if template == "chat" else "")
 
     def add_to_tokenizer(self) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
 
-from raft.core.versions import rules
+from raft.core.versions import Since
 
 THINK, THOUGHT = "<think>", "</think>"
 # Unicode reserves U+FDD0 for internal use. A mark is U+FDD0 and a private-use character: in one plane for control
@@ -36,7 +36,7 @@ class TextEncoder:
 
     def __init__(self, tokenizer: Any, markup: str = "") -> None:
         self.tokenizer = tokenizer
-        self._markup, self._rules = markup, rules()
+        self._markup, self._anchors = markup, ("\n", "\x00") if Since.ANCHORED_ENCODING.applies() else ()
 
     @cached_property
     def control_tokens(self) -> list[str]:
@@ -142,7 +142,7 @@ class TextEncoder:
 
     def _encode_apart(self, text: str) -> list[int]:
         """Encode a text on its own, without the space that SentencePiece puts before every text."""
-        for anchor in ("\n", "\x00") if self._rules > 2 else ():
+        for anchor in self._anchors:
             start, tokens = self.encode_all([anchor, anchor + text])
             if start and tokens[: len(start)] == start:
                 return tokens[len(start) :]

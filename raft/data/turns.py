@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.clock import seen_by_templates
 from raft.data.tool_calls import schemas_of, structured, uses_tools
 
@@ -164,7 +164,7 @@ def lead_of(render: Callable[[dict[str, str]], str], prompt: str) -> str:
 
 def answer_marker(tokenizer: Any) -> str:
     """Return the markup before a sampled answer, such as its channel; thoughts in tags stay part of the text."""
-    return _marker(tokenizer, str(getattr(tokenizer, "chat_template", None))) if rules() > 2 else ""
+    return _marker(tokenizer, str(getattr(tokenizer, "chat_template", None))) if Since.ANSWER_LEADS.applies() else ""
 
 
 @lru_cache(maxsize=4)
@@ -191,7 +191,7 @@ def answer_text(tokenizer: Any, tokens: Sequence[int], *, is_cut: bool = False) 
     """Decode a sampled answer without markup; if it ``is_cut`` inside a character, without that character."""
     tokens = [*tokens[answer_start(tokenizer, tokens) or 0 :]]
     text: str = tokenizer.decode(tokens, skip_special_tokens=True)
-    if not (is_cut and text.endswith(INCOMPLETE) and rules() > 2):
+    if not (is_cut and text.endswith(INCOMPLETE) and Since.WHOLE_CHARACTERS.applies()):
         return text
     # SentencePiece's byte fallback replaces a whole run of bytes if its last character is incomplete.
     shorter = [tokenizer.decode(tokens[:-count], skip_special_tokens=True) for count in (1, 2, 3)]

@@ -12,7 +12,7 @@ import torch
 
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.batching import PACKED, Batch, Batching, collate_packed, padded, row_length
 from raft.data.encoding import TokenRow
 from raft.engine.engine import Engine
@@ -98,7 +98,7 @@ def load_trainable(model: ModelConfig, lora: LoraConfig, *, seed: int, tokens: T
     torch.manual_seed(seed)
     if not lora.use_lora:
         return dequantized(module)
-    return attach(module, lora, task="CAUSAL_LM", tokens=tokens(module) if rules() > 3 else ())
+    return attach(module, lora, task="CAUSAL_LM", tokens=tokens(module) if Since.TRAINED_END_TOKEN.applies() else ())
 
 
 def load_frozen(model: ModelConfig, training: TrainingConfig) -> Any:
@@ -120,7 +120,7 @@ def reads_trees(engine: Engine) -> bool:
 
 def sorts_by_length(engine: Engine) -> bool:
     """Whether this is a run that 0.2.0 started with padded rows: its journal has batches of similar length."""
-    return rules() < 3 and (engine.recomputes or distributed.device().type != "cpu")
+    return not Since.TREES_ON_GPUS.applies() and (engine.recomputes or distributed.device().type != "cpu")
 
 
 def text_batching(engines: Sequence[Engine], tokenizer: Any) -> Batching:

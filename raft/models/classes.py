@@ -9,7 +9,7 @@ from typing import Any
 import transformers
 from transformers.modeling_layers import GenericForSequenceClassification
 
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.internals.of_transformers import from_config, share_weight_names
 
 OTHER_HEADS = {
@@ -27,12 +27,14 @@ def model_class(auto_class: Any, config: Any) -> Any:
     """
     kind, is_causal = config.__class__, type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
     if auto_class is transformers.AutoModelForCausalLM:
-        is_whole = is_multimodal(config) and (rules() > 2 or not is_causal)
+        is_whole = is_multimodal(config) and (Since.WHOLE_MULTIMODAL.applies() or not is_causal)
         return transformers.AutoModelForImageTextToText if is_whole else auto_class
     if auto_class is not transformers.AutoModelForSequenceClassification:
         return auto_class
     is_new = (
-        rules() > 2 and config.model_type in OTHER_HEADS and config.architectures != [OTHER_HEADS[config.model_type]]
+        Since.CLASSIFIERS_BY_BODY.applies()
+        and config.model_type in OTHER_HEADS
+        and config.architectures != [OTHER_HEADS[config.model_type]]
     )
     if has_classifier(config) and not is_new:
         return auto_class
@@ -93,7 +95,7 @@ def is_multimodal(config: Any) -> bool:
 
 def other_modalities(model: Any) -> list[str]:
     """Name the modules and parameters of a vision-language model that text never reaches."""
-    if not is_multimodal(model.config) or rules() < 3:
+    if not is_multimodal(model.config) or not Since.WHOLE_MULTIMODAL.applies():
         return []
     text = (model.get_decoder(), model.get_input_embeddings(), model.get_output_embeddings())
     used = {p for part in (*text, getattr(model, "score", None)) if part is not None for p in part.parameters()}

@@ -18,7 +18,7 @@ from raft.core import json_file
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.functional.rounding import narrow
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, set_dropout, splits_tied
@@ -161,7 +161,7 @@ def _unfit_modules(model: Any, *, all_linear: bool) -> str | None:
     without calling them. Routers and grouped projections are linear layers in name only.
     """
     names = other_modalities(model)
-    for name, module in model.named_modules() if all_linear and rules() > 2 else ():
+    for name, module in model.named_modules() if all_linear and Since.LORA_LAYERS.applies() else ():
         kind = type(module).__name__
         if "Mamba" in kind or "Mixer" in kind:
             names += [f"{name}.{child}" for child in ("out_proj", "dt_proj") if hasattr(module, child)]

@@ -18,7 +18,7 @@ from raft.core import distributed, signals
 from raft.core.config import TrainingConfig
 from raft.core.memory import peak_memory
 from raft.core.progress import tqdm
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.batching import Batching
 from raft.data.encoding import TokenRow
 from raft.data.templates import ConversationTemplate
@@ -222,7 +222,7 @@ class OnPolicyRun:
         temperature = config.held_out.eval_temperature if temperature is None else temperature
         sampling = config.sampling.at(temperature) if held_out else config.sampling.for_training()
         num_samples, phase = (count, "evaluation") if held_out else (config.raft.samples_per_prompt, "sampling")
-        running = Running(self.backend, config.sampling.rollout_batch_size, may_stream=rules() >= 3)
+        running = Running(self.backend, config.sampling.rollout_batch_size, may_stream=Since.SLOTS.applies())
         model = LiveModel(running, lambda: self.engine.generating(by_layer=config.backend.reads_by_layer), 10**9)
         sampler = acting(ModelSampler(self.template, model), self.agent if acts else None, self.max_prompt_length)
         purpose, numbers = "held_out" if held_out else "sampling", [*prompts]

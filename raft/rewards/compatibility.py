@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.templates import ConversationTemplate
 from raft.internals.of_deepspeed import full_shape
 from raft.models.classes import is_classifier, own_class_for
@@ -46,8 +46,10 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
     if has_score_head(classifier):
         return RewardContract(max_length=max_length, score_token=_scored_token(classifier, tokenizer, template))
     is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_own_forward(classifier)
-    if template == "auto" or rules() < 4:
-        template = "chat" if tokenizer.chat_template else "pair" if is_pair and rules() > 3 else "raw"
+    if template == "auto" or not Since.SCORES_OF_CARDS.applies():
+        template = (
+            "chat" if tokenizer.chat_template else "pair" if is_pair and Since.SCORES_OF_CARDS.applies() else "raw"
+        )
     side = "longest" if template == "pair" else "left"  # as truncation=True, which keeps the question
     return RewardContract(template=template, score_token="pooled", max_length=max_length, truncation_side=side)
 
@@ -55,7 +57,7 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
 def _scored_token(classifier: Any, tokenizer: Any, template: str) -> str:
     """Find the token at which a decoder's card reads the score: the last one that is not the model's pad token."""
     adds_eos = hasattr(classifier, "raft_value_head") and not hasattr(classifier.config, "vhead_layer_type")  # not GRM
-    if rules() < 4 or adds_eos or template == "pair":
+    if not Since.SCORES_OF_CARDS.applies() or adds_eos or template == "pair":
         return "eos"
     pad = getattr(classifier.config.get_text_config(), "pad_token_id", None)
     layout = ConversationTemplate(tokenizer, template)  # type: ignore[arg-type]

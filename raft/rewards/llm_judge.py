@@ -19,7 +19,7 @@ from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.text_file import decode
-from raft.core.versions import rules
+from raft.core.versions import Since
 from raft.data.tool_calls import calls_in, with_calls
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.http_client import HttpClient, Refused, RemoteSettings, TransientError
@@ -99,7 +99,7 @@ class LlmJudge:
         self.scale = [int(end) for end in re.findall(r"\d+", spec.options.get("scale", "" if file else "1-10"))]
         self._fields: dict[str, Any] = {"max_tokens": int(spec.options.get("max_tokens", MAX_TOKENS))}
         self._fields |= {} if self.temperature is None else {"temperature": self.temperature}
-        if spec.options.get("format", "json" if rules() > 2 else "text") == "json":
+        if spec.options.get("format", "json" if Since.JUDGE_IN_JSON.applies() else "text") == "json":
             self._fields["response_format"] = _response_format(self.scale)
         self.prompt = decode(Path(file).read_bytes()) if file else PROMPT
         if "{response}" not in self.prompt:

@@ -17,7 +17,7 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.memory import halve_on_oom
 from raft.core.precision import Dtype, resolve_dtype
-from raft.core.versions import following, rules
+from raft.core.versions import Since, following, rules
 from raft.data.batching import collate_packed, pad_left, pad_right
 from raft.data.encoding import TokenRow
 from raft.data.prefix_tree import PrefixBatch, plan_batches
@@ -220,7 +220,7 @@ def load_reward_model(
 
 def _typed_fields(contract_file: str | None, model: str) -> list[str] | None:
     """Name the fields of a contract that a user wrote for a model without one; None for a complete contract."""
-    if not contract_file or rules() < 4 or hub.file_in(model, FILE):
+    if not contract_file or not Since.SCORES_OF_CARDS.applies() or hub.file_in(model, FILE):
         return None
     fields = [*json_file.read_object(Path(contract_file))]
     return None if "rendered_example" in fields else fields

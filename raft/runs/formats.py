@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar, cast
 
+from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.resources import FILES, PREFIX, ROOT, located
-from raft.core.versions import FORMAT
+from raft.core.versions import FORMAT, following
+
+ENVIRONMENT = "environment.json"
+Main = TypeVar("Main", bound=Callable[..., Any])
 
 
 def format_of(settings: Mapping[str, Any]) -> int:
@@ -26,6 +31,29 @@ def check_readable(environment: Mapping[str, Any], run: Path) -> None:
     """Raise UserError if a later version wrote the run."""
     if (number := environment.get("format", FORMAT)) not in range(1, FORMAT + 1):
         raise UserError(f"--resume: {run} has format {number}, expected 1 to {FORMAT}. Upgrade the toolkit.")
+
+
+def rules_of(environment: Mapping[str, Any], data_rules: int) -> int:
+    """Return the format whose rules a stored run follows. Up to format 3, its ``data_rules`` chose all of them."""
+    recorded = environment.get("rules")
+    return recorded if type(recorded) is int and 1 <= recorded <= FORMAT else data_rules
+
+
+def follows_its_rules(main: Main) -> Main:
+    """Run a training command by the current rules, or by those of the run that it resumes."""
+
+    @wraps(main)
+    def run(config: Any, *arguments: Any, **options: Any) -> Any:
+        version, path = FORMAT, Path(config.run.output_dir or "")
+        if config.run.resume != "false" and config.run.output_dir and (path / "config.yaml").is_file():
+            file = path / ENVIRONMENT
+            version = rules_of(
+                json_file.read_object(file, "--resume") if file.exists() else {}, config.reading.data_rules
+            )
+        with following(version):
+            return main(config, *arguments, **options)
+
+    return cast(Main, run)
 
 
 def upgraded(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,14 +29,14 @@ from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import without_passwords
+from raft.core.versions import rules
 from raft.runs import lock
 from raft.runs.backlog import Backlog
 from raft.runs.files import json_safe, naming, refuse_unwritable, write_json, write_jsonl, write_text
-from raft.runs.formats import FORMAT
+from raft.runs.formats import ENVIRONMENT, FORMAT
 
 PACKAGES = ("torch", "transformers", "deepspeed", "peft", "datasets", "numpy", "safetensors", "tokenizers", "vllm")
 
-ENVIRONMENT = "environment.json"
 TRIAL = ".raft-trial-"  # prefix of the directory in which a run rehearses its final export at the start
 
 
@@ -146,7 +146,7 @@ class RunDirectory:
         if not resume:
             self._clear()
         self._drop_partial_line()
-        provenance: dict[str, Any] = {"command": self.command, "time": self.time}
+        provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules()}
         provenance |= {"started_with": self.started_with, "inputs": self.inputs}
         provenance["exports_template"] = self.exports_template
         write_json(self.path / ENVIRONMENT, environment() | provenance)

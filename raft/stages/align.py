@@ -10,10 +10,12 @@ from pathlib import Path
 from raft.algorithms.registry import algorithm_of
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.run import OnIteration
+from raft.runs.formats import follows_its_rules
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
 
 
+@follows_its_rules
 def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
     """Run the algorithm from its first or next iteration to the last.
 

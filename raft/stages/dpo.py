@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
-from raft.core.versions import follows_data_rules
 from raft.data.encoding import refuse_unknown_ids
 from raft.data.preferences import PreferencePair, encode_preferences
 from raft.data.rows import Row
@@ -37,13 +36,14 @@ from raft.rollout.compatibility import check_tokenizer_matches_model
 from raft.rollout.kl import sampled_kl
 from raft.runs import provenance
 from raft.runs.files import naming
+from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.stages.common import finish_run, open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.supervised import SupervisedTrainer, encode_split, load_data_set
 
 
-@follows_data_rules
+@follows_its_rules
 def main(config: DPOConfig) -> Path:
     """Train, evaluate at start, every ``eval_steps`` and at the end, and save the model to ``final/``.
 

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 from raft.analysis.drift.run import RunDriftDetector
 from raft.core.errors import UserError
-from raft.core.versions import following
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.run import Algorithm, OnPolicyRun
 from raft.onpolicy.setup import load_run
@@ -28,10 +27,9 @@ MAX_PLOT_TIME_FRACTION = 0.05
 
 @contextmanager
 def loaded(config: C, directory: RunDirectory, make: Callable[[C], Algorithm]) -> Iterator[OnPolicyRun]:
-    """Load and start a run, under the data rules of its version."""
+    """Load and start a run."""
     reporter = RunReporter(directory, config)
     with (
-        following(config.reading.data_rules),
         started(load_run(config, directory, make(config), reporter, check_memory)) as run,
     ):
         reporter.config = run.config  # loading has resolved the sampler's settings

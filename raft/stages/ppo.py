@@ -10,10 +10,12 @@ from pathlib import Path
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.onpolicy.run import OnIteration
+from raft.runs.formats import follows_its_rules
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
 
 
+@follows_its_rules
 def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
     """Run PPO from its first or next iteration to the last.
 

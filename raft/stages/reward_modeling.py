@@ -18,7 +18,6 @@ from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.core.versions import follows_data_rules
 from raft.data.batching import (
     PACKED,
     Batch,
@@ -48,6 +47,7 @@ from raft.rewards.contract import RewardContract
 from raft.rewards.reward_model import RewardModel
 from raft.rewards.self_test import choose_examples
 from raft.rewards.usage import scoring_example
+from raft.runs.formats import follows_its_rules
 from raft.stages.common import finish_run, open_run
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
 from raft.stages.reward_setup import card, load_model, new_contract, pair_reader, save_contract, trainable, with_metrics
@@ -56,7 +56,7 @@ from raft.stages.supervised import SupervisedTrainer, encode_split, load_data_se
 REMEDY = "Train it on more pairs, for more epochs or at a higher --learning_rate, and hold out at least 100 pairs."
 
 
-@follows_data_rules
+@follows_its_rules
 def main(config: RewardModelingConfig) -> Path:
     """Train and evaluate the reward model, and save it to ``final/`` with its contract.
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
-from raft.core.versions import follows_data_rules
+from raft.core.versions import Since
 from raft.data.encoding import Tally, TokenRow, encode_rows, refuse_unknown_ids, unpack
 from raft.data.rows import Row
 from raft.data.templates import ConversationTemplate
@@ -26,13 +26,14 @@ from raft.models.auto import check_fits_context
 from raft.models.end_token import end_to_train
 from raft.models.loading import check_context_length
 from raft.models.pretrained import load_tokenizer
+from raft.runs.formats import follows_its_rules
 from raft.runs.run_directory import RunDirectory
 from raft.stages.common import finish_run, open_run
 from raft.stages.sft_config import SFTConfig
 from raft.stages.supervised import SupervisedTrainer, encode_split, load_data_set
 
 
-@follows_data_rules
+@follows_its_rules
 def main(config: SFTConfig) -> Path:
     """Train and evaluate the model, and save it to ``final/``.
 
@@ -80,7 +81,7 @@ def load_data(
 
     def encode_part(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
         options = {"max_length": config.data.max_length, "overlong": config.data.overlong, "compact": True}
-        options["first_fit"] = config.reading.data_rules == 1
+        options["first_fit"] = not Since.BEST_FIT_PACKING.applies(config.reading.data_rules)
         encoded = encode_rows(rows, template, packing=config.data.packing, **options)  # type: ignore[arg-type]
         return encoded.rows, encoded.counts
 

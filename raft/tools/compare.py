@@ -19,7 +19,6 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import visible
-from raft.core.versions import scoring_as
 from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.data.templates import ConversationTemplate
@@ -170,12 +169,11 @@ def check_model(source: Source, model_config: Any, template: Any, prompts: Seque
 
 def load_scorers(config: CompareConfig) -> Rewards:
     """Load the reward sources that the flags name, if any."""
-    with scoring_as(config.reading.data_rules):
-        return (
-            load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code)
-            if config.scores
-            else Rewards([])
-        )
+    return (
+        load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code)
+        if config.scores
+        else Rewards([])
+    )
 
 
 def score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | None = None) -> None:

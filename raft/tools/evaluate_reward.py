@@ -20,7 +20,6 @@ from raft import __version__
 from raft.analysis.reward_evaluation import RewardEvaluation, ScoredPairs, evaluate, measure_probe
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.core.versions import scoring_as
 from raft.data.loading import load_rows, split_rows
 from raft.data.locations import TEST
 from raft.data.reading import ReadingConfig
@@ -47,8 +46,7 @@ def main(config: EvaluateRewardConfig) -> None:
         distributed.initialize()
     check(config.report, config.pairs.dataset_path)
     rows = read_pairs(config.pairs, config.reading)
-    with scoring_as(config.reading.data_rules):
-        rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+    rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
     texts = changed_texts(rows, config.measures.num_probed_pairs)
     pairs, probe_scores = score(rewards, rows, texts)
     if not len(pairs.scored.chosen):

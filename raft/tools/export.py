@@ -60,7 +60,7 @@ def main(config: ExportConfig) -> str:
     )
     check_output_dir(output, overwrite=config.export.overwrite_output_dir, inputs=(str(run), name))
     if distributed.is_main():
-        with following(settings["reading"].get("data_rules", FORMAT)):
+        with following(formats.rules_of(environment, settings["reading"].get("data_rules", FORMAT))):
             write = _write_reward_model if "margin_weight" in settings.get("data", {}) else _write_policy
             write(Saved(run, checkpoint, settings, environment), model, output)
         print(f"wrote {output} from {checkpoint}")

@@ -21,7 +21,6 @@ import numpy as np
 from raft.core import json_file
 from raft.core.config import ModelConfig
 from raft.core.terminal import note, visible
-from raft.core.versions import follows_data_rules
 from raft.data.encoding import encode_rows
 from raft.data.loading import load_rows
 from raft.data.preferences import encode_preferences, encode_scored_pairs
@@ -80,7 +79,6 @@ class Shown:
         return output | self.extra
 
 
-@follows_data_rules
 def main(config: PreviewConfig) -> None:
     """Print rows and counts, as text or JSON lines."""
     from rich.console import Console

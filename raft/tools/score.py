@@ -18,7 +18,6 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.core.versions import scoring_as
 from raft.data.loading import listed, load_rows
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
@@ -42,8 +41,7 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     if distributed.world_size() > 1:
         distributed.initialize()
     rows = read_rows(config.files, config.reading)
-    with scoring_as(config.reading.data_rules):
-        rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+    rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
     by_row = [candidates(row) for row in rows]
     flat = [candidate for row_candidates in by_row for candidate in row_candidates]
     scored = rewards.score(flat, name="score")
