@@ -1,10 +1,10 @@
 """Kill runs at random times, resume them, and compare their files with those of uninterrupted runs.
 
-Every run of a tiny model (CPU, one or two processes, ZeRO 0/2/3, full and LoRA, all training commands) is killed
-several times: SIGKILL to all its processes, at a random time in a random phase. In addition, it gets one SIGTERM, after
-which it must exit with code 143 within a minute; and one of two processes is killed, after which the other must exit
-within a minute. Then the run is resumed until it ends. Every file must equal that of the uninterrupted run, weights and
-optimizer state to the last bit.
+Every run of a tiny model (CPU, one or two processes, ZeRO 0/2/3, full and LoRA, all training commands, also writing in
+the background) is killed several times: SIGKILL to all its processes, at a random time in a random phase. In addition,
+it gets one SIGTERM, after which it must exit with code 143 within a minute; and one of two processes is killed, after
+which the other must exit within a minute. Then the run is resumed until it ends. Every file must equal that of the
+uninterrupted run, weights and optimizer state to the last bit.
 
     python benchmarks/kill_test.py            # 60 kills; writes results/kill_test.json
     python benchmarks/kill_test.py --quick    # 6 kills
@@ -25,7 +25,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import cycle
 from pathlib import Path
 from typing import Any
@@ -128,11 +128,18 @@ def make_cases(directory: Path, quick: bool) -> list[Case]:
         return Case(name, "align" if command == "online-dpo" else command, flags, num_processes)
 
     if quick:
-        return [case("align", "lora", 0, 1), case("ppo", "full", 2, 2)]
+        return [in_background(case("align", "lora", 0, 1)), case("ppo", "full", 2, 2)]
     loops = ("align", "ppo")
     cases = [case(loop, kind, stage, n) for loop in loops for stage in (0, 2, 3) for kind in TRAINING for n in (1, 2)]
+    cases += [in_background(case(loop, "lora", 2, n), every=n) for loop in loops for n in (1, 2)]
     return cases + [case(command, kind, 2, n) for command in ("sft", "reward", "dpo", "online-dpo") for kind, n in
                     (("full", 1), ("lora", 2))]  # fmt: skip
+
+
+def in_background(case: Case, every: int = 2) -> Case:
+    """Write as runs on GPUs do, with a checkpoint after every step, so that one is often pending at a kill."""
+    flags = ("--write_in_background", "true", "--save_steps", "1", "--save_every_n_iterations", str(every))
+    return replace(case, name=f"{case.name}-background", flags=(*case.flags, *flags))
 
 
 # ---------------------------------------------------------------- one case

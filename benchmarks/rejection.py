@@ -1,6 +1,7 @@
 """Measure the variants of rejection sampling on the default run's sums, and the calculator example.
 
 python benchmarks/rejection.py
+python benchmarks/rejection.py --keep_all
 python benchmarks/rejection.py --calculator
 """
 
@@ -27,13 +28,17 @@ SUMS = "--dtype fp32 --num_raft_iteration 3 --kl_num_responses 0"
 CALCULATOR = "--config raft:calculator"
 VARIANTS = {
     "one answer per prompt": SUMS,
-    "all correct answers": f"{SUMS} --keep_per_prompt all",
     "reference answers as candidates": f"{SUMS} --candidates column:answer",
     "a trained policy as candidate": f"{SUMS} --candidates teacher=FIRST/final",
     "pool of 3": f"{SUMS} --pool_iterations 3",
     "pool of 3, restarted": f"{SUMS} --pool_iterations 3 --restart_from_initial",
 }
 """Flags by name. FIRST is the run of the first variant with the same seed."""
+KEEP_ALL = {
+    "one answer per prompt": f"{SUMS} --lr_scheduler_type constant",
+    "all correct answers": f"{SUMS} --lr_scheduler_type constant --keep_per_prompt all",
+}
+"""At a constant rate, since the two take different numbers of steps."""
 WITH_CALCULATOR = {
     "fp32": f"{CALCULATOR} --dtype fp32 --benchmark raft:held_out_calculations",
     "bf16": f"{CALCULATOR} --dtype bf16",
@@ -57,10 +62,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--calculator", action="store_true")
+    parser.add_argument("--keep_all", action="store_true")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options, further = parser.parse_known_args(arguments)
     title, variants = ("calculator", WITH_CALCULATOR) if options.calculator else ("rejection", VARIANTS)
+    title, variants = ("keep_all", KEEP_ALL) if options.keep_all else (title, variants)
     results: dict[str, list[dict[str, Any]]] = {name: [] for name in variants}
     for seed in options.seeds:
         runs = [options.runs_dir / title / f"{number}-{seed}" for number in range(len(variants))]

@@ -9,8 +9,8 @@ from unittest.mock import patch
 MOMENTS = {  # a function that the run calls, and whether the moment is before or after it
     "step": ("raft.onpolicy.progress.Progress.count_step", "after"),
     "record": ("raft.onpolicy.run.report_iteration", "before"),
-    "checkpoint": ("raft.onpolicy.run.save_checkpoint", "after"),
-    "export": ("raft.onpolicy.run.export_later", "before"),
+    "checkpoint": ("raft.onpolicy.checkpoints.save_checkpoint", "after"),
+    "export": ("raft.onpolicy.checkpoints.export_later", "before"),
 }
 
 

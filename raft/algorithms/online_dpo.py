@@ -25,9 +25,10 @@ from raft.engine.sums import Sums
 from raft.functional.pairing import PairSelection, select_pairs
 from raft.functional.selection import shuffled
 from raft.models.dropout import disable_dropout
+from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.rounds import check_compares_responses, check_keeps_duplicates
-from raft.onpolicy.run import Configured, OnPolicyRun
+from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.scoring import without_kl_differences
 from raft.rollout.samples import Sample, rewards_of
 
@@ -89,7 +90,7 @@ class OnlineDpo(Configured):
         every = self.config.dpo.update_reference_every_n_iterations
         if every < 2 or not uses_reference(self.config.dpo):
             return run.reading("policy" if every else "reference")
-        if (run.progress.iteration - 1) % every == 0 and not run.progress.steps_taken:
+        if run.phases.num_done % every == 0 and not run.progress.steps_taken:
             take_snapshot(run.engine)
         return at_snapshot(run.engine)
 

@@ -27,6 +27,7 @@ import numpy as np
 from raft.algorithms.clipped_loss import check_ratios_known, checked_means, clipped_loss, corrected_for_sampler
 from raft.algorithms.raft import max_kept, select
 from raft.core.config import TrainingConfig
+from raft.core.versions import Since
 from raft.data.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn
@@ -35,20 +36,41 @@ from raft.functional.policy_loss import Aggregation, response_weights
 from raft.functional.selection import shuffled
 from raft.models.dropout import disable_dropout
 from raft.models.logprobs import SampledFrom
+from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.policy_metrics import with_positions
-from raft.onpolicy.rounds import check_compares_responses, check_keeps_duplicates, max_trained
-from raft.onpolicy.run import Configured, OnPolicyRun
-from raft.onpolicy.scoring import penalty, without_kl_differences
+from raft.onpolicy.rounds import check_compares_responses, check_keeps_duplicates, max_trained, penalty
+from raft.onpolicy.run import OnPolicyRun
+from raft.onpolicy.scoring import without_kl_differences
 from raft.rollout.samples import Sample
 
-NEEDS_SEVERAL = ("reinforce-rej", "rloo", "grpo", "dr-grpo")
-NEEDS_SIGN = ("reinforce", "reinforce-rej")
-COMPARES = ("grpo", "reinforce-rej")  # how much the rewards of a prompt differ does not matter to them
 DEFAULT_UPDATES = 4
 """Optimizer steps per pass: 1,024 prompts in mini-batches of 256, as RAFT++ and Reinforce-Rej were published."""
-DEFAULT_AGGREGATION: dict[str, Aggregation] = {"dr-grpo": "constant"}
-"""All others: ``sequence``, as the formulas of arXiv 2504.11343 and 2402.03300 have it."""
+
+
+@dataclass(frozen=True)
+class Estimator:
+    """The treatment of rewards and responses by an estimator of advantages.
+
+    Attributes:
+        signs: it counts a wrong answer as -1.
+        ignores_size: it does not matter to it how much the rewards of a prompt differ.
+        rejects: it never trains on prompts without signal, not even for a KL or entropy term.
+        aggregation: the default; ``sequence`` is that of the formulas in arXiv 2504.11343 and 2402.03300.
+    """
+
+    signs: bool = False
+    ignores_size: bool = False
+    rejects: bool = False
+    aggregation: Aggregation = "sequence"
+
+
+TREATMENTS = {
+    "reinforce": Estimator(signs=True),
+    "reinforce-rej": Estimator(signs=True, ignores_size=True, rejects=True),
+    "grpo": Estimator(ignores_size=True),
+    "dr-grpo": Estimator(aggregation="constant"),
+}
 
 
 @dataclass(frozen=True)
@@ -59,9 +81,9 @@ class PolicyGradient(Configured):
     penalizes: bool = False
 
     def __post_init__(self) -> None:
-        if self.title in NEEDS_SEVERAL:
+        if self.config.needs.groups:
             check_compares_responses(self.config)
-        if self.title != "raft++":
+        if not self.config.needs.selects:
             check_keeps_duplicates(self.config, f"--algorithm {self.title}")
         check_ratios_known(self.config, f"--algorithm {self.title}")
 
@@ -71,9 +93,14 @@ class PolicyGradient(Configured):
         return self.config.algorithm.algorithm
 
     @property
+    def estimator(self) -> Estimator:
+        """The estimator's treatment of rewards."""
+        return TREATMENTS.get(self.title, Estimator())
+
+    @property
     def num_rows(self) -> int:
         """Maximum number of responses trained on per iteration."""
-        return max_kept(self.config) if self.title == "raft++" else max_trained(self.config)
+        return max_kept(self.config) if self.config.needs.selects else max_trained(self.config)
 
     @property
     def updates(self) -> int:
@@ -94,7 +121,7 @@ class PolicyGradient(Configured):
     def trains_on_all(self) -> bool:
         """Whether responses without signal are trained on, too: they have a KL or entropy term."""
         config = self.config.algorithm
-        return self.title != "reinforce-rej" and bool(config.kl_loss_coefficient or config.entropy_coefficient)
+        return not self.estimator.rejects and bool(config.kl_loss_coefficient or config.entropy_coefficient)
 
     def build_engines(self, policy: Engine) -> dict[str, Engine]:
         """None but the policy's."""
@@ -126,14 +153,14 @@ class PolicyGradient(Configured):
     def advantages(self, samples: Sequence[Sample], run: OnPolicyRun) -> Advantages:
         """Advantage of every sample, 0 without signal."""
         rewards = np.array([math.nan if sample.reward is None else sample.reward for sample in samples])
-        if self.title in NEEDS_SIGN and not np.isnan(rewards).all():
+        if self.estimator.signs and not np.isnan(rewards).all():
             rewards = self.with_signs(rewards, samples, run.progress.memory)
-        if self.title in COMPARES:
+        if self.estimator.ignores_size:
             rewards = without_kl_differences(rewards, samples, self.config.raft)
         prompts = [sample.prompt_index for sample in samples]
         iteration, raft = run.progress.iteration, self.config.raft
         generator = np.random.default_rng([self.config.run.seed, iteration])
-        if self.title == "raft++":
+        if self.config.needs.selects:
             rewards[np.setdiff1d(np.arange(len(samples)), select(raft, samples, generator))] = math.nan
             kept = advantages(self.title, rewards, prompts)
             return replace(kept, values=kept.has_reward.astype(float))
@@ -149,7 +176,8 @@ class PolicyGradient(Configured):
         penalties = np.array([penalty(sample, self.config.raft) for sample in samples])
         plain = np.round(rewards + penalties, 6)
         rules = [spec.name for spec in self.config.reward.specs() if spec.kind == "rule"]
-        if len(rules) == len(self.config.reward.specs()):  # a correct response passes all of them, with 0
+        has_other = Since.SIGNS_WITH_ENVIRONMENTS.applies() and any(sample.environment_columns() for sample in samples)
+        if len(rules) == len(self.config.reward.specs()) and not has_other:  # a correct response passes all, with 0
             passes = [all(sample.scores.get(name, 0) >= 0 for name in rules) for sample in samples]
             plain = np.where(np.isnan(plain), plain, passes)
             memory["rewards_are_binary"] = True
@@ -171,8 +199,7 @@ class PolicyGradient(Configured):
 
     def with_advantage(self, row: TokenRow, advantage: float) -> TokenRow:
         """Add the response's advantage and the loss weight to each of its tokens."""
-        name = self.title
-        aggregation = self.config.algorithm.loss_aggregation or DEFAULT_AGGREGATION.get(name, "sequence")
+        aggregation = self.config.algorithm.loss_aggregation or self.estimator.aggregation
         weight, denominator = response_weights(aggregation, row.num_targets, self.config.sampling.output_max_length)
         per_token = {
             "advantages": [advantage if is_target else 0.0 for is_target in row.loss_mask],

@@ -8,6 +8,7 @@ from typing import ClassVar, Literal
 from raft.core.argument import argument, with_settings
 from raft.core.config import LoraConfig, require
 from raft.onpolicy.config import COMMON_FLAGS, OnPolicyConfig, OnPolicyTrainingConfig, RaftConfig, SamplingConfig
+from raft.onpolicy.needs import PPO, Needs
 
 Scheduler = Literal[
     "linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"
@@ -146,6 +147,11 @@ class PpoRunConfig(OnPolicyConfig):
     lora: LoraConfig = field(default_factory=lambda: LoraConfig(use_lora=True))
     ppo: PpoConfig = field(default_factory=PpoConfig)
     critic: CriticConfig = field(default_factory=CriticConfig)
+
+    @property
+    def needs_of_phases(self) -> list[Needs]:
+        """Those of PPO."""
+        return [PPO]
 
     @property
     def other_models(self) -> dict[str, tuple[str, str]]:

@@ -22,9 +22,10 @@ from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
 from raft.functional import selection
+from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import max_samples
-from raft.onpolicy.run import Configured, OnPolicyRun
+from raft.onpolicy.run import OnPolicyRun
 from raft.rollout.samples import Sample, read_samples, rewards_of
 
 

@@ -16,6 +16,8 @@ from raft.rollout.samples import Sample
 
 BatchT = TypeVar("BatchT")
 USE_VLLM_HINT = ", or --rollout_backend vllm"
+NEEDS_SEVERAL, NEEDS_SIGN = ("reinforce-rej", "rloo", "grpo", "dr-grpo"), ("reinforce", "reinforce-rej")
+COMPARES, DEFAULT_AGGREGATION = ("grpo", "reinforce-rej"), {"dr-grpo": "constant"}
 RANKING_PANELS = tuple(panels_of("ranking"))
 DIVERSITY_PANELS = tuple(panels_of("diversity"))
 LENGTH_PANELS = tuple(panels_of("length"))

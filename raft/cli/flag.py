@@ -57,8 +57,9 @@ class Flag:
         return expected + (" or none" if self.optional and not self.is_list else "")
 
     def split(self, text: str) -> list[str]:
-        """Split the text of a list into its values."""
-        pieces = [piece.strip() for piece in text.split(",")] if self.options["commas"] else [text]
+        """Split the text of a list into its values; the commas of an endpoint separate its options."""
+        splits = self.options["commas"] and not text.startswith("llm:http")
+        pieces = [piece.strip() for piece in text.split(",")] if splits else [text]
         return [piece for piece in pieces if piece]
 
 

@@ -12,12 +12,21 @@ from typing import Any
 
 MOVES = {
     # From 4e0ae99
+    "onpolicy.run:Configured": "onpolicy.algorithm:Configured",
+    "algorithms.switch": "onpolicy.phases",
     "rollout.calculator": "examples.calculator",
     "rewards.summary": "examples.summary",
     "rollout.acting_config": "environments.config",
     "rollout.episodes:Agent": "environments.agent:Agent",
     "rollout.rollout:PURPOSES": "rollout.samplers:PURPOSES",
     # From 0.2.0
+    "onpolicy.run:Algorithm": "onpolicy.algorithm:Algorithm",
+    "onpolicy.run:with_group": "onpolicy.reporter:with_group",
+    "onpolicy.algorithm_config:ONLINE_DPO": "onpolicy.needs:ONLINE_DPO",
+    **{
+        f"algorithms.policy_gradient:{name}": f"api.released:{name}"
+        for name in ("NEEDS_SEVERAL", "NEEDS_SIGN", "COMPARES", "DEFAULT_AGGREGATION")
+    },
     "rollout.samples:make_samples": "rollout.model_sampler:make_samples",
     "rollout.responder:TextStream": "rollout.text_stream:TextStream",
     **{

@@ -47,6 +47,12 @@ class Since(Enum):
     SLOTS = 3, "responses stream through slots, and not in chunks"
     SAMPLER_CORRECTION = 3, "policy gradients correct for the probabilities of vLLM"
     UNIQUE_TRACKER_NAMES = 3, "trackio's name of a run has an ID"
+    FITTED_SCHEDULE = 4, "where the number of steps is unknown, the learning-rate schedule follows the iterations"
+    OWN_PHASES = 4, "after a switch, gradient sums and the reference of online DPO are as without a switch"
+    REWARDS_WITHOUT_SIGNAL = 4, "metrics and rules see the rewards of the prompts that dynamic sampling drops"
+    SIGNS_WITH_ENVIRONMENTS = 4, "REINFORCE counts an environment's reward beside rules"
+    CONVERSATIONS_IN_COLUMNS = 4, "a conversation in a column of candidates is one response"
+    REFUSALS_WITHOUT_SIGNAL = 4, "settings that can have no effect, or give no signal, are refused"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
 from raft.core.preference_config import PreferenceLossConfig
+from raft.onpolicy.needs import needs_of
 
-ONLINE_DPO = "online-dpo"
+LEARNING_RATE = 1e-5
+OF_THE_SWITCH = ("switch_when", "switch_learning_rate", "switch_temperature")
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,12 @@ class AlgorithmConfig:
         "or the number of newly solved prompts has stopped rising for two iterations (entropy:3 for three).",
         metavar="N|entropy|solved",
     )
+    switch_learning_rate: float | None = argument(
+        None, "Peak learning rate after the switch. Default: --learning_rate if it is set, else the algorithm's own."
+    )
+    switch_temperature: float | None = argument(
+        None, "Temperature after the switch. Default: --temperature if it is set, else the algorithm's own."
+    )
 
     @property
     def switch_rule(self) -> tuple[str, int]:
@@ -59,12 +67,26 @@ class AlgorithmConfig:
         check_at_least(0, self, "kl_loss_coefficient", "entropy_coefficient")
         require(0 < self.clip_low <= 1, f"--clip_low: got {self.clip_low}, expected a number in (0, 1].")
         require(self.clip_high > 0, f"--clip_high: got {self.clip_high}, expected a number > 0.")
-        if "," in self.algorithm or self.switch_when:
-            is_pair = re.fullmatch(r"raft(\+\+)?,(?!raft)[^,]+", self.algorithm) and self.switch_rule
+        check_at_least(0, self, "switch_learning_rate")
+        temperature, needs = self.switch_temperature, needs_of(self.algorithm)
+        require(
+            temperature is None or temperature > 0, f"--switch_temperature: got {temperature}, expected a number > 0."
+        )
+        if len(needs) > 1 or any(getattr(self, name) is not None for name in OF_THE_SWITCH):
+            is_pair = [one.selects for one in needs] == [True, False] and self.switch_rule
             require(bool(is_pair), f"--algorithm: got {self.algorithm} for a switch, expected two such as raft,grpo.")
-        if self.algorithm in ("raft", ONLINE_DPO):
-            others = "a policy gradient, such as raft++ or grpo"
-            check_unchanged(self, self.algorithm, expected=others, but=("algorithm",))
+        elif not needs[0].ratios:
+            self.check_unused()
+
+    def check_unused(self) -> None:
+        """Raise UserError if a flag for policy gradients is set."""
+        others = "a policy gradient, such as raft++ or grpo"
+        check_unchanged(self, self.algorithm, expected=others, but=("algorithm", *OF_THE_SWITCH))
+
+    def alone(self, name: str) -> AlgorithmConfig:
+        """Return the flags as one algorithm of a switch has them."""
+        unset: dict[str, Any] = dict.fromkeys(OF_THE_SWITCH)
+        return replace(self, algorithm=name, **unset) if needs_of(name)[0].ratios else AlgorithmConfig(name)
 
 
 @dataclass(frozen=True)
@@ -103,15 +125,18 @@ def check_unchanged(flags: Any, algorithm: str, *, expected: str, but: tuple[str
 
 
 def defaults_of(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Defaults that depend on the algorithm and on LoRA.
-
-    Online DPO has those of RLHFlow's recipe (arXiv 2405.07863), and with LoRA ten times its learning rate.
-    """
-    algorithm, use_lora = given.get("algorithm", "raft"), given.get("use_lora")
-    if algorithm == ONLINE_DPO:
-        return {"temperature": 1.0, "learning_rate": 5e-6 if use_lora else 5e-7}
+    """Defaults that depend on the algorithm and on LoRA; after a switch, those that the second one has alone."""
+    first, *later = (
+        needs.lora_defaults if given.get("use_lora") else needs.defaults
+        for needs in needs_of(given.get("algorithm", "raft"))
+    )
     schedule = {"lr_scheduler_type": "constant"} if given.get("restart_from_initial") else {}
-    return {**schedule, **({"learning_rate": 5e-5} if use_lora else {})}
+    second = {"learning_rate": LEARNING_RATE, **later[0]} if later else {}
+    return {**schedule, **first} | {
+        f"switch_{name}": second[name]
+        for name in ("learning_rate", "temperature")
+        if name in second and name not in given
+    }
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,10 @@ from raft.data.dialogues import Message
 from raft.data.templates import ConversationTemplate
 from raft.environments.agent import Agent
 from raft.environments.episodes import Episodes, acting
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.rejection_config import PoolConfig
+from raft.rewards.http_client import RemoteSettings
+from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.column import Column
 from raft.rollout.kinds import SamplerOptions, load_sampler, short_name
 from raft.rollout.prompts import Prompt
@@ -70,18 +73,17 @@ def encode_turns(
 
 
 def load_candidates(
-    config: PoolConfig,
-    prompts: Sequence[Prompt],
-    template: ConversationTemplate,
-    options: SamplerOptions,
-    agent: Agent | None,
+    config: OnPolicyConfig, prompts: Sequence[Prompt], template: ConversationTemplate, agent: Agent | None
 ) -> list[Candidates]:
     """Load the sources of ``--candidates``; raise UserError if one does not exist."""
-    sources: dict[str, Candidates] = {}
-    for text in config.candidates:
+    pool, reward = config.pool if isinstance(config, AlignConfig) else PoolConfig(), config.reward
+    loading = LoadingConfig(dtype=config.model.dtype, trust_remote_code=config.model.trust_remote_code)
+    remote = RemoteSettings(reward.reward_timeout, reward.reward_retries, 1, reward.reward_requests)
+    options, sources = SamplerOptions(loading, remote=remote, is_guest=True), dict[str, Candidates]()
+    for text in pool.candidates:
         name, target = text.split("=", 1) if re.match(r"[\w.-]+=", text) else (short_name(text), text)
         require(name not in (POLICY, *sources), f"{FLAG}: the name {name} is taken; write NAME={target}.")
         sampler = load_sampler(target, FLAG, options)
-        k = sampler.max_per_prompt(prompts) if isinstance(sampler, Column) else config.candidates_per_prompt
+        k = sampler.max_per_prompt(prompts) if isinstance(sampler, Column) else pool.candidates_per_prompt
         sources[name] = Candidates(name, acting(sampler, agent), k, template)
     return [*sources.values()]

@@ -21,7 +21,7 @@ from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
 from raft.environments.config import ENVIRONMENT_REWARD, ActingConfig
 from raft.onpolicy.algorithm_config import (
-    ONLINE_DPO,
+    LEARNING_RATE,
     AlgorithmConfig,
     OnlineDpoConfig,
     ReplayConfig,
@@ -30,6 +30,7 @@ from raft.onpolicy.algorithm_config import (
     defaults_of,
 )
 from raft.onpolicy.held_out_config import HeldOutConfig
+from raft.onpolicy.needs import ONLINE_DPO, Needs, needs_of
 from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig, keep_argument, num_kept
 from raft.onpolicy.stopping import StoppingConfig
 from raft.rewards.config import RewardConfig
@@ -325,14 +326,24 @@ class OnPolicyConfig(HasInputs):
         )
 
     @property
+    def needs_of_phases(self) -> list[Needs]:
+        """The needs of the run's algorithm, or of both in a switch."""
+        return [Needs(own_steps=False)]
+
+    @property
+    def needs(self) -> Needs:
+        """Those of the algorithm that starts the run."""
+        return self.needs_of_phases[0]
+
+    @property
     def uses_ratios(self) -> bool:
-        """Whether the update weights tokens by their probability when they were sampled."""
-        return True
+        """Whether an update weights tokens by their probability when they were sampled."""
+        return any(needs.ratios for needs in self.needs_of_phases)
 
     @property
     def has_own_steps(self) -> bool:
-        """Whether the algorithm decides how many rows an optimizer step has, not the batch size flags."""
-        return False
+        """Whether the batch size flags never decide how many rows an optimizer step has."""
+        return all(needs.own_steps for needs in self.needs_of_phases)
 
     @property
     def other_models(self) -> dict[str, tuple[str, str]]:
@@ -369,7 +380,7 @@ class OnPolicyTrainingConfig(TrainingConfig):
 class AlignTrainingConfig(OnPolicyTrainingConfig):
     """Training"""
 
-    learning_rate: float = argument(1e-5, "Peak learning rate of AdamW. Default with --use_lora: 5e-5.")
+    learning_rate: float = argument(LEARNING_RATE, "Peak learning rate of AdamW. Default with --use_lora: 5e-5.")
 
 
 @dataclass(frozen=True)
@@ -398,40 +409,40 @@ class AlignConfig(OnPolicyConfig):
                 "--switch_when solved requires --discard_below.",
             )
             return
-        if algorithm != ONLINE_DPO:
+        if not self.needs.pairs:
             check_unchanged(self.dpo, algorithm, expected=f"--algorithm {ONLINE_DPO}")
-        if algorithm != "raft":
-            why = "raft: importance weights need samples of the current policy" if self.has_own_steps else "raft"
-            allowed = () if self.has_own_steps else ("candidates", "candidates_per_prompt", *vars(self.guidance))
+        if not self.needs.pool:
+            why = "raft: importance weights need samples of the current policy" if self.needs.ratios else "raft"
+            allowed = () if self.needs.ratios else ("candidates", "candidates_per_prompt", *vars(self.guidance))
             for flags in (self.guidance, self.pool):
                 check_unchanged(flags, algorithm, expected=why, but=allowed)
 
     def phases(self) -> tuple[AlignConfig, AlignConfig]:
-        """The settings of the two algorithms in ``--algorithm FIRST,SECOND``."""
-        first, second = (
-            AlgorithmConfig(name)
-            if name in ("raft", ONLINE_DPO)
-            else replace(self.algorithm, algorithm=name, switch_when=None)
-            for name in self.algorithm.algorithm.split(",")
+        """The settings of the two algorithms in ``--algorithm FIRST,SECOND``. Rejection sampling ends at the switch."""
+        flags = self.algorithm
+        first, second = map(flags.alone, flags.algorithm.split(","))
+        rate = self.training.learning_rate if flags.switch_learning_rate is None else flags.switch_learning_rate
+        after = replace(
+            self,
+            algorithm=second,
+            raft=replace(self.raft, keep_per_prompt="1", deduplicate_responses=False),
+            sampling=replace(self.sampling, temperature=flags.switch_temperature or self.sampling.temperature),
+            training=replace(self.training, learning_rate=rate),
+            discard=DiscardConfig(),
+            guidance=GuidanceConfig(),
+            pool=PoolConfig(),
         )
-        raft = replace(self.raft, keep_per_prompt="1", deduplicate_responses=False)
-        after = replace(self, algorithm=second, raft=raft, guidance=GuidanceConfig(), pool=PoolConfig())
         return replace(self, algorithm=first, dpo=OnlineDpoConfig()), after
 
     @property
-    def uses_ratios(self) -> bool:
-        """Whether one of the algorithms is a policy gradient."""
-        return bool(set(self.algorithm.algorithm.split(",")) - {"raft", ONLINE_DPO})
-
-    @property
-    def has_own_steps(self) -> bool:
-        """Whether ``updates_per_iteration`` decides how many rows an optimizer step has, not the batch size flags."""
-        return self.algorithm.algorithm.split(",")[0] not in ("raft", ONLINE_DPO)
+    def needs_of_phases(self) -> list[Needs]:
+        """See :class:`OnPolicyConfig`."""
+        return needs_of(self.algorithm.algorithm)
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
         """Settings of ``default_run`` that do not go with the ``given`` flags."""
-        ignored = set() if given.get("algorithm", "raft").split(",")[0] in ("raft", "raft++") else ONLY_FOR_RAFT
+        ignored = set() if needs_of(given.get("algorithm", "raft"))[0].selects else ONLY_FOR_RAFT
         return ignored | ({"num_samples_per_prompt"} if "top_reward_percentage" in given else set())
 
     @staticmethod

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,9 +13,12 @@ from raft.functional.statistics import mean_interval
 from raft.functional.stopping import HeldOutResult
 from raft.onpolicy.stopping import EvaluationDecision, StoppingConfig, decide, read_history
 from raft.rewards.rewards import Scale
+from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
 
+OnIteration = Callable[[int, dict[str, Any]], object]
+"""Called on rank 0 with an iteration's number and metrics; the run stops if it returns true."""
 ON_ITERATION = "on_iteration"  # the rule of a run that its callback stopped
 OF_EVERY_STEP = ("loss", "weight", "learning_rate", "grad_norm", "skipped_steps")
 """Metrics of a step that are not averaged over the iteration with the others."""
@@ -52,11 +55,6 @@ class Progress:
         return not self.iteration and not self.steps_taken
 
     @property
-    def has_switched(self) -> bool:
-        """Whether the second of two algorithms has taken over: see ``raft.algorithms.switch``."""
-        return "switched_after" in self.memory
-
-    @property
     def stopped_by_callback(self) -> dict[str, str] | None:
         """``stopped``, if ``on_iteration`` stopped the run."""
         return self.stopped if (self.stopped or {}).get("rule") == ON_ITERATION else None
@@ -74,13 +72,21 @@ class Progress:
         self.stopped = self.stopped_by_callback or by_rule
 
     def evaluated(
-        self, metrics: Mapping[str, Any], samples: Sequence[Sample], config: StoppingConfig
+        self,
+        metrics: Mapping[str, Any],
+        samples: Sequence[Sample],
+        config: StoppingConfig,
+        asked: Sequence[Prompt] = (),
     ) -> EvaluationDecision:
-        """Add a held-out evaluation; decide whether its policy is the best so far, and whether the run stops."""
+        """Add a held-out evaluation; decide whether its policy is the best so far, and whether the run stops.
+
+        Args:
+            asked: the prompts as the data has them; an environment may add another text to them each time.
+        """
         rewards, training_reward = [sample.reward for sample in samples], self.training_reward
-        prompts = [digest([sample.as_candidate().messages]) for sample in samples]
-        of_best = self.best_rewards
-        if self.best_prompts not in ([], prompts):  # --changed_inputs accept
+        started = [digest([sample.prompt.messages]) for sample in samples]  # as format 3 recorded them
+        prompts, of_best = [digest([prompt.messages]) for prompt in asked] or started, self.best_rewards
+        if self.best_prompts not in ([], prompts, started):  # --changed_inputs accept
             of_best = [*map(dict(zip(self.best_prompts, of_best, strict=True)).get, prompts)]
         pairs = zip(rewards, of_best, strict=False)
         result = HeldOutResult(

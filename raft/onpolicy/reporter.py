@@ -60,6 +60,12 @@ def report_iteration(
             reporter.draw()
 
 
+def say(directory: RunDirectory, text: str) -> None:
+    """Print a line on rank 0, above the progress bars and after the lines that the backlog still holds."""
+    if distributed.is_main():
+        directory.backlog.add(tqdm.write, text)
+
+
 def read_metrics_of(directory: RunDirectory, iteration: int) -> dict[str, Any]:
     """Read an iteration's metrics, also of its evaluation, from metrics.jsonl, where null stands for NaN."""
     rows = read_jsonl(directory.path / "metrics.jsonl") if distributed.is_main() else []

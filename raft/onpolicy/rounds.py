@@ -16,9 +16,12 @@ from collections.abc import Sequence
 
 from raft.core.config import require
 from raft.core.errors import UserError
+from raft.core.versions import Since
 from raft.functional.ranking import prompts_with_signal, reward_above
-from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig, RaftConfig
 from raft.rollout.samples import Sample, rewards_of
+
+NO_SIGNAL = "no signal: equal rewards"
 
 
 def check_rounds(config: OnPolicyConfig) -> None:
@@ -99,7 +102,27 @@ def drop_prompts_without_signal(samples: Sequence[Sample], rewards: Sequence[flo
     with_signal = prompts_with_signal(rewards, [sample.prompt_index for sample in samples])
     for sample in samples:
         if sample.prompt_index not in with_signal and not sample.discarded:
-            sample.discarded, sample.reward = "no signal: equal rewards", None
+            sample.low_reward = sample.reward if Since.REWARDS_WITHOUT_SIGNAL.applies() else None
+            sample.discarded, sample.reward = NO_SIGNAL, None
+
+
+def drop_candidates_without_gain(candidates: Sequence[Sample], own: Sequence[Sample], config: RaftConfig) -> None:
+    """Discard the candidates of dropped prompts, unless their reward is higher than that of the policy's responses."""
+
+    def without_kl(sample: Sample) -> float:
+        return round((sample.known_reward or 0.0) + config.kl_coefficient * sample.scores.get("log_ratio", 0.0), 6)
+
+    dropped = [sample for sample in own if sample.discarded == NO_SIGNAL and sample.low_reward is not None]
+    reached = {sample.prompt_index: without_kl(sample) for sample in dropped}
+    for sample in candidates:
+        if not sample.discarded and without_kl(sample) <= reached.get(sample.prompt_index, -math.inf):
+            sample.discarded, sample.low_reward, sample.reward = "not better than the policy", sample.reward, None
+
+
+def penalty(sample: Sample, config: RaftConfig) -> float:
+    """Amount that a sample's reward loses for its KL to the reference policy, and for a missing EOS."""
+    is_cut = sample.finish_reason == "length"
+    return config.kl_coefficient * sample.scores.get("log_ratio", 0.0) + config.missing_eos_penalty * is_cut
 
 
 def round_metrics(config: OnPolicyConfig, samples: Sequence[Sample]) -> dict[str, float]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
@@ -12,21 +13,73 @@ import numpy as np
 from raft.functional.advantages import Floats
 from raft.functional.ranking import prompts_with_signal
 from raft.onpolicy.config import OnPolicyConfig, RaftConfig
-from raft.onpolicy.rounds import drop_prompts_without_signal
-from raft.rewards.rewards import Rewards, Scored
-from raft.rewards.rules import BELOW, DiscardConfig, discard_reason
+from raft.onpolicy.progress import Progress
+from raft.onpolicy.reporter import say
+from raft.onpolicy.rounds import NO_SIGNAL, drop_prompts_without_signal, penalty
+from raft.rewards.batches import RuleSource
+from raft.rewards.rewards import Rewards, Scale, Scored
+from raft.rewards.rules import BELOW, discard_reason
 from raft.rewards.source import MIN_FAILED, Candidate
+from raft.rewards.trl_arguments import scoring_at
 from raft.rollout.samples import POLICY, Sample
 from raft.runs.journal import map_units
+from raft.runs.run_directory import RunDirectory
 
 RULES_AT_ONCE = 64
 """Responses that a rank takes at a time to apply discard rules."""
 
 
-def penalty(sample: Sample, config: RaftConfig) -> float:
-    """Amount that a sample's reward loses for its KL to the reference policy, and for a missing EOS."""
-    is_cut = sample.finish_reason == "length"
-    return config.kl_coefficient * sample.scores.get("log_ratio", 0.0) + config.missing_eos_penalty * is_cut
+@dataclass
+class Scorer:
+    """The rewards and judges of a run.
+
+    Attributes:
+        position: the fields of ``trainer_state`` that reward functions get.
+    """
+
+    rewards: Rewards
+    judges: Rewards
+    directory: RunDirectory
+    progress: Progress
+    position: Callable[[], dict[str, Any]]
+
+    def score(
+        self, samples: Sequence[Sample], task: str, name: str, *, scales: Mapping[str, Scale] | None, with_judges: bool
+    ) -> Scored:
+        """Score samples, and set their logs and the scores of judges; ``task`` and ``name`` are unique together."""
+        candidates, is_first = [sample.as_candidate() for sample in samples], not samples[0].sample_id
+        with scoring_at(**self.position()) as logs:
+            scored = self.rewards.score(
+                candidates, name=f"{task}/{name}", progress=task, scales=scales, strict=is_first
+            )
+            if with_judges:
+                apply_judges(
+                    self.judges, samples, candidates, f"{task}/{name}/judges", strict=self.progress.at_the_start
+                )
+        for sample, candidate in zip(samples, candidates, strict=True):
+            sample.logs = logs.get(id(candidate), {})
+        if exclusions := scored.exclusions():
+            say(self.directory, exclusions)
+        return scored
+
+
+def are_rules(rewards: Rewards) -> bool:
+    """Whether all sources are rules, which score 0 at best. An environment's reward is a source, too."""
+    return all(isinstance(named.source, RuleSource) for named in rewards.sources)
+
+
+def correct_from(config: OnPolicyConfig, rewards: Rewards) -> float:
+    """Return the lowest reward of a correct response."""
+    least = config.discard.discard_below
+    return float(not are_rules(rewards)) if least is None else least
+
+
+def is_solved(sample: Sample, config: OnPolicyConfig) -> bool:
+    """Whether a response passes the discard rules, or would if dynamic sampling had not dropped its prompt."""
+    if sample.discarded != NO_SIGNAL or sample.low_reward is None:
+        return sample.reward is not None
+    reward = round(sample.low_reward + penalty(sample, config.raft), 6)
+    return not discard_reason(config.discard, sample.as_candidate(), reward)
 
 
 def without_kl_differences(rewards: Floats, samples: Sequence[Sample], config: RaftConfig) -> Floats:
@@ -87,11 +140,10 @@ def apply_discard_rules(
     scored: Scored,
     config: OnPolicyConfig,
     name: str,
-    rules: DiscardConfig | None = None,
 ) -> None:
     """Discard samples by the rules, which see the reward without penalties: 1 is a correct answer.
 
-    ``name`` is unique in the run; ``rules`` replace those of the flags.
+    ``name`` is unique in the run.
     """
     for sample in samples:
         if sample.source != POLICY and sample.finish_reason == "length":
@@ -104,7 +156,7 @@ def apply_discard_rules(
     parts = [left[at : at + RULES_AT_ONCE] for at in range(0, len(left), RULES_AT_ONCE)]
 
     def reasons(number: int) -> list[str | None]:
-        return [discard_reason(rules or config.discard, candidates[i], scored.rewards[i]) for i in parts[number]]
+        return [discard_reason(config.discard, candidates[i], scored.rewards[i]) for i in parts[number]]
 
     def key(number: int) -> list[list[Any]]:
         return [[samples[i].response, samples[i].finish_reason, scored.rewards[i]] for i in parts[number]]

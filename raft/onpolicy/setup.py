@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import starmap
 from typing import Any, TypeVar
 
 from raft.core import distributed
@@ -13,6 +14,7 @@ from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import warn_once
+from raft.core.versions import Since
 from raft.data.templates import ConversationTemplate
 from raft.data.turns import end_tokens, record_sampling, stop_strings
 from raft.engine.build import (
@@ -30,7 +32,8 @@ from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase
-from raft.onpolicy.candidates import load_candidates
+from raft.onpolicy.assembly import Loaded, assemble
+from raft.onpolicy.candidates import Candidates, load_candidates
 from raft.onpolicy.config import ENVIRONMENT_REWARD, AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import (
     check_texts,
@@ -39,25 +42,23 @@ from raft.onpolicy.data import (
     load_replayed_rows,
     replay_of,
 )
+from raft.onpolicy.phases import Plan, parts_of
 from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
-from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig
+from raft.onpolicy.refusals import check_signal
+from raft.onpolicy.rejection_config import GuidanceConfig
 from raft.onpolicy.reporter import Reporter
-from raft.onpolicy.rounds import check_rounds
-from raft.onpolicy.run import Algorithm, Configured, OnPolicyRun
+from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.sampler_setup import (
     check_policy_supported,
     load_sampler,
 )
 from raft.onpolicy.skills import Benchmarks
-from raft.rewards.http_client import RemoteSettings
 from raft.rewards.loading import load_judges, load_rewards
 from raft.rewards.registered import source_code
 from raft.rewards.reward_model import RewardModel
 from raft.rewards.rewards import Rewards
 from raft.rewards.source import check_needs, with_all_columns
-from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.kinds import SamplerOptions
 from raft.rollout.prompts import Guide, Prompt
 from raft.runs.journal import Journal
 from raft.runs.provenance import digest, digest_of_code
@@ -69,35 +70,36 @@ C = TypeVar("C", bound=OnPolicyConfig)
 def load_run(
     config: C,
     directory: RunDirectory,
-    algorithm: Algorithm,
-    reporter: Reporter,
+    algorithm: Plan,
+    reporter: Reporter | Callable[[C], Reporter],
     check: Callable[[C, int], None] = lambda config, length: None,
 ) -> OnPolicyRun:
-    """Load the data and models of a run, without touching its directory.
+    """Load the data and models of a run, without touching its directory. Cheap parts come first, to fail early.
 
     Args:
+        reporter: or a function that makes it from the final settings.
         check: gets the length of the longest prompt, before any model is loaded.
     """
-    check_rounds(config)
+    check_signal(config)
     progress = Progress()
     with progress.timed("loading"):
         tokenizer = load_tokenizer(config.model)
         template = ConversationTemplate(tokenizer, config.model.template)
         config = with_settings(config, sampling={"stop": config.sampling.stop or [*stop_strings(tokenizer)]})
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
-        agent = load_agent(config.acting)
+        agent = load_run_agent(config)
         prompts, held_out = load_prompts(config, template, agent)
         adopt_template(template, (prompt.messages for prompt in prompts), directory)
         check(config, max(len(prompt.tokens) for prompt in prompts))
-        helpers = Helpers(config, template, prompts, agent)
-        replayed = load_replayed_rows(config, template)
+        (guide, num_guiding), benchmarks = load_guide(config, prompts, template), Benchmarks(config, template)
+        candidates, replayed = load_candidates(config, prompts, template, agent), load_replayed_rows(config, template)
         engine = load_policy(config, algorithm)
         check_policy_supported(config, engine, tokenizer, [*prompts, *held_out])
         warn_of_untrained_end(engine.module, config.lora, template)
         engines = {"policy": engine, **algorithm.build_engines(engine)}
         batching = text_batching([*engines.values()], tokenizer)
         rewards, judges = load_scorers(config, share_base(config, engine))
-        rewards = helpers.connect(rewards, judges)
+        rewards = agent.connect(rewards, judges) if agent else rewards
         columns = {name for prompt in (*prompts, *held_out) for name in prompt.extra}
         for scorer in (*rewards.sources, *judges.sources):
             check_needs(scorer.source, columns, scorer.flag)
@@ -105,37 +107,45 @@ def load_run(
         measures = PolicyMetrics(config, template, batching, reference, max_context_length(engine.module.config))
         texts = {"--perplexity_dataset_path": measures.texts, "--replay_dataset_path": replayed}
         check_texts(config, engine, texts)
-        # Last, since vLLM takes the memory that is left.
-        config, backend = load_sampler(config, engine, tokenizer, [*prompts, *held_out], helpers.num_tokens)
+        # Last, since vLLM takes the memory that is left. The settings are final from here on.
+        config, backend = load_sampler(config, engine, tokenizer, [*prompts, *held_out], num_guiding)
     sampling = config.sampling
     ends = tuple(end_tokens(tokenizer, engine.module, sampling.stop))
     made_from = input_digests(config, engine, prompts, held_out, texts) | rewards.identities() | judges.identities()
     made_from |= {flag: digest_of_model(path, engines[name]) for name, (flag, path) in config.other_models.items()}
-    both = with_all_columns([*prompts, *held_out])
-    return OnPolicyRun(
-        config=config,
-        directory=directory,
-        algorithm=algorithm.with_config(config) if isinstance(algorithm, Configured) else algorithm,
-        reporter=reporter,
-        progress=progress,
-        journal=Journal(directory.path / "journal"),
-        tokenizer=tokenizer,
-        prompts=both[: len(prompts)],
-        held_out=both[len(prompts) :],
-        engines=engines,
-        batching=batching,
-        replay=replay_of(config, replayed, batching) if replayed else None,
-        rewards=rewards,
-        judges=judges,
-        measures=measures,
-        backend=backend,
-        source=SampledFrom(sampling.temperature, ends, sampling.output_min_length),
-        made_from=made_from | helpers.digests(),
-        **helpers.parts,
+    made_from |= optional_digests(config, guide, candidates, benchmarks)
+    both, source = (
+        with_all_columns([*prompts, *held_out]),
+        SampledFrom(sampling.temperature, ends, sampling.output_min_length),
     )
+    loaded = Loaded(
+        config, directory, algorithm, reporter(config) if callable(reporter) else reporter, progress,
+        Journal(directory.path / "journal"), tokenizer, both[: len(prompts)], both[len(prompts) :], engines, batching,
+        replay_of(config, replayed, batching) if replayed else None, rewards, judges, measures, backend, source,
+        made_from, guide=guide, num_guiding=num_guiding, candidates=candidates, agent=agent, benchmarks=benchmarks,
+    )  # fmt: skip
+    return OnPolicyRun(**assemble(loaded))
 
 
-def load_policy(config: OnPolicyConfig, algorithm: Algorithm) -> Engine:
+def load_run_agent(config: OnPolicyConfig) -> Agent | None:
+    """Load tools and environments; raise UserError if the run would have no reward."""
+    agent = load_agent(config.acting)
+    require(
+        agent is None or agent.has_reward or ENVIRONMENT_REWARD not in config.reward.reward,
+        "--environment: it has no get_reward. Add that method, or pass --reward.",
+    )
+    return agent
+
+
+def load_guide(config: OnPolicyConfig, prompts: Sequence[Prompt], template: ConversationTemplate) -> tuple[Guide, int]:
+    """Load the help while sampling, and count the tokens that it adds to a prompt."""
+    flags = config.guidance if isinstance(config, AlignConfig) else GuidanceConfig()
+    guide = Guide.load(flags.sampling_system, flags.sampling_examples)
+    longest = max(prompts, key=lambda prompt: len(prompt.tokens))
+    return guide, max(0, len(guide.applied(longest, template).context) - len(longest.tokens))
+
+
+def load_policy(config: OnPolicyConfig, algorithm: Plan) -> Engine:
     """Build the policy's engine, with a schedule over all steps of the algorithm."""
     num_steps = algorithm.num_steps(config.training, num_iterations=config.raft.num_raft_iteration)
     seed, per_step = config.run.seed, micro_batches_per_step(config, algorithm, distributed.world_size())
@@ -144,13 +154,17 @@ def load_policy(config: OnPolicyConfig, algorithm: Algorithm) -> Engine:
     )
 
 
-def micro_batches_per_step(config: OnPolicyConfig, algorithm: Algorithm, num_processes: int) -> int:
-    """Count the micro-batches of an optimizer step on one rank; supervised replay doubles them."""
-    training, count = config.training, config.training.gradient_accumulation_steps
-    if config.has_own_steps:
-        num_steps = algorithm.num_steps(replace(training, num_train_epochs=1, max_steps=-1), num_iterations=1)
-        count = -(-algorithm.num_rows // (num_steps * training.per_device_train_batch_size * num_processes))
-    return count * (2 if config.replay.replay_dataset_path else 1)
+def micro_batches_per_step(config: OnPolicyConfig, algorithm: Plan, num_processes: int) -> int:
+    """Count the most micro-batches of an optimizer step on one rank; supervised replay doubles them."""
+
+    def count(plan: Plan, its: OnPolicyConfig) -> int:
+        if not its.needs.own_steps:
+            return its.training.gradient_accumulation_steps
+        num_steps = plan.num_steps(replace(its.training, num_train_epochs=1, max_steps=-1), num_iterations=1)
+        return -(-plan.num_rows // (num_steps * its.training.per_device_train_batch_size * num_processes))
+
+    most = max(starmap(count, parts_of(algorithm, config))) if Since.OWN_PHASES.applies() else count(algorithm, config)
+    return most * (2 if config.replay.replay_dataset_path else 1)
 
 
 def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rewards, Rewards]:
@@ -216,59 +230,20 @@ def load_reference(config: OnPolicyConfig, engine: Engine, *, every_rank: bool) 
     return model.to(distributed.device()) if on_device else model
 
 
-class Helpers:
-    """The optional parts of a run: help while sampling, candidates, benchmarks, and the rewards of environments.
-
-    They are loaded before the policy, so that mistakes show early.
-
-    Attributes:
-        parts: fields of ``OnPolicyRun``.
-        num_tokens: that the help adds to a prompt.
-    """
-
-    def __init__(
-        self, config: OnPolicyConfig, template: ConversationTemplate, prompts: Sequence[Prompt], agent: Agent | None
-    ) -> None:
-        guidance, pool = (
-            (config.guidance, config.pool) if isinstance(config, AlignConfig) else (GuidanceConfig(), PoolConfig())
-        )
-        self.config, self.agent, reward = config, agent, config.reward
-        self.guide = Guide.load(guidance.sampling_system, guidance.sampling_examples)
-        longest = max(prompts, key=lambda prompt: len(prompt.tokens))
-        self.num_tokens = max(0, len(self.guide.applied(longest, template).context) - len(longest.tokens))
-        if agent:
-            require(
-                agent.has_reward or ENVIRONMENT_REWARD not in reward.reward,
-                "--environment: it has no get_reward. Add that method, or pass --reward.",
-            )
-        settings = RemoteSettings(reward.reward_timeout, reward.reward_retries, 1, reward.reward_requests)
-        loading = LoadingConfig(dtype=config.model.dtype, trust_remote_code=config.model.trust_remote_code)
-        options = SamplerOptions(loading, remote=settings, is_guest=True)
-        self.candidates = load_candidates(pool, prompts, template, options, agent)
-        self.parts: dict[str, Any] = {"guide": self.guide, "agent": agent, "benchmarks": Benchmarks(config, template)}
-        self.parts |= {
-            "candidates": self.candidates,
-            "max_prompt_length": config.sampling.prompt_max_length + self.num_tokens,
-        }
-
-    def connect(self, rewards: Rewards, judges: Rewards) -> Rewards:
-        """Let reward functions see the environments, and add ``get_reward`` to the rewards."""
-        return self.agent.connect(rewards, judges) if self.agent else rewards
-
-    def digests(self) -> dict[str, str]:
-        """Digests of these inputs, by flag: see ``raft.runs.provenance``."""
-        acting = self.config.acting
-        inputs: dict[str, list[Any]] = {
-            f"--{flag}": [digest_of_code(source_code(_function(t))) for t in targets if t and not t.startswith("raft.")]
-            for flag, targets in (
-                ("tools", acting.tools),
-                ("environment", acting.environment),
-                ("reply", [acting.reply or ""]),
-            )
-        }
-        inputs["--sampling_examples"] = [*self.guide.examples]
-        inputs["--candidates"] = [source.sampler.identity for source in self.candidates]
-        return {flag: digest([parts]) for flag, parts in inputs.items() if parts}
+def optional_digests(
+    config: OnPolicyConfig, guide: Guide, candidates: Sequence[Candidates], benchmarks: Benchmarks
+) -> dict[str, str]:
+    """Digest the inputs that only some runs have, by flag: see ``raft.runs.provenance``."""
+    acting = config.acting
+    code = {"--tools": acting.tools, "--environment": acting.environment, "--reply": [acting.reply or ""]}
+    inputs: dict[str, list[Any]] = {
+        flag: [digest_of_code(source_code(_function(t))) for t in targets if t and not t.startswith("raft.")]
+        for flag, targets in code.items()
+    }
+    inputs["--sampling_examples"] = [*guide.examples]
+    inputs["--candidates"] = [source.sampler.identity for source in candidates]
+    inputs["--benchmark"] = benchmarks.contents()
+    return {flag: digest([parts]) for flag, parts in inputs.items() if parts}
 
 
 def _function(target: str) -> str:

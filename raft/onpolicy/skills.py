@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+import random
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from raft.core import distributed
@@ -24,6 +27,7 @@ from raft.rewards.arithmetic import correct
 from raft.rewards.builtin_rules import load_rule
 from raft.rollout.prompts import Prompt, encode_prompts
 from raft.rollout.samples import Sample
+from raft.runs.provenance import digest_of_file
 
 FLAG = "--benchmark"
 
@@ -82,6 +86,11 @@ class Benchmarks:
             if num_dropped := len(rows) - len(self.questions[name]):
                 warn_once(f"{FLAG} {text}: {num_dropped} questions are dropped (longer than --prompt_max_length)")
 
+    def contents(self) -> list[Any]:
+        """Return the questions, and the files that define tasks, so that a resumed run notices a change."""
+        questions = [[one.messages, one.extra["answer"]] for its in self.questions.values() for one in its]
+        return [*questions, *(digest_of_file(Path(task)) for task in self.tasks if Path(task).is_file())]
+
     def of_tasks(self, policy: Any) -> dict[str, float]:
         """Run the tasks of lm-eval on rank 0, and return their metrics on all ranks."""
         found: dict[str, float] | str = {}
@@ -100,7 +109,7 @@ class Benchmarks:
         from lm_eval.tasks import TaskManager
 
         self._manager = self._manager or TaskManager(include_defaults=not all(t.endswith(".yaml") for t in self.tasks))
-        with torch.random.fork_rng(devices=[distributed.device()] if torch.cuda.is_available() else []):
+        with own_random_numbers():
             results = simple_evaluate(
                 HFLM(pretrained=policy, tokenizer=self.tokenizer, batch_size=8, backend="causal"), tasks=[*self.tasks],
                 task_manager=self._manager, limit=self.limit, bootstrap_iters=0, log_samples=False,
@@ -111,3 +120,15 @@ class Benchmarks:
             for key, value in metrics.items()
             if "," in key and "stderr" not in key and isinstance(value, int | float)
         }
+
+
+@contextmanager
+def own_random_numbers() -> Iterator[None]:
+    """Restore the global generators afterwards: lm-eval seeds them, and users' rewards and environments use them."""
+    of_python, of_numpy = random.getstate(), np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=[distributed.device()] if torch.cuda.is_available() else []):
+            yield
+    finally:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)

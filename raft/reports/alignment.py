@@ -100,6 +100,7 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
         print(f"\n{title}")
         both = (("before", before), ("after", after))
         responses = [f"  {when} ({sample.reward:.2f}): {sample.response}" for when, sample in both]
+        responses[1:1] = [] if after.prompt.messages == before.prompt.messages else [_prompt_text(after)]
         print(visible("\n".join([_prompt_text(before), *responses])))
     print(f"\nall responses: {run}/before_after.md   curves: {run}/plots   model: {run}/final")
 
@@ -158,6 +159,11 @@ def _entry(change: float, before: Sample, after: Sample) -> str:
             quoted(_prompt_text(before)),
             f"\nbefore ({before.reward:.2f})\n",
             quoted(before.text),
+            *(
+                []
+                if after.prompt.messages == before.prompt.messages
+                else ["\nasked after\n", quoted(_prompt_text(after))]
+            ),
             f"\nafter ({after.reward:.2f})\n",
             quoted(after.text) + "\n",
         ]

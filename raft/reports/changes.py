@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import eq
 from statistics import fmean
 from typing import Any
 
@@ -19,10 +20,19 @@ Pair = tuple[Sample, Sample]
 
 def paired(before: Iterable[Sample], after: Iterable[Sample]) -> list[Pair]:
     """Pair the responses of two evaluations by prompt, repeated prompts in their order; the data may have changed."""
+    before, after = [*before], [*after]
+    if same_rows(before, after):
+        return [*zip(before, after, strict=True)]
     later: dict[str, deque[Sample]] = defaultdict(deque)
     for sample in after:
         later[_asked(sample)].append(sample)
     return [(sample, same.popleft()) for sample in before if (same := later[_asked(sample)])]
+
+
+def same_rows(before: Sequence[Sample], after: Sequence[Sample]) -> bool:
+    """Whether two evaluations are episodes on the same rows, whose ``reset`` may have posed other tasks."""
+    rows = ([(one.prompt.prompt_id, one.prompt.extra, bool(one.episode)) for one in its] for its in (before, after))
+    return eq(*rows) and all(sample.episode for sample in before)
 
 
 def _asked(sample: Sample) -> str:

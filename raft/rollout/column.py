@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from raft.core.config import require
 from raft.core.errors import UserError, nearest
+from raft.core.versions import Since
 from raft.data.dialogues import parse_messages
 from raft.rollout.kinds import SamplerOptions
 from raft.rollout.prompts import Prompt
@@ -48,7 +49,8 @@ class Column:
         """Read the responses to a prompt, each as the texts of its turns."""
         value = prompt.extra.get(self.identity)
         values = value if isinstance(value, list) else [value]
-        if any(isinstance(one, dict) and one.get("role", one.get("from")) not in (None, "assistant") for one in values):
+        roles = [one.get("role", one.get("from")) for one in values if isinstance(one, dict)]
+        if any(role not in (None, "assistant") for role in roles) and Since.CONVERSATIONS_IN_COLUMNS.applies():
             return self._conversation(values, prompt)
         texts = [one.get("content", one) if isinstance(one, dict) else one for one in values]
         if any(isinstance(one, dict | list) for one in texts):

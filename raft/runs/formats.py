@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from functools import wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -39,18 +40,21 @@ def rules_of(environment: Mapping[str, Any], data_rules: int) -> int:
     return recorded if type(recorded) is int and 1 <= recorded <= FORMAT else data_rules
 
 
+def its_rules(config: Any) -> AbstractContextManager[None]:
+    """Follow the current rules within this context, or those of the run that a training command resumes."""
+    path = Path(config.run.output_dir or "")
+    if config.run.resume == "false" or not (config.run.output_dir and (path / "config.yaml").is_file()):
+        return following(FORMAT)
+    environment = json_file.read_object(path / ENVIRONMENT, "--resume") if (path / ENVIRONMENT).exists() else {}
+    return following(rules_of(environment, config.reading.data_rules))
+
+
 def follows_its_rules(main: Main) -> Main:
-    """Run a training command by the current rules, or by those of the run that it resumes."""
+    """Run a training command within :func:`its_rules`."""
 
     @wraps(main)
     def run(config: Any, *arguments: Any, **options: Any) -> Any:
-        version, path = FORMAT, Path(config.run.output_dir or "")
-        if config.run.resume != "false" and config.run.output_dir and (path / "config.yaml").is_file():
-            file = path / ENVIRONMENT
-            version = rules_of(
-                json_file.read_object(file, "--resume") if file.exists() else {}, config.reading.data_rules
-            )
-        with following(version):
+        with its_rules(config):
             return main(config, *arguments, **options)
 
     return cast(Main, run)

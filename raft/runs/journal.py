@@ -198,11 +198,12 @@ class Journal:
         self.directory = directory
         self.complete = self.was_cleared = False
         self._file: Any = None
-        self._synced = 0.0
+        self._synced, self._tasks = 0.0, set[str]()
 
     def read(self, name: str, num_units: int, key: Callable[[int], Any]) -> dict[int, Any]:
         """Read the values of completed units by number; units with another key or a corrupt line are skipped."""
         values: dict[int, Any] = {}
+        self._tasks.add(_file_name(name))
         for path in self.files_of(name):
             for line in path.read_bytes().splitlines():
                 unit = _parse(line)
@@ -235,8 +236,15 @@ class Journal:
             self._file = None
 
     def files(self) -> list[Path]:
-        """Files that a checkpoint within an iteration depends on."""
+        """All files of the journal."""
         return entries(self.directory, "*.jsonl")
+
+    def files_in_use(self) -> list[Path]:
+        """Files that a checkpoint within an iteration depends on: those of the tasks that this process has done.
+
+        A killed process may have left parts of later tasks, which are still going to grow.
+        """
+        return [path for path in self.files() if path.name.rpartition(".rank")[0] in self._tasks]
 
     def files_of(self, name: str) -> list[Path]:
         """Files with the units of a task."""

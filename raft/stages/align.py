@@ -9,13 +9,12 @@ from pathlib import Path
 
 from raft.algorithms.registry import algorithm_of
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.run import OnIteration
-from raft.runs.formats import follows_its_rules
+from raft.onpolicy.progress import OnIteration
+from raft.runs.formats import its_rules
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
 
 
-@follows_its_rules
 def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
     """Run the algorithm from its first or next iteration to the last.
 
@@ -25,8 +24,9 @@ def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
     Returns:
         The run directory.
     """
-    config, directory = open_run(config, "align")
-    with loaded(config, directory, algorithm_of) as run:
-        run.on_iteration = on_iteration
-        run.run()
+    with its_rules(config):
+        config, directory = open_run(config, "align")
+        with loaded(config, directory, algorithm_of) as run:
+            run.on_iteration = on_iteration
+            run.run()
     return directory.path

@@ -156,11 +156,7 @@ def check_inputs_outside_output_dir(config: Any, directory: Path) -> None:
 
 def unused_flags(config: Any) -> Iterator[str]:
     """Yield a line for each changed flag that has no effect in this run, or a bad one."""
-    if (
-        isinstance(config, AlignConfig)
-        and config.algorithm.algorithm == "online-dpo"
-        and config.discard.discard_unfinished
-    ):
+    if isinstance(config, AlignConfig) and config.needs.pairs and config.discard.discard_unfinished:
         yield (
             "--discard_unfinished with online-dpo: truncated responses are never the rejected ones, so responses can "
             "become longer. Better: --missing_eos_penalty 1"

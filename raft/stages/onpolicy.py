@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 from raft.analysis.drift.run import RunDriftDetector
 from raft.core.errors import UserError
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.run import Algorithm, OnPolicyRun
+from raft.onpolicy.phases import Plan
+from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports.alignment import iteration_text, summarize, write_before_after
@@ -26,13 +28,9 @@ MAX_PLOT_TIME_FRACTION = 0.05
 
 
 @contextmanager
-def loaded(config: C, directory: RunDirectory, make: Callable[[C], Algorithm]) -> Iterator[OnPolicyRun]:
+def loaded(config: C, directory: RunDirectory, make: Callable[[C], Plan]) -> Iterator[OnPolicyRun]:
     """Load and start a run."""
-    reporter = RunReporter(directory, config)
-    with (
-        started(load_run(config, directory, make(config), reporter, check_memory)) as run,
-    ):
-        reporter.config = run.config  # loading has resolved the sampler's settings
+    with started(load_run(config, directory, make(config), partial(RunReporter, directory), check_memory)) as run:
         yield run
 
 
@@ -40,10 +38,11 @@ def loaded(config: C, directory: RunDirectory, make: Callable[[C], Algorithm]) -
 def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     """Check that a run can end, claim its directory, and keep its journal; then the run can begin."""
     directory, modules = run.directory, [engine.module for engine in run.engines.values()]
-    disk = on_policy_disk(run.config, *modules, num_held_out=len(run.held_out), num_rows=run.algorithm.num_rows)
-    try_ending(directory, run.engine, run.tokenizer, run.config, disk)
+    num_rows = max(phase.algorithm.num_rows for phase in run.phases.all)
+    disk = on_policy_disk(run.config, *modules, num_held_out=len(run.evaluator.prompts), num_rows=num_rows)
+    try_ending(directory, run.engine, run.template.tokenizer, run.config, disk)
     claim_run_directory(directory, run.config, run.made_from)
-    with use_journal(run.journal), naming(directory.path):
+    with use_journal(run.checkpoints.journal), naming(directory.path):
         try:
             yield run
         except UserError as error:  # such as a reward source that stopped working

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 
 from raft.algorithms.critic import critic_lora, critic_source, critic_training
-from raft.algorithms.online_dpo import OnlineDpo
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.algorithms.registry import algorithm_of
@@ -45,9 +44,9 @@ from raft.models.pretrained import is_adapter, load_tokenizer
 from raft.models.scoring import has_score_head
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import load_prompts
+from raft.onpolicy.phases import Plan
 from raft.onpolicy.policy_metrics import ROWS_AT_ONCE
-from raft.onpolicy.rounds import check_rounds
-from raft.onpolicy.run import Algorithm
+from raft.onpolicy.refusals import check_signal
 from raft.onpolicy.setup import lends_base, micro_batches_per_step, needs_reference_copy
 from raft.planning.disk import on_policy_disk, training_disk
 from raft.planning.live import counting
@@ -117,13 +116,12 @@ def align_parts(config: AlignConfig, machine: Machine, prompt_length: int = 0) -
     Args:
         prompt_length: of the longest prompt; 0: read the data.
     """
-    uses_logprobs = config.raft.kl_coefficient > 0 or config.algorithm.algorithm != "raft"
-    return _on_policy_parts(config, algorithm_of(config), machine, prompt_length, uses_logprobs)
+    return _on_policy_parts(config, algorithm_of(config), machine, prompt_length)
 
 
 def ppo_parts(config: PpoRunConfig, machine: Machine, prompt_length: int = 0) -> RunParts:
     """The parts of ``raft align``, and a critic that is trained on the same batches."""
-    parts = _on_policy_parts(config, Ppo(config), machine, prompt_length, uses_logprobs=True)
+    parts = _on_policy_parts(config, Ppo(config), machine, prompt_length)
     lora, training = critic_lora(config.lora, config.critic), critic_training(config.training, config.critic)
     source, policy = critic_source(config), config.model.model_name_or_path
     has_own_base = source != policy and not is_adapter(source)  # a full reward model
@@ -136,10 +134,9 @@ def ppo_parts(config: PpoRunConfig, machine: Machine, prompt_length: int = 0) ->
     return RunParts([*parts.models, critic], passes, parts.disk)
 
 
-def _on_policy_parts(
-    config: OnPolicyConfig, algorithm: Algorithm, machine: Machine, length: int, uses_logprobs: bool
-) -> RunParts:
-    check_rounds(config)
+def _on_policy_parts(config: OnPolicyConfig, algorithm: Plan, machine: Machine, length: int) -> RunParts:
+    check_signal(config)
+    uses_logprobs = config.raft.kl_coefficient > 0 or any(needs.logprobs for needs in config.needs_of_phases)
     raft, policy = config.raft, Model("policy", language_model(config.model, config.lora), config.training)
     policy = replace(policy, num_micro_batches=micro_batches_per_step(config, algorithm, machine.num_processes))
     penalizes_kl = algorithm.reads_reference or config.raft.kl_coefficient > 0
@@ -167,10 +164,8 @@ def _on_policy_parts(
             passes += [Pass(phase, model.role, batch, _logprobs) for model in readers]
     num_rows = algorithm.num_rows
     rows = _rows(-(-num_rows // machine.num_processes), length, max_new_tokens)
-    if isinstance(algorithm, OnlineDpo):
-        passes.append(
-            _preference_pass([PreferencePair(row, row) for row in rows], algorithm.config.dpo, policy, machine)
-        )
+    if isinstance(config, AlignConfig) and any(needs.pairs for needs in config.needs_of_phases):
+        passes.append(_preference_pass([PreferencePair(row, row) for row in rows], config.dpo, policy, machine))
     if config.replay.replay_dataset_path:  # these texts have a loss on every token
         rows = _rows(len(rows), 0, config.sampling.prompt_max_length + max_new_tokens)
     passes.append(Pass("training", "policy", _micro_batch(rows, policy, machine), next_token_loss, trains=True))

@@ -9,13 +9,12 @@ from pathlib import Path
 
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
-from raft.onpolicy.run import OnIteration
-from raft.runs.formats import follows_its_rules
+from raft.onpolicy.progress import OnIteration
+from raft.runs.formats import its_rules
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
 
 
-@follows_its_rules
 def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
     """Run PPO from its first or next iteration to the last.
 
@@ -25,8 +24,9 @@ def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
     Returns:
         The run directory.
     """
-    config, directory = open_run(config, "ppo")
-    with loaded(config.with_learning_rates(), directory, Ppo) as run:
-        run.on_iteration = on_iteration
-        run.run()
+    with its_rules(config):
+        config, directory = open_run(config, "ppo")
+        with loaded(config.with_learning_rates(), directory, Ppo) as run:
+            run.on_iteration = on_iteration
+            run.run()
     return directory.path

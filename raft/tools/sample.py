@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raft.core import distributed
 from raft.core.terminal import warn_once
-from raft.data.loading import listed, load_rows
+from raft.data.loading import listed, load_rows, split_rows
 from raft.data.rows import Row
 from raft.environments.agent import load_agent, with_schemas
 from raft.environments.episodes import acting
@@ -64,7 +64,12 @@ def _rows(config: SampleConfig) -> list[Row]:
     data = load_rows(config.step.dataset_path, kinds={"prompt"}, reading=config.reading)
     if data.skipped.left_out:
         warn_once(f"skipped: {listed(data.skipped.left_out)}")
-    return data.rows
+    rows, held_out = split_rows(data.rows, config.step.held_out_percentage if data.rows[1:] else 0)
+    if held_out and distributed.is_main():
+        print(
+            f"skipping the last {len(held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)"
+        )
+    return rows
 
 
 def _prompts(rows: Sequence[Row], sampler: Sampler, config: SampleConfig) -> list[Prompt]:

@@ -9,9 +9,11 @@ from typing import Any, ClassVar, Literal
 from raft.core.argument import argument
 from raft.core.config import ModelConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
 from raft.environments.config import ActingConfig
 from raft.onpolicy.config import SamplingConfig
+from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept
 from raft.rewards.rules import DiscardConfig
 from raft.rollout.backend_config import BackendConfig
@@ -42,6 +44,19 @@ class SampleOptions(StepOptions):
 
     num_samples_per_prompt: int = argument(8, "k, responses to each prompt; with top, one to each of b*k prompts.")
     endpoint_requests: int = argument(4, "Concurrent requests to an endpoint.")
+    eval_dataset_path: str | None = argument(None, "As in raft align: with it, no row of dataset_path is held out.")
+    validation_split_percentage: float | None = argument(
+        None,
+        "Skip the last rows, which a run holds out. Default: as in raft align if raft_batch_size is set, else none.",
+    )
+
+    @property
+    def held_out_percentage(self) -> float:
+        """The share of the rows at the end that are not sampled."""
+        if self.eval_dataset_path:
+            return 0.0
+        usual = HeldOutConfig.validation_split_percentage if self.raft_batch_size else 0.0
+        return usual if self.validation_split_percentage is None else self.validation_split_percentage
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -80,9 +95,10 @@ class SampleConfig:
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
-        """Defaults that depend on other flags: greedy responses to a prompt are all equal."""
+        """Defaults that depend on other flags: held-out prompts as in a run, and one greedy response."""
         is_repeated = given.get("temperature") == 0 and given.get("collection_strategy") != "top"
-        return {"num_samples_per_prompt": 1} if is_repeated else {}
+        held_out = {"eval_dataset_path": held_out_of(given.get("dataset_path") or "")}
+        return held_out | ({"num_samples_per_prompt": 1} if is_repeated else {})
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft sample --dataset_path raft:sums --raft_batch_size 4 --output_file samples.jsonl",

@@ -636,7 +636,7 @@ def test_evaluation_every_n_iterations_and_the_best_policy(align: Align, monkeyp
             f"held_out/{name}": 0.0 for name in ("length_mean", "eos_share", "distinct-1", "distinct-2")
         }
 
-    monkeypatch.setattr("raft.onpolicy.run.held_out_metrics", metrics)
+    monkeypatch.setattr("raft.onpolicy.evaluation.held_out_metrics", metrics)
     run = align(
         reports=True, num_raft_iteration=5, eval_every_n_iterations=3, save_every_n_iterations=2, save_total_limit=2
     )
@@ -664,7 +664,7 @@ def test_limits_of_the_best_policy_and_early_stopping(
         found = {"reward_mean": next(rewards), "reward_ci95": [0.0, 0.0], "distinct-2": next(distinct)}
         return {f"held_out/{key}": value for key, value in {"length_mean": 9.0, "eos_share": 1.0, **found}.items()}
 
-    monkeypatch.setattr("raft.onpolicy.run.held_out_metrics", metrics)
+    monkeypatch.setattr("raft.onpolicy.evaluation.held_out_metrics", metrics)
     monkeypatch.setattr("raft.stages.onpolicy.summarize", lambda run, progress, group_by: progress)
     monkeypatch.setattr("raft.stages.onpolicy.write_before_after", lambda run, summary: None)
     monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)

@@ -41,4 +41,4 @@ def test_at_most_10_calls_lead_to_the_first_sampled_token(
     with pytest.raises(FirstToken):
         main(["align", *flags, "--eval_dataset_path", prompts, "--output_dir", str(tmp_path / "run")])
     assert calls[-1] == "main"
-    assert len(calls) <= 11, " < ".join(calls)
+    assert len(calls) <= 10, " < ".join(calls)

@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoTokenizer
 
-from raft.algorithms.switch import has_stalled
+from raft.onpolicy.phases import has_stalled
 from raft.onpolicy.skills import pass_at
 from raft.rollout.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timezone
-from pathlib import Path
 from typing import Any
 
 from raft.functional.statistics import MIN_PAIRS, mean_interval
+from raft.reports.changes import same_rows
 from raft.reports.page.records import Records, Row
 from raft.reports.page.texts import Prompt, messages, number
-from raft.rollout.samples import read_samples
+from raft.rollout.samples import Sample, read_samples
 
 Fact = tuple[str, str]
 
@@ -197,14 +197,17 @@ Rewards = dict[tuple[Prompt, int], float]  # by prompt and its occurrence in the
 
 def _first_and_last(run: Records) -> tuple[Rewards, Rewards]:
     files = list(run.held_out_files().values())
-    return _rewards(files[0]), _rewards(files[-1])
+    before, after = ([*read_samples(file)] for file in (files[0], files[-1]))
+    prompts = [messages([*sample.prompt.messages]) for sample in (*before, *after)]
+    if same_rows(before, after) and prompts[: len(before)] != prompts[len(before) :]:  # reset poses new tasks
+        prompts = [(("", sample.prompt.prompt_id),) for sample in (*before, *after)]
+    return _rewards(before, prompts), _rewards(after, prompts[len(before) :])
 
 
-def _rewards(path: Path) -> Rewards:
+def _rewards(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> Rewards:
     rewards: Rewards = {}
     counts: Counter[Prompt] = Counter()
-    for sample in read_samples(path):
-        prompt = messages([*sample.prompt.messages])
+    for sample, prompt in zip(samples, prompts, strict=False):
         counts[prompt] += 1
         if sample.reward is not None:
             rewards[prompt, counts[prompt]] = float(sample.reward)

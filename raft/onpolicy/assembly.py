@@ -1,0 +1,118 @@
+"""Join the loaded data and models of a run into the objects that its loop calls."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from raft.core.versions import Since
+from raft.data.batching import Batching
+from raft.data.templates import ConversationTemplate
+from raft.engine.engine import Engine
+from raft.engine.replay import Replay
+from raft.environments.agent import Agent
+from raft.environments.episodes import acting
+from raft.models.loading import max_context_length
+from raft.models.logprobs import SampledFrom
+from raft.onpolicy.algorithm import Configured
+from raft.onpolicy.candidates import Candidates
+from raft.onpolicy.checkpoints import Checkpoints
+from raft.onpolicy.collecting import Collector
+from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.evaluation import Evaluator
+from raft.onpolicy.phases import Phase, Phases, Plan, Switch, parts_of
+from raft.onpolicy.policy_metrics import PolicyMetrics
+from raft.onpolicy.progress import Progress
+from raft.onpolicy.reporter import Reporter
+from raft.onpolicy.schedule import Schedule
+from raft.onpolicy.scoring import Scorer
+from raft.onpolicy.skills import Benchmarks
+from raft.onpolicy.training import Trainer
+from raft.rewards.rewards import Rewards
+from raft.rollout.backend import Backend
+from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.prompts import Guide, Prompt
+from raft.runs.journal import Journal
+from raft.runs.run_directory import RunDirectory
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """Everything that a run has loaded, with its final settings. The fields without defaults are those of 0.2.0.
+
+    Attributes:
+        engines: the models in training by name, ``policy`` first.
+        source: the distribution that responses are sampled from.
+        made_from: digests of data, weights and rewards, by flag.
+        num_guiding: tokens that the guide adds to a prompt.
+    """
+
+    config: OnPolicyConfig
+    directory: RunDirectory
+    algorithm: Plan
+    reporter: Reporter
+    progress: Progress
+    journal: Journal
+    tokenizer: Any
+    prompts: Sequence[Prompt]
+    held_out: Sequence[Prompt]
+    engines: Mapping[str, Engine]
+    batching: Batching
+    replay: Replay | None
+    rewards: Rewards
+    judges: Rewards
+    measures: PolicyMetrics
+    backend: Backend
+    source: SampledFrom
+    made_from: Mapping[str, str]
+    guide: Guide = field(default_factory=Guide, kw_only=True)
+    num_guiding: int = field(default=0, kw_only=True)
+    candidates: Sequence[Candidates] = field(default=(), kw_only=True)
+    agent: Agent | None = field(default=None, kw_only=True)
+    benchmarks: Benchmarks | None = field(default=None, kw_only=True)
+
+
+def assemble(loaded: Loaded) -> dict[str, Any]:
+    """Return the arguments of :class:`raft.onpolicy.run.OnPolicyRun`."""
+    config, directory, progress, engines = loaded.config, loaded.directory, loaded.progress, loaded.engines
+    engine, template = engines["policy"], ConversationTemplate(loaded.tokenizer, config.model.template)
+    policy = _policy(loaded, template)
+    sampler = acting(policy, loaded.agent, config.sampling.prompt_max_length + loaded.num_guiding)
+    schedule = Schedule(config, loaded.algorithm, engines)
+    checkpoints = Checkpoints(config, directory, progress, loaded.journal, engines, loaded.tokenizer)
+
+    def position() -> dict[str, Any]:
+        epoch = progress.cursor / len(loaded.prompts)
+        return {"global_step": engine.num_steps, "max_steps": schedule.length, "epoch": epoch}
+
+    scorer = Scorer(loaded.rewards, loaded.judges, directory, progress, position)
+    benchmarks = loaded.benchmarks or Benchmarks(config, template)
+    held_out = (loaded.held_out, sampler, policy, scorer, loaded.measures, benchmarks, checkpoints.export)
+    same = ("config", "directory", "progress", "engines", "measures", "reporter", "made_from")
+    return {name: getattr(loaded, name) for name in same} | {
+        "template": template,
+        "phases": _phases(loaded),
+        "collector": Collector(loaded.prompts, sampler, scorer, loaded.measures, engine, progress),
+        "trainer": Trainer(directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints),
+        "evaluator": Evaluator(config, directory, progress, engine, *held_out),
+        "checkpoints": checkpoints,
+    }
+
+
+def _policy(loaded: Loaded, template: ConversationTemplate) -> ModelSampler:
+    config, engine = loaded.config, loaded.engines["policy"]
+    running = Running(loaded.backend, config.sampling.rollout_batch_size, may_stream=Since.SLOTS.applies())
+    context = max_context_length(engine.module.config)
+    model = LiveModel(running, lambda: engine.generating(by_layer=config.backend.reads_by_layer), context)
+    return ModelSampler(template, model)
+
+
+def _phases(loaded: Loaded) -> Phases:
+    """Give each algorithm its final settings. Help and candidates belong to the first one."""
+    plan, phases = loaded.algorithm, []
+    for algorithm, config in parts_of(plan, loaded.config):
+        final = algorithm.with_config(config) if isinstance(algorithm, Configured) else algorithm
+        phases.append(Phase(final, config, replace(loaded.source, temperature=config.sampling.temperature)))
+    phases[0].guide, phases[0].candidates = loaded.guide, loaded.candidates
+    return Phases(phases, loaded.progress, plan.config.algorithm.switch_rule if isinstance(plan, Switch) else None)

@@ -1,0 +1,113 @@
+"""The held-out evaluation of a run. It uses the same random numbers every time, and no discard rules or penalties."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raft.engine.engine import Engine
+from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.metrics import episode_metrics, held_out_metrics, held_out_text, source_metrics
+from raft.onpolicy.policy_metrics import PolicyMetrics
+from raft.onpolicy.progress import Progress
+from raft.onpolicy.refusals import check_first_rewards
+from raft.onpolicy.reporter import say
+from raft.onpolicy.scoring import Scorer, assign_rewards, correct_from
+from raft.onpolicy.skills import Benchmarks, accuracy, pass_at
+from raft.rollout.prompts import Prompt
+from raft.rollout.samplers import Draw, Sampler
+from raft.rollout.samples import Sample
+from raft.runs.run_directory import RunDirectory
+
+
+@dataclass
+class Evaluator:
+    """Measures the policy on held-out prompts and benchmarks.
+
+    Attributes:
+        sampler: the policy, with its agent if it has one.
+        unaided: the policy alone, which answers benchmarks.
+        export: saves the policy under a name in the run directory.
+    """
+
+    config: OnPolicyConfig
+    directory: RunDirectory
+    progress: Progress
+    engine: Engine
+    prompts: Sequence[Prompt]
+    sampler: Sampler
+    unaided: Sampler
+    scorer: Scorer
+    measures: PolicyMetrics
+    benchmarks: Benchmarks
+    export: Callable[[str], None]
+
+    def evaluate(self) -> dict[str, Any]:
+        """Record and return the metrics, and decide whether the policy is the best so far and whether to stop."""
+        config, progress, iteration = self.config, self.progress, self.progress.iteration
+        with self.engine.as_exported():  # so that the figures are those of best/ and final/
+            with progress.timed("evaluation"):
+                params = config.sampling.at(config.held_out.eval_temperature)
+                samples = self.sampler.sample(self.prompts, 1, params, self.draw())
+            self.score(samples, with_judges=True)
+            if progress.at_the_start:
+                check_first_rewards(config, samples)
+            metrics = held_out_metrics(samples) | source_metrics(samples, "held_out_")
+            metrics |= episode_metrics(samples, "held_out/") | self._skills()
+            metrics["held_out/weights_changed_share"] = self.engine.changed_fraction()
+            with progress.timed("evaluation"), self.engine.generating(by_layer=True) as policy:
+                metrics |= self.measures.of_evaluation(policy, samples, name=str(iteration))
+        decision = progress.evaluated(metrics, samples, config.stopping, self.prompts)
+        self.directory.log(
+            {"iteration": iteration, **metrics, **decision.metrics, **progress.new_seconds("evaluation")}
+        )
+        self.directory.write_jsonl(f"held_out/{iteration:04d}.jsonl", (sample.as_json() for sample in samples))
+        for line in (held_out_text(metrics, samples), *decision.lines()):
+            say(self.directory, f"iteration {iteration}: {line}")
+        if self.exports_now:
+            self.export(f"exports/{iteration:06d}")
+        return metrics
+
+    def is_due(self, is_last: bool) -> bool:
+        """Whether this is the last iteration, one that is exported, or one of every ``eval_every_n_iterations``."""
+        every = self.config.held_out.eval_every_n_iterations
+        return is_last or self.exports_now or bool(every and self.progress.iteration % every == 0)
+
+    @property
+    def exports_now(self) -> bool:
+        """Whether this is one of every ``export_every_n_iterations``."""
+        every, iteration = self.config.raft.export_every_n_iterations, self.progress.iteration
+        return bool(every and iteration) and iteration % every == 0
+
+    def draw(self, first_id: int = 0) -> Draw:
+        """Return the random numbers of held-out samples, which are those of every other evaluation."""
+        return Draw(self.config.run.seed, "held_out", 0, first_id, attempt=str(self.progress.iteration))
+
+    def score(self, samples: Sequence[Sample], *, with_judges: bool) -> None:
+        """Set the rewards of held-out samples. All evaluations are normalised by the first one."""
+        progress, first_id = self.progress, samples[0].sample_id
+        name = f"{progress.iteration}/{first_id}" if first_id else str(progress.iteration)
+        with progress.timed("evaluation"):
+            scored = self.scorer.score(
+                samples, "held_out_scoring", name, scales=progress.scales, with_judges=with_judges
+            )
+        assign_rewards(samples, scored, None, None)
+        progress.scales = dict(scored.scales)
+
+    def _skills(self) -> dict[str, float]:
+        """Measure pass@k and benchmarks, without any influence on the run."""
+        sampling, first_id, metrics = self.config.sampling, len(self.prompts), dict[str, float]()
+        if (n := self.config.held_out.eval_samples_per_prompt) > 1:
+            with self.progress.timed("evaluation"):
+                samples = self.sampler.sample(self.prompts, n, sampling.at(sampling.temperature), self.draw(first_id))
+            self.score(samples, with_judges=False)
+            metrics |= pass_at(samples, n, correct_from(self.config, self.scorer.rewards))
+        with self.progress.timed("evaluation"):
+            for i, (name, questions) in enumerate(self.benchmarks.questions.items(), 1):
+                answers = self.unaided.sample(questions, 1, sampling.at(0), self.draw(first_id + i))
+                metrics[f"skills/{name}"] = accuracy(answers)
+            if self.benchmarks.tasks:
+                with self.engine.generating() as policy:
+                    metrics |= self.benchmarks.of_tasks(policy)
+        return metrics

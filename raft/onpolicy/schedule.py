@@ -1,0 +1,64 @@
+"""The learning rate of each step, also where the number of steps is not known in advance."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+
+from raft.core.versions import Since
+from raft.engine.engine import Engine
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.onpolicy.phases import Plan
+
+
+def has_unknown_steps(config: OnPolicyConfig) -> bool:
+    """Whether the steps that a run plans are only a bound, which can be several times too high."""
+    is_adaptive = config.rounds.sampling_strategy == "adaptive"
+    trains_on_all = any(not (needs.selects or needs.pairs) for needs in config.needs_of_phases)
+    flags = config.algorithm if isinstance(config, AlignConfig) else None
+    stalls = bool(flags and flags.switch_when and flags.switch_rule[0] != "iterations")
+    return config.raft.num_kept > 1 or (is_adaptive and trains_on_all) or stalls
+
+
+class Schedule:
+    """Places the steps of a run on the schedule that its engines were built with.
+
+    That schedule has a share for each iteration, as long as the steps that the algorithm plans for it. If they are
+    unknown, the steps that are really taken are spread over the share. Otherwise the schedule counts steps, so that
+    an iteration with many discarded samples leaves its learning rate to later ones.
+
+    Attributes:
+        length: of the schedule, in planned steps.
+    """
+
+    def __init__(self, config: OnPolicyConfig, plan: Plan, engines: Mapping[str, Engine]) -> None:
+        self.config, self.plan, self.engines, policy = config, plan, engines, engines["policy"]
+        self.length, self.limit = policy.total_steps, config.training.max_steps
+        self.fits = Since.FITTED_SCHEDULE.applies() and has_unknown_steps(config)
+        self.fits &= all(needs.trains_once for needs in config.needs_of_phases)
+        if self.fits:  # only --max_steps ends a run before its last iteration
+            policy.total_steps = sys.maxsize if self.limit < 0 else self.limit
+
+    def position(self, iteration: int, step: int, num_steps: int) -> float:
+        """Return the place of an iteration's step, counted from 0, of ``num_steps``."""
+        taken = self.engines["policy"].num_steps
+        if not self.fits:
+            return taken
+        start, end, whole = map(self._planned, (iteration - 1, iteration, self.config.raft.num_raft_iteration))
+        place = start + (end - start) * step / num_steps
+        return place if self.limit <= 0 else max(place * self.length / whole, taken * self.length / self.limit)
+
+    def set_rates(self, position: float, peak: float) -> None:
+        """Set the learning rates of the next step; the policy's has this ``peak``."""
+        if not self.fits and peak == self.config.training.learning_rate:
+            return
+        for name, engine in self.engines.items():
+            scheduler = engine.scheduler
+            parts = zip(scheduler.optimizer.param_groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
+            for group, base, factor in parts:
+                group["lr"] = (peak if name == "policy" else base) * factor(position)
+
+    def _planned(self, num_iterations: int) -> int:
+        training = replace(self.config.training, max_steps=-1)
+        return self.plan.num_steps(training, num_iterations=num_iterations) if num_iterations else 0
