@@ -165,7 +165,7 @@ def test_a_checkpoint_does_not_depend_on_work_that_a_killed_run_began_later(back
 def test_settings_without_signal_or_effect_are_refused(flags, reward, message, capsys):
     align(flags, reward, code=2)
     assert message in capsys.readouterr().err
-    assert not (Path("run/iterations").exists() or Path("run/held_out").exists())
+    assert not any(Path("run", name).exists() for name in ("iterations", "held_out"))
 
 
 def test_a_threshold_on_graded_rewards_leaves_a_signal():
