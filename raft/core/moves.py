@@ -17,7 +17,6 @@ MOVES = {
     "rollout.calculator": "examples.calculator",
     "rewards.summary": "examples.summary",
     "rollout.acting_config": "environments.config",
-    "rollout.episodes:Agent": "environments.agent:Agent",
     "rollout.rollout:PURPOSES": "rollout.samplers:PURPOSES",
     # From 0.2.0
     "onpolicy.run:Algorithm": "onpolicy.algorithm:Algorithm",

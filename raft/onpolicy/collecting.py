@@ -9,6 +9,7 @@ from raft.engine.engine import Engine
 from raft.onpolicy.phases import Phase
 from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
+from raft.onpolicy.refusals import check_first_rewards
 from raft.onpolicy.rounds import drop_candidates_without_gain, next_prompts
 from raft.onpolicy.scoring import Scorer, apply_discard_rules, assign_rewards
 from raft.rewards.rewards import Scale
@@ -41,6 +42,8 @@ class Collector:
             responses = self.sample(phase, prompts, first_id=len(samples))
             self.score(phase, responses)
             samples += responses
+        if self.progress.iteration == 1:
+            check_first_rewards(phase.config, samples)
         return samples + self.take_candidates(phase, samples)
 
     def take_prompts(self, phase: Phase, samples: Sequence[Sample]) -> dict[int, Prompt]:

@@ -132,11 +132,13 @@ class Phases:
         elif rule == "solved":
             config = self.current.config
             solved = {one.prompt.prompt_id for one in samples if one.source == POLICY and is_solved(one, config)}
-            new = solved.difference(memory.setdefault("solved", []))
+            new = distributed.broadcast(solved).difference(memory.setdefault("solved", []))
             memory["solved"] += sorted(new)
             values.append(own.setdefault("samples/num_newly_solved", len(new)))
         if not (iteration >= count if rule == "iterations" else has_stalled(values, count)):
             return own, ""
         memory["switched_after"] = iteration
         why = "" if rule == "iterations" else f" ({rule} has stalled)"
+        before, rate = (phase.config.training.learning_rate for phase in self.all)
+        why += f", at --switch_learning_rate {rate:g}" if rate != before else ""
         return own, f"iteration {iteration}: switching to {self.current.algorithm.title}{why}"

@@ -13,6 +13,7 @@ from raft.rollout.samples import Sample
 
 RIGHT_OR_WRONG = {"raft.rewards.arithmetic:correct": 0.0, "math": -1.0, "exact": -1.0, "json": -1.0}
 """The built-in sources with only two scores -> the lower one; the other is higher by 1."""
+ENOUGH_SAMPLES = 32  # to show that a reward has no values between 0 and 1
 
 
 def check_signal(config: OnPolicyConfig) -> None:
@@ -52,16 +53,13 @@ def check_signal(config: OnPolicyConfig) -> None:
 
 
 def check_first_rewards(config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
-    """Raise UserError if the first evaluation shows rewards of 0 and 1, of which ``--discard_below`` leaves one."""
-    rewards, least = {sample.reward for sample in samples} - {None}, config.discard.discard_below
-    if (
-        least is not None
-        and 0 < least <= 1
-        and rewards
-        and rewards <= {0, 1}
-        and Since.REFUSALS_WITHOUT_SIGNAL.applies()
-    ):
-        _refuse_equal_rewards(config, "leaves only rewards of 1, since the held-out responses all got 0 or 1")
+    """Raise UserError if a run's first samples show rewards of 0 and 1, of which ``--discard_below`` leaves one."""
+    least = config.discard.discard_below
+    if least is None or not (0 < least <= 1 and Since.REFUSALS_WITHOUT_SIGNAL.applies()):
+        return
+    rewards = {sample.known_reward for sample in samples} - {None}
+    if 1 in rewards and rewards <= {0, 1} and (least == 1 or len(samples) >= ENOUGH_SAMPLES):
+        _refuse_equal_rewards(config, f"leaves only rewards of 1 (the first {len(samples)} responses all got 0 or 1)")
 
 
 def _refuse_equal_rewards(config: OnPolicyConfig, effect: str) -> None:

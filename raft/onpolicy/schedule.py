@@ -18,7 +18,8 @@ def has_unknown_steps(config: OnPolicyConfig) -> bool:
     trains_on_all = any(not (needs.selects or needs.pairs) for needs in config.needs_of_phases)
     flags = config.algorithm if isinstance(config, AlignConfig) else None
     stalls = bool(flags and flags.switch_when and flags.switch_rule[0] != "iterations")
-    return config.raft.num_kept > 1 or (is_adaptive and trains_on_all) or stalls
+    skips = any(needs.own_steps and not needs.selects for needs in config.needs_of_phases)  # prompts without signal
+    return skips or config.raft.num_kept > 1 or (is_adaptive and trains_on_all) or stalls
 
 
 class Schedule:

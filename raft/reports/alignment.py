@@ -34,7 +34,7 @@ def iteration_text(iteration: int, metrics: Mapping[str, Any]) -> str:
     if "episodes/calls" in metrics:
         line += f", {metrics['episodes/calls']:.2f} calls ({metrics['episodes/failed_share']:.0%} failed)"
     line += f", {num_discarded} of {num} samples discarded" if num_discarded else ""
-    if metrics["ranking/rewards_differ_share"] == 0:
+    if metrics["ranking/rewards_differ_share"] == 0 and not any(key.startswith("candidates/") for key in metrics):
         line += "\nwarning: every prompt's responses have equal rewards; ranking has no effect"
     if (fraction := metrics.get("train/replay_grad_fraction", 0.0)) > MAX_REPLAY_FRACTION:
         line += f"\nwarning: supervised replay makes up {fraction:.0%} of the gradient norm; lower --replay_coef"

@@ -9,6 +9,7 @@ import inspect
 import re
 import sys
 import textwrap
+import traceback
 from collections.abc import Callable
 from functools import cache
 from itertools import count
@@ -106,7 +107,9 @@ def call_own_code(flag: str, function: Callable[..., Any], /, *arguments: Any, *
     try:
         return completed(function(*arguments, **columns))
     except Exception as error:
-        raise UserError(f"{flag}: {getattr(function, '__qualname__', function)} raised {describe(error)}.") from error
+        name, own = getattr(function, "__qualname__", function), traceback.extract_tb(error.__traceback__)[1:2]
+        place = "".join(f" in {Path(frame.filename).name}, line {frame.lineno}" for frame in own)
+        raise UserError(f"{flag}: {name} raised {describe(error)}{place}.") from error
 
 
 def describe(error: BaseException) -> str:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
 
 from raft.core.config import require
 from raft.core.errors import UserError, nearest
 from raft.core.versions import Since
-from raft.data.dialogues import parse_messages
+from raft.data.dialogues import parse_content, parse_messages
 from raft.rollout.kinds import SamplerOptions
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers import Draw, TurnDraw, text_samples
@@ -48,19 +51,44 @@ class Column:
     def _responses(self, prompt: Prompt) -> list[list[str]]:
         """Read the responses to a prompt, each as the texts of its turns."""
         value = prompt.extra.get(self.identity)
+        if Since.CONVERSATIONS_IN_COLUMNS.applies():
+            value = _decoded(value)
+            if _is_conversation(value):
+                return [self._conversation(value, prompt)]
         values = value if isinstance(value, list) else [value]
-        roles = [one.get("role", one.get("from")) for one in values if isinstance(one, dict)]
-        if any(role not in (None, "assistant") for role in roles) and Since.CONVERSATIONS_IN_COLUMNS.applies():
-            return self._conversation(values, prompt)
-        texts = [one.get("content", one) if isinstance(one, dict) else one for one in values]
+        if values and all(map(_is_conversation, values)):
+            return [self._conversation(one, prompt) for one in values]
+        texts = [self._content(one, prompt) if isinstance(one, dict) else one for one in values]
         if any(isinstance(one, dict | list) for one in texts):
             raise UserError(f'{prompt.source}: field "{self.identity}": got {value!r:.40}, expected one or more texts.')
         return [[str(one).strip()] for one in texts if one is not None and str(one).strip()]
 
-    def _conversation(self, value: Sequence[object], prompt: Prompt) -> list[list[str]]:
+    def _content(self, message: dict[str, Any], prompt: Prompt) -> Any:
+        content = message.get("content", message)
+        return parse_content(content, prompt.source, self.identity) if isinstance(content, list) else content
+
+    def _conversation(self, value: object, prompt: Prompt) -> list[str]:
         messages = parse_messages(value, prompt.source, self.identity)
         if messages[-1]["role"] != "assistant":
             found = f"a conversation that ends with a {messages[-1]['role']} message"
             raise UserError(f'{prompt.source}: field "{self.identity}": got {found}, expected an answer at its end.')
         start = max((i for i, message in enumerate(messages) if message["role"] == "user"), default=0)
-        return [[message["content"].strip() for message in messages[start:] if message["role"] == "assistant"]]
+        return [message["content"].strip() for message in messages[start:] if message["role"] == "assistant"]
+
+
+def _roles(value: object) -> list[object]:
+    messages = value if isinstance(value, list) else []
+    return [one.get("role", one.get("from")) for one in messages if isinstance(one, dict)]
+
+
+def _is_conversation(value: object) -> bool:
+    """Whether a value has messages of others than the assistant; a list of answers is several responses."""
+    return any(role not in (None, "assistant") for role in _roles(value))
+
+
+def _decoded(value: Any) -> Any:
+    """Parse messages that a table stores as JSON text; any other text is an answer."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(value, str) and any(_roles(parsed := json.loads(value))):
+            return parsed
+    return value

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from raft.core.config import require
+from raft.core.terminal import warn_once
 from raft.rewards.registered import call_own_code, load_function, source_code
 from raft.rollout.kinds import SamplerOptions, short_name
 from raft.rollout.prompts import Prompt
@@ -32,13 +33,17 @@ class OwnSampler:
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         """See :class:`raft.rollout.samplers.Sampler`."""
 
+        asked = [replace(prompt, messages=prompt.guided or prompt.messages, guided=()) for prompt in prompts]
+
         def write(_: int = 0) -> list[Written]:
-            return self._checked(call_own_code(self.flag, self.own.sample, prompts, k, params, draw), len(prompts))
+            return self._checked(call_own_code(self.flag, self.own.sample, asked, k, params, draw), len(prompts))
 
         if isinstance(draw, TurnDraw):
             return text_samples(write(), prompts, draw, self.name)
-        key = [[[prompt.guided or prompt.messages, prompt.extra] for prompt in prompts], k, asdict(params), draw.seed]
+        key = [[[prompt.messages, prompt.extra] for prompt in asked], k, asdict(params), draw.seed]
         (written,) = map_units(f"{draw.name}/{self.name}", 1, write, key=lambda _: [*key, self.identity])
+        if len(written) < k * len(prompts):
+            warn_once(f"{self.flag}: sample returned fewer than k = {k} responses to some prompts")
         return text_samples(written, prompts, draw, self.name)
 
     def _checked(self, samples: Any, num_prompts: int) -> list[Written]:

@@ -60,7 +60,7 @@ class TurnDraw(Draw):
 
     def key(self, number: int) -> Sequence[int]:
         """See :meth:`Draw.key`."""
-        return self.keys[number]
+        return [*self.keys[number]]
 
 
 class Sampler(Protocol):

@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.folders import entries
-from raft.core.terminal import visible
+from raft.core.terminal import visible, warn_once
 from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.data.templates import ConversationTemplate
@@ -67,16 +68,28 @@ def main(config: CompareConfig) -> None:
         refuse_unwritable(Path(file), "--output_file", is_file=True)
         refuse_input(Path(file), "--output_file", options.dataset_path)
     samples = answer(config)
+    first = next(iter(samples.values()))
+    if any(x.prompt.messages != y.prompt.messages for its in samples.values() for x, y in zip(its, first, strict=True)):
+        problem = "--environment: its reset posed other tasks to each model. Let the row's columns decide the task"
+        require(not options.blind, f"{problem}.")
+        warn_once(f"{problem}; until then, only the means can be compared")
     if options.blind:
         write_blind(config, samples)
     elif distributed.is_main():
         responses = {
-            name: [Response(x.text, len(x.response_tokens) or None, x.finish_reason, x.scores, x.reward) for x in its]
-            for name, its in samples.items()
+            name: [as_response(x, y.prompt) for x, y in zip(its, first, strict=True)] for name, its in samples.items()
         }
-        prompts = [sample.prompt for sample in next(iter(samples.values()))]
+        prompts = [sample.prompt for sample in first]
         ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
         write(Comparison(ids, messages, responses, settings(config)), options.output_file)
+
+
+def as_response(sample: Sample, shown: Prompt) -> Response:
+    """Convert a sample for the tables; its own task stands before it if the ``shown`` one is another."""
+    task = "" if sample.prompt.messages == shown.messages else f"user: {sample.prompt.messages[-1]['content']}\n"
+    return Response(
+        task + sample.text, len(sample.response_tokens) or None, sample.finish_reason, sample.scores, sample.reward
+    )
 
 
 def answer(config: CompareConfig) -> dict[str, list[Sample]]:

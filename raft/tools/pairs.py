@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
@@ -104,10 +104,11 @@ def _sample(row: dict[str, Any], text: str, score: str, where: str) -> Sample:
             found = f"{name} {row[name]!r:.40}" if name in row else f"no field {name}"
             raise UserError(f"{where}: found {found}, expected {', '.join(kinds)} as raft score writes them.")
     named = {"response": row[text], "reward": row[score], "low_reward": None}
-    named["prompt"] = [user(row["prompt"])] if isinstance(row["prompt"], str) else row["prompt"]
     if text != "response":
         named |= {"episode": row.get(f"{text}_episode"), "response_tokens": None}
-    return Sample.from_json(row | named, where)
+    sample, prompt = Sample.from_json(row | named, where), row["prompt"]
+    messages = (user(prompt),) if isinstance(prompt, str) else tuple(prompt)  # as they are, whoever wrote the file
+    return replace(sample, prompt=replace(sample.prompt, prompt_id=row.get("prompt_id", ""), messages=messages))
 
 
 def samples_by_iteration(run: Path) -> Iterator[list[Sample]]:
@@ -124,7 +125,7 @@ def samples_by_iteration(run: Path) -> Iterator[list[Sample]]:
 def as_row(chosen: Sample | Row, rejected: Sample | Row) -> dict[str, Any]:
     """A row of the file, in the conversational format of docs/data.md."""
     better, worse = as_sample(chosen), as_sample(rejected)
-    row: dict[str, Any] = {"prompt_id": better.prompt.prompt_id} if better.prompt.prompt_id else {}
+    row: dict[str, Any] = {"prompt_id": better.prompt.prompt_id} if better.prompt.prompt_id != "" else {}
     row["prompt"] = [*better.prompt.messages]
     for name, sample in (("chosen", better), ("rejected", worse)):
         row[name] = turns_as_json(sample.turns) if sample.episode else [assistant(sample.response)]

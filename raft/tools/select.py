@@ -30,7 +30,11 @@ def main(config: SelectConfig) -> str:
     lines = [line for file in files for line in json_file.read_lines(file)]
     samples = [_judged(row, where, config) for where, row in lines]
     # A run may draw a prompt twice in an iteration; several files number their prompts differently.
-    prompts = [json.dumps([one.prompt.messages, len(files) == 1 and one.prompt_index]) for one in samples]
+    # An environment may add another text to each episode of a prompt.
+    asked = [(one.episode and one.prompt.prompt_id) or one.prompt.messages for one in samples]
+    prompts = [
+        json.dumps([prompt, len(files) == 1 and one.prompt_index]) for prompt, one in zip(asked, samples, strict=True)
+    ]
     texts, per_prompt = [one.text for one in samples], num_kept(step.keep_per_prompt, step.collection_strategy)
     kept = select(
         step.collection_strategy,

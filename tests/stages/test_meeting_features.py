@@ -90,6 +90,11 @@ def test_each_iteration_has_its_share_of_the_schedule_whatever_its_steps(flags):
     assert rates(rows) == pytest.approx([1e-4 * (1 - (i + j / n) / 3) for i, n in enumerate(counts) for j in range(n)])
 
 
+def test_grpo_reaches_the_end_of_its_schedule_with_few_responses_that_have_a_signal():
+    flags = "--algorithm grpo --raft_batch_size 8 --updates_per_iteration 32 --num_raft_iteration 2 --learning_rate 1"
+    assert rates(align(flags, "own.py:mostly")) == pytest.approx([1 - i / 16 for i in range(16)])
+
+
 def test_max_steps_still_ends_such_a_run_at_the_end_of_its_schedule():
     flags = "--keep_per_prompt all --candidates column:many --num_raft_iteration 3 --learning_rate 1e-4 --max_steps 4"
     assert rates(align(flags)) == pytest.approx([1e-4, 0.75e-4, 0.5e-4, 0.25e-4])
@@ -156,7 +161,7 @@ def test_a_checkpoint_does_not_depend_on_work_that_a_killed_run_began_later(back
     [
         ("--algorithm grpo --discard_below 1", "raft.rewards.arithmetic:correct", "leaves only correct answers"),
         ("--algorithm online-dpo --discard_below 0", "rule:exact", "leaves only correct answers"),
-        ("--algorithm rloo --discard_below 1", "own.py:half", "all got 0 or 1"),
+        ("--algorithm rloo --discard_below 1", "own.py:half", "the first 4 responses all got 0 or 1"),
         ("--discard_below 1", "rule:math", "expected at most 0"),
         ("--algorithm online-dpo --top_k 1", "own.py:mixed", "--top_k: got 1"),
         ("--algorithm raft,online-dpo --switch_when 1 --clip_high 0.3", "own.py:mixed", "--clip_high: got 0.3"),

@@ -177,3 +177,32 @@ def test_the_earlier_names_of_the_examples_work(kinds):
     )
     raft("score --dataset_path one.jsonl --reward raft.rewards.summary:conveys --output_file scored.jsonl")
     assert read_jsonl(Path("scored.jsonl"))[0]["score"] == 1
+
+
+def test_episodes_with_random_tasks_are_grouped_by_row_and_shown_with_their_task(capsys):
+    Path("env.py").write_text(
+        "import random\nclass Dice:\n def reset(self): return f' {random.random()}'\n def get_reward(self): return 1"
+    )
+    sample("own.py:Teacher", "--environment env.py:Dice --num_samples_per_prompt 2")
+    raft("score --dataset_path out.jsonl --reward raft.rewards.source:of_environment --output_file scored.jsonl")
+    raft("select --dataset_path scored.jsonl --output_file kept.jsonl")
+    assert len(read_jsonl(Path("kept.jsonl"))) == 3
+    raft("compare column:talk own.py:Teacher --dataset_path rows.jsonl --environment env.py:Dice --output_file a.json")
+    assert json.loads(Path("a.json").read_text())["prompts"][0]["responses"]["Teacher"]["text"].startswith(
+        "user: Q0 0."
+    )
+    assert "posed other tasks" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("value", "texts"),
+    [
+        (json.dumps(TALK), ["It is 6"]),
+        ([TALK, TALK], ["It is 6"] * 2),
+        ([{"role": "assistant", "content": [{"type": "text", "text": "A"}]}, "B"], ["A", "B"]),
+        ("[1, 2]", ["[1, 2]"]),
+    ],
+)
+def test_the_forms_of_a_column(value, texts):
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "Q", "ref": value}])
+    assert [one.response for one in sample("column:ref")] == texts
