@@ -103,13 +103,14 @@ def test_the_four_steps_equal_an_iteration(strategy, kept):
     )
     strategy = f"--collection_strategy {strategy}"
     align(f"{strategy} {ranking} {help_}")
-    raft(f"sample {MODEL} {SAMPLING} {strategy} {help_} --output_file a.jsonl")
+    sample = f"sample {MODEL} {SAMPLING} {strategy} --eval_dataset_path prompts.jsonl"
+    raft(f"{sample} {help_} --output_file a.jsonl")
     raft("score --dataset_path a.jsonl --reward r.py:vowels --output_file b.jsonl")
     raft(f"select --dataset_path b.jsonl --raft_batch_size 4 {strategy} {ranking} --output_file c.jsonl")
     raft(f"sft {MODEL} {TRAINING} --dataset_path c.jsonl --validation_split_percentage 0 --output_dir sft")
     assert_same("run/final", "sft/final", atol=1e-5)
     assert "Hint" not in Path("c.jsonl").read_text() + Path("run/held_out/0000.jsonl").read_text()
-    raft(f"sample {MODEL} {SAMPLING} {strategy} --output_file plain.jsonl")
+    raft(f"{sample} --output_file plain.jsonl")
     assert Path("plain.jsonl").read_text() != Path("a.jsonl").read_text()
 
 
