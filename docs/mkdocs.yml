@@ -47,6 +47,7 @@ nav:
   - Data:
       - docs/data.md
       - docs/templates.md
+      - docs/thinking.md
   - Rewards:
       - docs/rewards.md
       - docs/reward_models.md
@@ -91,6 +92,7 @@ nav:
       - data/hh_rlhf/README.md
       - data/arithmetic/README.md
       - data/reviews/README.md
+      - data/episodes/README.md
       - data/reward_model/README.md
       - data/reward_models/harmless/README.md
       - data/reward_models/harmless_judge/README.md

@@ -125,6 +125,8 @@ def of_caller(flag: Flag, value: Any) -> Any:
 def _convert_one(flag: Flag, value: Any, where: str) -> Any:
     if isinstance(value, str) and (flag.options["reads"] or _NAMES_A_PATH.search(flag.name)):
         value = _HOME.sub(lambda match: os.path.expanduser(match[0]), value)  # no shell has seen a YAML file
+    if isinstance(value, dict) and flag.options["metavar"] == "JSON":
+        value = json.dumps(value, ensure_ascii=False, default=str)
     if type(value) is int and flag.kind is str and str(flag.options["metavar"]).split("|")[0] == "N":
         value = str(value)  # a number or a word
     try:

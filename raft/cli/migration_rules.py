@@ -325,6 +325,7 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "dataset_path_list": lambda value, job: {"dataset_path": ",".join(value)},
     "deepspeed": _deepspeed,
     "dtype": lambda value, job: {"dtype": DTYPES.get(value, value)},
+    "enable_thinking": lambda value, job: {"chat_template_kwargs": {"enable_thinking": value}},
     "eval_dataset": _eval_dataset,
     "eval_strategy": _strategy,
     "evaluation_strategy": _strategy,

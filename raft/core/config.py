@@ -27,6 +27,15 @@ def check_at_least(minimum: int, settings: Any, *names: str) -> None:
         require(value is None or value >= minimum, f"--{name}: got {value}, expected {kind} >= {minimum}.")
 
 
+def template_settings_argument() -> Any:
+    """Declare ``--chat_template_kwargs``."""
+    return argument(
+        None,
+        'Settings for the chat template, such as {"enable_thinking": false}; exported models keep them.',
+        metavar="JSON",
+    )
+
+
 @dataclass(frozen=True)
 class ModelConfig:
     """Model"""
@@ -58,6 +67,7 @@ class ModelConfig:
         False, "Recompute activations in the backward pass: slower, less memory.", on_resume="free"
     )
     trust_remote_code: bool = argument(False, "Run Python code that comes with the model. Read that code first.")
+    chat_template_kwargs: str | None = template_settings_argument()
 
     def __post_init__(self) -> None:
         require(bool(self.model_name_or_path), "--model_name_or_path: got an empty string, expected a model.")

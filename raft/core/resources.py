@@ -24,6 +24,8 @@ FILES = {
     "calculations": "data/calculator/train.jsonl",
     "held_out_calculations": "data/calculator/held_out.jsonl",
     "calculator_examples": "data/calculator/examples.jsonl",
+    "episodes": "data/episodes/train.jsonl",
+    "held_out_episodes": "data/episodes/held_out.jsonl",
     "texts": "data/summaries/train.jsonl",
     "held_out_texts": "data/summaries/held_out.jsonl",
     "reviews": "data/reviews/sentences.jsonl",

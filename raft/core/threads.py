@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 
 
 class SharedIterator:
@@ -42,5 +43,5 @@ def run_in_threads(work: Callable[[int], None], numbers: SharedIterator, num_thr
         run()
         return
     with ThreadPoolExecutor(num_threads) as pool:
-        for future in [pool.submit(run) for _ in range(num_threads)]:
+        for future in [pool.submit(copy_context().run, run) for _ in range(num_threads)]:
             future.result()

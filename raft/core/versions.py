@@ -27,7 +27,11 @@ class Since(Enum):
     WHOLE_THREADS = 4, "files with one message of a thread per row are refused"
     ARROW_AS_DATASETS = 4, "Parquet and Arrow files have a size limit, and their Json columns are decoded"
     CELLS_AS_SHOWN = 4, "Excel's ties round up, and formulas without a value are refused"
+    LOGGED_MESSAGES = 4, "reasoning is read, results follow their calls' IDs, calls in a row are one turn, nulls go"
+    PROMPT_SETTINGS = 4, "a column chat_template_kwargs reaches the template, and the start of an answer is continued"
     # Tokenizers and templates
+    OWN_THOUGHTS = 4, "thoughts in data are trained in the model's own markup, and an answer keeps its channel"
+    ONE_READING = 4, "a response is read as thoughts, answer and calls in any form; rules judge the answer"
     VERIFIED_TOKENIZER = 3, "a tokenizer follows its tokenizer.json"
     ANSWER_LEADS = 3, "all that a chat template writes before an answer is trained, and is not part of a response"
     ANCHORED_ENCODING = 3, "a text that is encoded separately gets no space from SentencePiece"
@@ -52,6 +56,7 @@ class Since(Enum):
     REWARDS_WITHOUT_SIGNAL = 4, "metrics and rules see the rewards of the prompts that dynamic sampling drops"
     SIGNS_WITH_ENVIRONMENTS = 4, "REINFORCE counts an environment's reward beside rules"
     CONVERSATIONS_IN_COLUMNS = 4, "a conversation in a column of candidates is one response"
+    ENVIRONMENTS_OF_TRL = 4, "static methods are not tools, and a run stops if nearly all calls fail alike"
     REFUSALS_WITHOUT_SIGNAL = 4, "settings that can have no effect, or give no signal, are refused"
 
     def applies(self, version: int | None = None) -> bool:

@@ -48,6 +48,8 @@ NAMES = frozenset({
     "chosen_messages", "rejected_messages", "chosen_response", "rejected_response",
 })  # fmt: skip
 """Names that are recognised with other capitals and separators, too."""
+ASKING = frozenset({known.prompt or known.replies[0] for known in FORMATS} | {"problem", "conversation", "turns"})
+"""Names of the columns that can give a row its prompt."""
 
 
 def plain_name(name: str) -> str:

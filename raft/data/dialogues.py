@@ -14,9 +14,12 @@ from typing import Any, NoReturn
 from raft.core.errors import UserError
 from raft.core.json_file import MAX_DEPTH, type_name
 from raft.core.versions import Since
+from raft.data.template_settings import KEY, parse_settings
 from raft.data.tool_calls import calls_in, decoded_schema, objects_in, with_calls, with_tools
 
 Message = dict[str, str]  # {"role": "system" | "user" | "assistant", "content": str}
+PREFILL = "prefill"  # key of a prompt's last message: the start of the answer, which the model continues
+OWN_PROMPT = "(the text of reset)"  # the whole content of a message that an environment replaces
 
 # Keys that enable or disable the loss of a turn: axolotl (train, training), ms-swift (loss), OpenAI (weight), others.
 LOSS_KEYS = ("loss", "train", "training", "train_on_turn", "trainable", "weight")
@@ -238,6 +241,12 @@ def parse_message(value: object, source: str, field: str) -> Message:
             raise_field_error(source, f"{field}.{key}", f"no such key among {keys}", 'the keys "role" and "content"')
     role = parse_role(value[role_key], source, f"{field}.{role_key}")
     message = {"role": role, "content": parse_content(value[content_key], source, f"{field}.{content_key}")}
+    if Since.PROMPT_SETTINGS.applies():  # as stored samples have them
+        message |= {
+            key: string(value[key], source, f"{field}.{key}")
+            for key in (KEY, PREFILL)
+            if isinstance(value.get(key), str)
+        }
     return message if _has_loss(value, role, source, field) else {**message, _NO_LOSS: "true"}
 
 
@@ -277,6 +286,14 @@ def with_tool_column(messages: list[Message], columns: dict[str, Any], source: s
         raise_field_error(source, name, describe_value(value), 'a list of tools with "name" and "parameters"')
     string(messages[0]["tools"], source, name)
     return messages
+
+
+def with_settings_column(messages: list[Message], columns: dict[str, Any], source: str) -> list[Message]:
+    """Give a conversation the settings for its chat template that a column has."""
+    if _is_blank(value := columns.get(KEY)) and not isinstance(value, dict):
+        return messages
+    settings = parse_settings(value, f'{source}: field "{KEY}"') if messages and Since.PROMPT_SETTINGS.applies() else {}
+    return [messages[0] | {KEY: json.dumps(settings, default=str)}, *messages[1:]] if settings else messages
 
 
 def _has_loss(message: dict[str, Any], role: str, source: str, field: str) -> bool:
@@ -331,7 +348,7 @@ def _check_no_unsupported_keys(message: dict[str, Any], source: str, field: str)
             raise_field_error(source, f"{field}.{key}", "tool calls", "none (not supported)")
     for key in ("reasoning_content", "reasoning", "thinking"):
         if not _is_blank(message.get(key)):
-            expected = "none (write it into the content)"
+            expected = "a string" if Since.LOGGED_MESSAGES.applies() else "none (write it into the content)"
             raise_field_error(source, f"{field}.{key}", describe_value(message[key]), expected)
 
 

@@ -35,12 +35,15 @@ from raft.data.dialogues import (
     take_flags,
     user,
     with_flags,
+    with_settings_column,
     with_system,
     with_tool_column,
 )
+from raft.data.logged_messages import tidied
 from raft.data.pairs import SKIPPED_EMPTY_PROMPT, SkipRow, split_common_turns, split_common_words, take_branches
 from raft.data.rows import Row
 from raft.data.tally import Tally
+from raft.data.tool_calls import split_calls, uses_tools
 
 LMFLOW_TYPES = ("text_only", "text2text", "conversation", "paired_conversation", "paired_text_to_text")
 
@@ -94,6 +97,8 @@ def _parse(raw: object, source: str) -> Row:
     if not isinstance(raw, dict):
         raise UserError(f"{source}: found {type_name(raw)}, expected a JSON object")
     columns = {key: value for key, value in raw.items() if value is not None}
+    if Since.LOGGED_MESSAGES.applies():
+        columns = tidied(columns, source)
     if raw and not columns:
         raise SkipRow("empty row")
     layout = format_of(frozenset(columns))
@@ -132,6 +137,12 @@ def _reply_or_prompt(layout: ColumnFormat, columns: dict[str, Any], source: str)
     check_text_only(columns, source)
     messages = _prompt(layout, columns, source)
     tokens = error = None
+    is_dialogue = layout.prompt in ("messages", "conversations")
+    is_started = (
+        not is_dialogue and isinstance(columns.get(str(layout.prompt)), list) and Since.PROMPT_SETTINGS.applies()
+    )
+    roles = [message["role"] for message in messages[-2:]]
+    prefill = messages[-1]["content"] if is_started and roles == ["user", "assistant"] else ""
     if layout.replies:
         name = layout.replies[0]
         if _is_reference(columns[name]):
@@ -146,13 +157,13 @@ def _reply_or_prompt(layout: ColumnFormat, columns: dict[str, Any], source: str)
             messages = with_flags(messages, flags or [False] * len(messages), source, name)
     messages = _with_system_column(messages, columns, source)
     row = _conversation(messages, source, _extra(layout, columns, source), tokens)
-    is_dialogue = layout.prompt in ("messages", "conversations")
     return replace(
         row,
         columns=layout.columns,
         is_dialogue=is_dialogue,
         is_unwanted=_is_unwanted(columns, has_reply=bool(layout.replies)),
         reply_error=error,
+        prefill="" if uses_tools(messages) and split_calls(prefill)[1] else prefill,
     )
 
 
@@ -294,7 +305,8 @@ def _is_markup(layout: ColumnFormat, columns: dict[str, Any]) -> bool:
 
 def _with_system_column(messages: list[Message], columns: dict[str, Any], source: str) -> list[Message]:
     name = "system" if "system" in columns else "system_prompt"
-    return with_tool_column(with_system(messages, columns.get(name), source, name), columns, source)
+    messages = with_tool_column(with_system(messages, columns.get(name), source, name), columns, source)
+    return with_settings_column(messages, columns, source)
 
 
 def _extra(layout: ColumnFormat, columns: dict[str, Any], source: str) -> dict[str, Any]:

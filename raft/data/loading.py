@@ -143,7 +143,7 @@ def _rows_of(
     """Parse a raw value; nothing if it is skipped."""
     if isinstance(raw, UserError):
         raise raw
-    raw = reading.renamed(raw)
+    raw = reading.posed(reading.renamed(raw))
     if not Since.OTHER_COLUMNS.applies(reading.data_rules) or not isinstance(raw, dict):
         yield from parse_row(raw, source, skipped)
         return

@@ -18,7 +18,7 @@ from raft.data.rows import Row
 _MEDIA = re.compile(r"(image|img|video|audio)s?(_?(path|url|file|name|id)s?)*")
 _ONE_CHOICE = re.compile(r"(?:(?:option|choice)_?|op)([a-j])")
 QUALITY_TAGS = ("kto_tag", "desirable", "is_desirable")
-_UNDERSTOOD = {"prompt_id", *QUALITY_TAGS, "loss_mask", "train_mask"}
+_UNDERSTOOD = {"prompt_id", *QUALITY_TAGS, "loss_mask", "train_mask", "chat_template_kwargs"}
 MAX_NAMED = 20
 
 

@@ -10,7 +10,8 @@ from typing import Any, Literal
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, nearest
-from raft.data.columns import NAMES, REPLIES, plain_name
+from raft.data.columns import ASKING, NAMES, REPLIES, plain_name
+from raft.data.dialogues import OWN_PROMPT, user
 from raft.data.other_columns import as_text
 from raft.runs.formats import FORMAT
 
@@ -59,6 +60,10 @@ class ReadingConfig:
         for text in self.columns:
             require(all(text.partition("=")), f"--columns: got {text}, expected NAME=COLUMN, such as prompt=question.")
 
+    def posed(self, row: object) -> object:
+        """The row as it is: see :class:`ForEnvironments`."""
+        return row
+
     def renamed(self, row: object) -> object:
         """A row with its columns renamed; they replace others of the same name."""
         if not (self.columns and isinstance(row, dict)):
@@ -104,6 +109,22 @@ class ReadingConfig:
     def _names(self) -> list[tuple[str, str]]:
         """Pairs of new and old names."""
         return [(name, column) for name, _, column in (text.partition("=") for text in self.columns)]
+
+
+class ForEnvironments(ReadingConfig):
+    """Reading for an environment, whose ``reset`` gives the prompt of a row that has none."""
+
+    def posed(self, row: object) -> object:
+        """Give a row without a prompt, or with an empty one, the placeholder."""
+        if not isinstance(row, dict) or row.get("instances"):
+            return row
+        prompt = row.get("prompt")
+        if isinstance(prompt, list) and prompt and isinstance(last := prompt[-1], dict):
+            if last.get("role") == "system":
+                return row | {"prompt": [*prompt, user(OWN_PROMPT)]}
+            return row | {"prompt": [*prompt[:-1], last | {"content": OWN_PROMPT}]} if last == user("") else row
+        has_other = any(plain_name(name) in ASKING and value for name, value in row.items())
+        return row if prompt or has_other else row | {"prompt": OWN_PROMPT}
 
 
 def reason(error: UserError, source: str) -> str:

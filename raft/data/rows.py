@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from raft.core.errors import UserError
-from raft.data.dialogues import Message, assistant, user
+from raft.data.dialogues import PREFILL, Message, assistant, user
 
 Kind = Literal["text", "conversation", "preference", "prompt"]
 
@@ -34,6 +34,7 @@ class Row:
     is_dialogue: bool = False  # the file has a complete conversation, not a prompt with an optional reply
     may_skip: bool = field(default=False, compare=False)  # if the chat template rejects it
     branches: tuple[tuple[Message, ...], ...] = ((), ())  # turns between the prompt and chosen, and rejected
+    prefill: str = ""  # the start of an answer with which the prompt column ends
 
     def sides(self) -> list[tuple[tuple[Message, ...], str]]:
         """Return a pair's chosen and rejected reply, each after all the turns before it."""
@@ -70,7 +71,7 @@ class Row:
         if self.text is not None:
             return replace(self, text=None, messages=(user(self.text),))
         last = max(i for i, message in enumerate(self.messages) if message["role"] == "user")
-        cut = self.messages[: last + 1]
+        cut = (*self.messages[:last], self.messages[last] | ({PREFILL: self.prefill} if self.prefill.strip() else {}))
         return replace(
             self, messages=cut, chosen=None, rejected=None, margin=None, response_tokens=None, chosen_tokens=None,
             rejected_tokens=None, no_loss=frozenset(), is_unwanted=False,

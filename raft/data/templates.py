@@ -21,13 +21,15 @@ from typing import Any, Literal
 from raft.core.config import Template
 from raft.core.errors import UserError
 from raft.core.versions import Since
-from raft.data.dialogues import Message
+from raft.data.dialogues import PREFILL, Message
 from raft.data.prefix_tree import common_prefix_length
-from raft.data.tokenizing import MARK, THINK, THOUGHT, WRITTEN, TextEncoder
+from raft.data.thought_layout import ThoughtLayout
+from raft.data.thoughts import THINK, THOUGHT, leading_thoughts
+from raft.data.tokenizing import MARK, WRITTEN, TextEncoder
 from raft.data.tool_calls import split_calls, uses_tools, with_tools
 from raft.data.tool_syntax import in_markup
 from raft.data.tool_turns import ToolTurns
-from raft.data.turns import END_OF_THOUGHTS, PROBE, AnswerTurn, answer_turn, apply_template, lead_of
+from raft.data.turns import END_OF_THOUGHTS, PROBE, AnswerTurn, answer_marker, answer_turn, apply_template, lead_of
 
 MARKUP = {"system": "{}\n", "user": "###Human: {}\n", "assistant": "###Assistant:{}\n"}
 
@@ -108,6 +110,9 @@ class ConversationTemplate:
         self.template, self.time = template, time
         self.tool_turns = ToolTurns(self)
         self._writes_lead = template == "chat" and Since.ANSWER_LEADS.applies()
+        self._thoughts = (
+            ThoughtLayout(self._render, tokenizer) if self._writes_lead and Since.OWN_THOUGHTS.applies() else None
+        )
         self._separates_words = template == "raw" and Since.RAW_SPACE.applies()
         self.texts = TextEncoder(tokenizer, tokenizer.get_chat_template() if template == "chat" else "")
 
@@ -141,6 +146,12 @@ class ConversationTemplate:
 
     def render_prompt(self, messages: Sequence[Message]) -> str:
         """Render a prompt up to where the model answers; control tokens in contents are protected."""
+        if messages and (start := messages[-1].get(PREFILL)):
+            asked = [*messages[:-1], {key: value for key, value in messages[-1].items() if key != PREFILL}]
+            prompt = self.render_prompt(asked)
+            if self._writes_lead:
+                return prompt + self._written(self._readable(asked), start, prompt)
+            return prompt + self.response_text(self.space_before(asked, start) + start, end="")
         if self.template == "chat":
             return self._apply(messages, add_generation_prompt=True) + self._answer.header
         messages = self._readable(messages)
@@ -175,6 +186,7 @@ class ConversationTemplate:
 
         merged = _merge_system(messages) if self.system_messages == "merged" else messages
         protected = [{**message, "content": self._protect(message["content"])} for message in merged]
+        protected = self._thoughts.in_fields(protected) if self._thoughts else protected
         num_before = _num_before_user(messages)
         try:
             return self._render(protected, add_generation_prompt=add_generation_prompt)
@@ -217,6 +229,8 @@ class ConversationTemplate:
         """Yield warnings to count about how a conversation (with its ``segments``, if trained on) is rendered."""
         if uses_tools(messages):
             yield from () if self.tool_turns.syntax else ["tools written as tags: the template has no syntax for them"]
+            if any(split_calls(m["content"])[1][1:] for m in messages) and not self.tool_turns.writes_several:
+                yield "turn with several calls: the chat template writes only the first"
         elif self.template == "chat":
             yield from self._drops(messages)
         if self.template != "raw" and any(self.texts.spells_control_tokens(m["content"]) for m in messages):
@@ -226,6 +240,11 @@ class ConversationTemplate:
         answers = sum(message["role"] == "assistant" for message in messages[_num_before_user(messages) :])
         if 0 < sum(segment.is_answer for segment in segments) < answers:
             yield "earlier answers not trained on: the chat template rewrites them"
+        if messages[-1].get(PREFILL):
+            yield "prompt ends with the start of an answer, which the model continues"
+        thoughts = self._protect(leading_thoughts(messages[-1]["content"])[0].strip()) if segments else ""
+        if self._thoughts and thoughts not in (segments[-1].text if segments else ""):
+            yield "thoughts not trained: the chat template drops them, or thinking is off (--chat_template_kwargs)"
         responses = [after for before, after in pairwise(segments) if before.text.rstrip().endswith(THINK)]
         if any(THOUGHT not in response.text for response in responses):
             yield f"answer without {THOUGHT}, but the chat template's prompt ends with {THINK}"
@@ -329,7 +348,10 @@ class ConversationTemplate:
         """Format the last message as the model writes it after ``prompt``, with its end token."""
         *before, last = messages = self._readable(messages)
         if uses_tools(messages) and split_calls(last["content"])[1]:
-            return self.tool_turns.calling(before if uses_tools(before) else with_tools(before, []), last["content"])
+            asked = before if uses_tools(before) else with_tools(before, [])
+            return self.tool_turns.calling(asked, last["content"])
+        if before and before[-1].get(PREFILL):
+            return self._protect(last["content"]) + self.end
         return self._written(before, last["content"], prompt) + self.end
 
     def _written(self, messages: Sequence[Message], content: str, prompt: str) -> str:
@@ -341,6 +363,11 @@ class ConversationTemplate:
             except UserError:  # some templates render only prompts
                 return prompt + PROBE
 
+        thoughts, answer = leading_thoughts(content)
+        if thoughts and self._thoughts:
+            plain, whole = (lead_of(render, prompt), render({"content": content.removesuffix(answer) + PROBE}))
+            if (own := self._thoughts.lead(self._protect(thoughts), prompt, whole, plain)) is not None:
+                return own + self._protect(self._answer.trimmed(answer))
         if closed := END_OF_THOUGHTS.search(content):  # the template may lay out thoughts in its own way
             rest = content[closed.end() :].lstrip()
             before = render({"content": content.removesuffix(rest) + PROBE}).rpartition(PROBE)[0]
@@ -349,6 +376,9 @@ class ConversationTemplate:
             if before.startswith(prompt) and reasoning.strip() in lead and is_once:
                 return lead + self._protect(self._answer.trimmed(rest))
         lead = lead_of(render, prompt)
+        if not lead and self._thoughts and not render({"content": PROBE}).startswith(prompt):
+            lead = answer_marker(self.tokenizer)  # hidden, because the template rewrites an earlier turn
+            lead = "" if prompt.rstrip().endswith(lead.rstrip()) else lead
         has_own = (closed or content.lstrip().startswith(THINK)) and END_OF_THOUGHTS.search(lead)
         if has_own or not lead.strip():
             return self.response_text(self._continued(prompt, content), end="")

@@ -18,8 +18,8 @@ from functools import cached_property
 from typing import Any
 
 from raft.core.versions import Since
+from raft.data.thoughts import THINK, THOUGHT
 
-THINK, THOUGHT = "<think>", "</think>"
 # Unicode reserves U+FDD0 for internal use. A mark is U+FDD0 and a private-use character: in one plane for control
 # tokens spelled in a content, in another for those written by the template.
 MARK, SPELLED, WRITTEN = "\ufdd0", 0x100000, 0xF0000

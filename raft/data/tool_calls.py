@@ -14,6 +14,15 @@ from typing import Any
 
 Messages = Sequence[Mapping[str, str]]
 Schema = dict[str, Any]  # name, description, parameters
+UNREADABLE = "unreadable_call"
+"""The name of a call that a model began, but did not write in any known form."""
+RECIPIENT = r"\bto=(?:functions\.|(?!(?:user|self|commentary)\b)(?=[\w.-]+ ?(?:\w+ ?)?<\|))"  # in harmony
+OPENER = re.compile(
+    r"<[|\uff5c]?(?:[\w\uff5c]+[:\uff5c])?(?:(?:tool|function)[_\u2581]?| )calls?(?:[_\u2581:][\w\u2581]*)?[|\uff5c]?>"
+    rf"|\[TOOL_CALLS\]|<\|(?:python_tag|tools_prefix|START_ACTION)\|>|{RECIPIENT}|<function=",
+    re.IGNORECASE,
+)
+"""Markup that announces a call, in the form of any model."""
 _CALL = re.compile(r"\s*<tool_call>\s*(\{.*?\})\s*</tool_call>", re.DOTALL)
 
 

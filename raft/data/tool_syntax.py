@@ -27,7 +27,8 @@ PROBED: Schema = {
 }
 
 
-def _properties(schemas: Sequence[Schema], name: str) -> dict[str, Any]:
+def properties_of(schemas: Sequence[Schema], name: str) -> dict[str, Any]:
+    """Return the schema of each argument of a tool."""
     parameters: Any = next((schema.get("parameters") for schema in schemas if schema["name"] == name), None) or {}
     found = parameters.get("properties", parameters) if isinstance(parameters, dict) else None
     return {key: value for key, value in found.items() if isinstance(value, dict)} if isinstance(found, dict) else {}
@@ -35,7 +36,7 @@ def _properties(schemas: Sequence[Schema], name: str) -> dict[str, Any]:
 
 def _only_text(schemas: Sequence[Schema], name: str) -> str | None:
     """Name the argument of a tool that takes one string."""
-    properties = _properties(schemas, name)
+    properties = properties_of(schemas, name)
     return next((key for key in properties if len(properties) == 1 and properties[key].get("type") == "string"), None)
 
 
@@ -63,17 +64,21 @@ def in_markup(messages: Messages) -> list[dict[str, str]]:
         if role == "tool":
             content = (written.pop()["content"] + "\n" if before == "tool" else "") + f"<result>{content}</result>"
         content = marked_up(content, schemas) if role == "assistant" else content
-        written.append({"role": "user" if role == "tool" else role, "content": content})
+        written.append(
+            {key: value for key, value in message.items() if key != "tools"}
+            | {"role": "user" if role == "tool" else role, "content": content}
+        )
         before = role
     if not schemas:
         return written
-    lines = [written.pop(0)["content"], ""] if written[0]["role"] == "system" else []
+    system = written.pop(0) if written[0]["role"] == "system" else {}
+    lines = [system["content"], ""] if system else []
     lines.append("You can call these tools:")
     for schema in schemas:
         name = schema["name"]
-        arguments = _only_text(schemas, name) or json.dumps(_properties(schemas, name), ensure_ascii=False)
+        arguments = _only_text(schemas, name) or json.dumps(properties_of(schemas, name), ensure_ascii=False)
         lines.append(f"<{name}>{arguments}</{name}> {schema.get('description') or ''}".rstrip())
-    return [{"role": "system", "content": "\n".join(lines)}, *written]
+    return [system | {"role": "system", "content": "\n".join(lines)}, *written]
 
 
 def read_markup(text: str, schemas: Sequence[Schema]) -> tuple[str, list[Call]]:
@@ -111,7 +116,7 @@ class CallSyntax:
         done = 0
         for head, end in zip(heads, [*(one.start() for one in heads[1:]), len(text)], strict=True):
             if self.argument:
-                kinds = _properties(schemas, head[1])
+                kinds = properties_of(schemas, head[1])
                 found = re.findall(self.argument, text[head.end(1) : end + 4], re.DOTALL)
                 calls.append(Call(head[1], {key: _typed("".join(value), kinds.get(key, {})) for key, *value in found}))
             elif head.start(1) >= done:  # else it lies within the arguments of the last call

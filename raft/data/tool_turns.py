@@ -4,13 +4,28 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, Protocol
 
 from raft.core.errors import UserError
+from raft.core.versions import Since
+from raft.data.call_reading import before_calls, read_calls
 from raft.data.dialogues import Message, assistant, user
+from raft.data.sampled_text import parsed_by_library, without_special
+from raft.data.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, without_header
 from raft.data.tokenizing import TextEncoder
-from raft.data.tool_calls import Call, schemas_of, split_calls, uses_tools, with_calls, with_tools
+from raft.data.tool_calls import (
+    UNREADABLE,
+    Call,
+    Schema,
+    calls_in,
+    schemas_of,
+    split_calls,
+    uses_tools,
+    with_calls,
+    with_tools,
+)
 from raft.data.tool_syntax import KEYS, NAME, PROBED, CallSyntax, common_end, common_start, learn_syntax, read_markup
 from raft.data.turns import END_OF_THOUGHTS, PROBE, answer_text, lead_of
 
@@ -79,12 +94,60 @@ class ToolTurns:
             lead = lead_of(lambda answer: self._render([*messages, {"role": "assistant", **answer}]), prompt)
             text = lead.removesuffix(plain[start:].rpartition(PROBE)[0]) + whole[start:]
         end, text = template.end.strip(), text.rstrip()
-        if end in text:
+        after_end = text.rpartition(end)[2] if end and Since.OWN_THOUGHTS.applies() else ""
+        if end in text and not any(call.name in after_end for call in split_calls(content)[1]):  # else it ends thoughts
             return text[: text.rindex(end)] + end
         return text if template.has_end and text.endswith(tuple(template.texts.control_tokens)) else text + end
 
-    def read(self, messages: Sequence[Message], tokens: Sequence[int]) -> tuple[str, list[Call]]:
-        """Split the tokens of a sampled turn into its text and its calls; a call within thoughts is only text."""
+    def read(self, messages: Sequence[Message], tokens: Sequence[int], tail: str | None = "") -> tuple[str, list[Call]]:
+        """Split the tokens of a sampled turn into its text and its calls; a call within thoughts is only text.
+
+        Args:
+            tail: the end of the turn's prompt, which may have opened the thoughts.
+        """
+        if not Since.ONE_READING.applies():
+            return self._read_own_syntax(messages, tokens)
+        tokenizer, schemas = self.template.tokenizer, schemas_of(messages)
+        raw = tokenizer.decode([*tokens])
+        split = split_thoughts(open_thoughts(tail) + raw)
+        split = split and before_calls(split, schemas)
+        rest = raw if split is None else split.rest or ""
+        said, calls = self._calls(rest, schemas) if schemas else (rest, [])
+        with suppress(ValueError, RecursionError):
+            parsed = parsed_by_library(tokenizer, raw, tail, schemas) if schemas and rest else {}
+            if (known := calls_in(parsed.get("tool_calls") or [])) and len(known) >= len(calls):
+                said, calls = str(parsed.get("content") or ""), known
+        thoughts = (
+            THINK + without_special(tokenizer, split.thoughts) + THOUGHT if split and split.thoughts.strip() else ""
+        )
+        said = without_special(tokenizer, without_header(said))
+        for token in self.template.texts.control_tokens:
+            said = said.replace(token, "")
+        return (thoughts + said).strip(), calls
+
+    def _calls(self, text: str, schemas: Sequence[Schema]) -> tuple[str, list[Call]]:
+        if self.syntax:
+            return read_calls(text, schemas, self.syntax)
+        plain = without_special(self.template.tokenizer, without_header(text))
+        said, calls = read_markup(plain, schemas)
+        if not calls:
+            said, calls = read_calls(text, schemas, None)
+        if opened := re.search("|".join(f"<{re.escape(schema['name'])}>" for schema in schemas), said):
+            broken = Call(UNREADABLE, without_special(self.template.tokenizer, said[opened.start() :]))
+            return said[: opened.start()], [*calls, broken]
+        return said, calls
+
+    @cached_property
+    def writes_several(self) -> bool:
+        """Whether the template writes every call of a turn; gpt-oss's writes the first."""
+        asked, calls = with_tools([user("Hi")], [PROBED]), [Call(NAME, {KEYS[0]: text}) for text in (PROBE, SPOT)]
+        try:
+            return not self.syntax or SPOT in self._render([*asked, assistant(with_calls("", calls))])
+        except UserError:  # rows with several are rejected, which says so
+            return True
+
+    def _read_own_syntax(self, messages: Sequence[Message], tokens: Sequence[int]) -> tuple[str, list[Call]]:
+        """Read a turn as runs of format 3 do: only in the form that the template writes."""
         tokenizer, schemas = self.template.tokenizer, schemas_of(messages)
         text = tokenizer.decode([*tokens]) if self.syntax else answer_text(tokenizer, tokens)
         start = closed.end() if (closed := END_OF_THOUGHTS.search(text)) else 0

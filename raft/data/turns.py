@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache, partial
@@ -13,7 +14,10 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.core.versions import Since
 from raft.data.clock import seen_by_templates
-from raft.data.tool_calls import schemas_of, structured, uses_tools
+from raft.data.template_settings import KEY, settings_of, warn_of_unused, with_defaults
+from raft.data.thoughts import REASONING_KEYS
+from raft.data.tool_calls import Call, schemas_of, structured, uses_tools, with_calls, with_tools
+from raft.data.tool_syntax import KEYS, NAME, PROBED
 
 PROBE = "Xylophone"
 """Text that no template contains."""
@@ -36,6 +40,10 @@ def apply_template(
         tools = [{"type": "function", "function": schema} for schema in schemas_of(messages)]
         turns, options = structured(messages), {"tools": tools or None}
     render = partial(tokenizer.apply_chat_template, turns, tokenize=False, add_generation_prompt=add_generation_prompt)
+    if settings := settings_of(messages):
+        template = tokenizer.get_chat_template(tools=options.get("tools"))
+        warn_of_unused(settings, template, f"column {KEY}")
+        render = partial(render, chat_template=with_defaults(template, settings))
     with seen_by_templates(time):
         try:
             return render(**options)
@@ -47,7 +55,8 @@ def end_tokens(tokenizer: Any, model: Any = None, stop: Sequence[str] = ()) -> l
     """Return the IDs of the tokens that end a response, the tokenizer's EOS first.
 
     Chat models often end a turn with another token than EOS: Gemma with <end_of_turn>, Phi-3 with <|end|>. The special
-    token that the chat template writes after an answer is included, as are those in ``generation_config.json``.
+    token that the chat template writes after an answer is included, unless it also ends thoughts. So are the one after
+    calls, and those in ``generation_config.json``.
 
     Args:
         tokenizer: with an EOS token.
@@ -58,7 +67,45 @@ def end_tokens(tokenizer: Any, model: Any = None, stop: Sequence[str] = ()) -> l
     configured = configured if isinstance(configured, list | tuple) else [configured]
     stops = [tokenizer.convert_tokens_to_ids(text) for text in stop if text in tokenizer.all_special_tokens]
     ends = [tokenizer.eos_token_id, turn_end(tokenizer), *configured, *stops]
+    if Since.ONE_READING.applies():
+        template = str(getattr(tokenizer, "chat_template", None) or "")
+        ends[1] = None if _closes_parts(tokenizer, template) else ends[1]
+        ends.append(_call_end(tokenizer, template))
     return list(dict.fromkeys(token for token in ends if token is not None))
+
+
+@lru_cache(maxsize=4)
+def _closes_parts(tokenizer: Any, template: str) -> bool:
+    """Whether the token after an answer also stands within a turn: after its thoughts, or before its calls."""
+    if (end := turn_end(tokenizer)) is None:
+        return False
+    asked = [{"role": "user", "content": "Hi"}]
+    thinking = {"role": "assistant", "content": PROBE} | dict.fromkeys(REASONING_KEYS, "Hm")
+    calling = {"role": "assistant", "content": with_calls("", [Call(NAME, {KEYS[0]: PROBE})])}
+    for messages, answer in ((asked, thinking), (with_tools(asked, [PROBED]), calling)):
+        with suppress(Exception):  # templates raise anything for what they do not support
+            prompt = apply_template(tokenizer, messages, add_generation_prompt=True)
+            before = apply_template(tokenizer, [*messages, answer]).rpartition(PROBE)[0]
+            if before.startswith(prompt) and tokenizer.decode([end]) in before.removeprefix(prompt):
+                return True
+    return False
+
+
+@lru_cache(maxsize=4)
+def _call_end(tokenizer: Any, template: str) -> int | None:
+    """Return the special token that ends a turn with calls, such as gpt-oss's <|call|>; not one that ends each call."""
+    if "tool_calls" not in template:
+        return None
+    asked, call = with_tools([{"role": "user", "content": "Hi"}], [PROBED]), Call(NAME, {KEYS[0]: PROBE})
+    endings = []
+    for count in (1, 2):
+        with suppress(Exception):  # templates raise anything for what they do not support
+            text = apply_template(tokenizer, [*asked, {"role": "assistant", "content": with_calls("", [call] * count)}])
+            endings.append(tokenizer(text.partition(PROBE)[2].rstrip(), add_special_tokens=False).input_ids)
+    last = endings[0][-1] if endings and 0 < len(endings[0]) < 40 else None  # a longer text is a reminder
+    is_special = last in (added := tokenizer.added_tokens_decoder) and added[last].special
+    is_after_end = turn_end(tokenizer) in endings[0] if endings else True
+    return last if is_special and not is_after_end and endings[-1].count(last) == 1 else None
 
 
 def stop_strings(tokenizer: Any) -> tuple[str, ...]:

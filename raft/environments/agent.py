@@ -2,34 +2,50 @@
 
 from __future__ import annotations
 
+import re
 import threading
+import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, wait
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.data.dialogues import Message
+from raft.core.terminal import visible, warn_once
+from raft.core.workers import Worker, completed, needs_main_thread, run_here
+from raft.data.dialogues import OWN_PROMPT, Message
 from raft.data.rows import Row
-from raft.data.tool_calls import Call, structured, with_tools
+from raft.data.tool_calls import UNREADABLE, Call, structured, with_tools
 from raft.environments.config import ENVIRONMENT_REWARD, ActingConfig, Tools, methods_of, schemas_for
 from raft.rewards.function import FunctionSource
-from raft.rewards.registered import call_own_code, completed, describe, load_function
+from raft.rewards.registered import call_own_code, describe, load_function
 from raft.rewards.rewards import NamedSource, Rewards
-from raft.rewards.source import Candidate, of_environment
+from raft.rewards.source import MIN_FAILED, Candidate, of_environment
 from raft.rollout.prompts import Prompt
-from raft.rollout.samples import Turn
+from raft.rollout.samples import Sample, Turn
 
 MAX_RESULT = 100_000  # characters
+CALLS_AT_ONCE = 64
+ERROR = "Error: "
+_OF_THE_MODEL = re.compile(ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeError \(.*argument)")
 
 
 @dataclass
 class Session:
-    """The tools of one episode, with its own instance of the environment."""
+    """The tools of one episode, with its own instance of the environment, and the thread that serves it."""
 
     tools: Tools
+    worker: Worker | None  # None: the main thread
     environment: Any = None
     num_failed_calls: int = 0
+
+    def close(self) -> None:
+        """End the thread."""
+        if self.worker:
+            self.worker.close()
 
 
 class Agent:
@@ -50,6 +66,7 @@ class Agent:
         self.schemas = {
             name: schemas_for(self.functions | methods_of(one)) for name, one in (examples or {"": None}).items()
         }
+        self.in_main_thread = False  # once the user's code has failed in another one
         self.scorers: dict[str, Callable[[Sequence[Candidate], list[Any]], list[Any]]] = {}
 
     def _kind(self, columns: Mapping[str, Any]) -> str:
@@ -65,26 +82,65 @@ class Agent:
 
     def start(self, prompt: Prompt) -> tuple[Session, str]:
         """Create the environment of an episode; also return the text of its ``reset``."""
+        session = Session(self.functions, None if self.in_main_thread else Worker())
         if not self.factories:
-            return Session(self.functions), ""
-        environment = call_own_code("--environment", self.factories[self._kind(prompt.extra)])
-        row = deepcopy(prompt.extra) | {"prompt": structured(prompt.messages)}
-        text = call_own_code("--environment", environment.reset, **row)
-        return Session(self.functions | methods_of(environment), environment), str(text or "")
+            return session, ""
+        make, row = self.factories[self._kind(prompt.extra)], deepcopy(prompt.extra)
+        row["prompt"] = structured(
+            [one | {"content": one["content"].replace(OWN_PROMPT, "")} for one in prompt.messages]
+        )
 
-    def results(self, session: Session, calls: Sequence[Call]) -> list[Turn]:
-        """Run the calls of a turn in their order."""
-        return [Turn(self._result(session, call), role="tool") for call in calls]
+        def begin() -> Any:
+            session.environment = call_own_code("--environment", make)
+            return call_own_code("--environment", session.environment.reset, **row)
 
-    def replies(self, messages: Sequence[Message], columns: Mapping[str, Any]) -> list[Turn]:
-        """Ask for the user's reply to an answer; nothing ends the episode."""
-        text = call_own_code("--reply", self.reply, structured(messages), **deepcopy(columns)) if self.reply else None
-        return [] if text is None else [Turn(str(text), role="user")]
+        text = self._run(session, begin)
+        if (
+            session.worker
+            and self.scorers
+            and any(map(_is_connection, getattr(session.environment, "__dict__", {}).values()))
+        ):
+            self._use_main_thread(session, "reward functions read its SQLite connection")
+            text = begin()
+        if not text and prompt.messages[-1]["content"] == OWN_PROMPT:
+            raise UserError(
+                "--environment: reset returned no text, expected the prompt. Return it, or pass --dataset_path."
+            )
+        session.tools = self.functions | methods_of(session.environment)
+        return session, str(text or "")
+
+    def results(self, turns: Sequence[tuple[Session, Sequence[Call]]]) -> list[list[Turn]]:
+        """Run the calls of several episodes side by side, and those of one turn in their order."""
+        results: list[list[Turn]] = [[] for _ in turns]
+        for number in range(max((len(calls) for _, calls in turns), default=0)):
+            waiting = [(i, session, calls[number]) for i, (session, calls) in enumerate(turns) if number < len(calls)]
+            for at in range(0, len(waiting), CALLS_AT_ONCE):
+                jobs = [(i, one, partial(self._call, one, call)) for i, one, call in waiting[at : at + CALLS_AT_ONCE]]
+                futures = [_submit(session, job) for _, session, job in jobs]
+                deadline = time.monotonic() + self.config.tool_timeout
+                for (i, session, job), future in zip(jobs, futures, strict=True):
+                    results[i].append(Turn(self._result(session, job, future, deadline), role="tool"))
+        return results
+
+    def replies(self, turns: Sequence[tuple[Session, Sequence[Message], Mapping[str, Any]]]) -> list[list[Turn]]:
+        """Ask for the user's replies to the answers of several episodes; nothing ends an episode."""
+        if not self.reply:
+            return [[] for _ in turns]
+        ask, texts = partial(call_own_code, "--reply", self.reply), []
+        for at in range(0, len(turns), CALLS_AT_ONCE):
+            jobs = [
+                (one, partial(ask, structured(said), **deepcopy(row)))
+                for one, said, row in turns[at : at + CALLS_AT_ONCE]
+            ]
+            futures = [_submit(*job) for job in jobs]
+            texts += [self._outcome(*job, future).result() for job, future in zip(jobs, futures, strict=True)]
+        return [[] if text is None else [Turn(str(text), role="user")] for text in texts]
 
     def reward(self, session: Session) -> float | None:
         """Ask the environment for its reward; one without ``get_reward`` gives 0 if others have it."""
-        ask = getattr(session.environment, "get_reward", lambda: 0.0 if self.has_reward else None)
-        reward = call_own_code("--environment", ask)
+        if not hasattr(session.environment, "get_reward"):
+            return 0.0 if self.has_reward else None
+        reward = self._run(session, partial(call_own_code, "--environment", session.environment.get_reward))
         return None if reward is None else float(reward)
 
     def connect(self, rewards: Rewards, *others: Rewards) -> Rewards:
@@ -98,25 +154,69 @@ class Agent:
         own = FunctionSource(of_environment, flag="--environment", batch_size=1024)
         return Rewards([*rewards.sources, NamedSource("environment", own, flag=own.flag)], rewards.combination)
 
-    def _result(self, session: Session, call: Call) -> str:
-        outcomes = [(True, f"Error: no result within {self.config.tool_timeout:g} seconds")]
+    def _run(self, session: Session, job: Callable[[], Any]) -> Any:
+        return self._outcome(session, job, _submit(session, job)).result()
 
-        def run() -> None:
-            try:
-                if call.name not in session.tools:
-                    raise LookupError(f"no tool {call.name}; available: {', '.join(session.tools)}")
-                if not isinstance(call.arguments, dict):
-                    raise TypeError("the arguments are not a JSON object")
-                outcomes.append((False, str(completed(session.tools[call.name](**deepcopy(call.arguments))))))
-            except (Exception, SystemExit) as error:
-                outcomes.append((True, f"Error: {describe(error)}"))
+    def _outcome(self, session: Session, job: Callable[[], Any], future: Future[Any]) -> Future[Any]:
+        """Wait for a job, and repeat it in the main thread if it failed because it needs that."""
+        if (
+            not needs_main_thread(error := future.exception())
+            or threading.current_thread() is not threading.main_thread()
+        ):
+            return future
+        self._use_main_thread(
+            session, "it uses signal" if "main thread" in str(error) else "it shares an SQLite connection"
+        )
+        return run_here(job)
 
-        thread = threading.Thread(target=run, daemon=True)  # a call that never returns must not hold up the exit
-        thread.start()
-        thread.join(self.config.tool_timeout)
-        has_failed, text = outcomes[-1]
-        session.num_failed_calls += has_failed
+    def _use_main_thread(self, session: Session, why: str) -> None:
+        warn_once(f"your code for tools runs in the main thread, one call at a time and without --tool_timeout: {why}")
+        session.close()
+        session.worker, self.in_main_thread = None, True
+
+    def _call(self, session: Session, call: Call) -> str:
+        if call.name == UNREADABLE:
+            raise InvalidCall("SyntaxError (the call cannot be read)")
+        if call.name not in session.tools:
+            raise InvalidCall(f"LookupError (no tool {call.name}; available: {', '.join(session.tools)})")
+        if not isinstance(call.arguments, dict):
+            raise InvalidCall("TypeError (the arguments are not a JSON object)")
+        return str(completed(session.tools[call.name](**deepcopy(call.arguments)), self.config.tool_timeout + 1))
+
+    def _result(self, session: Session, job: Callable[[], str], future: Future[str], deadline: float) -> str:
+        """Return the text of a call's result; an error is one, too."""
+        error: BaseException | None = None
+        if not wait([future], max(0.0, deadline - time.monotonic())).done:
+            session.close()  # Python cannot stop the thread, so the episode gets another one
+            error = InvalidCall(f"no result within {self.config.tool_timeout:g} seconds")
+        else:
+            error = (future := self._outcome(session, job, future)).exception()
+        session.num_failed_calls += error is not None
+        text = f"{ERROR}{error if isinstance(error, InvalidCall) else describe(error)}" if error else future.result()
         return text[:MAX_RESULT].encode(errors="replace").decode()
+
+
+class InvalidCall(Exception):
+    """A call that no tool has answered; its text goes back to the model."""
+
+
+def _submit(session: Session, job: Callable[[], Any]) -> Future[Any]:
+    return session.worker.submit(job) if session.worker else run_here(job)
+
+
+def _is_connection(value: object) -> bool:
+    return type(value).__module__ == "sqlite3"
+
+
+def check_calls(samples: Sequence[Sample]) -> None:
+    """Raise UserError if nearly all calls failed with the same error, and not through the model's own mistakes."""
+    results = [turn.content for sample in samples for turn in sample.turns if turn.role == "tool"]
+    errors = Counter(text for text in results if text.startswith(ERROR) and not _OF_THE_MODEL.match(text))
+    for text, count in errors.most_common(1):
+        if count >= max(MIN_FAILED, 0.9 * len(results)) and any(
+            one.episode and one.episode.num_failed_calls for one in samples
+        ):
+            raise UserError(f"{count} of {len(results)} tool calls failed alike: {visible(text[:300])}. Mend the tool.")
 
 
 def load_agent(config: ActingConfig) -> Agent | None:

@@ -10,9 +10,12 @@ from typing import Any
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
+from raft.core.versions import Since
+from raft.data.reading import ForEnvironments, ReadingConfig
 from raft.rewards.registered import describe, load_function, load_module
 
 Tools = dict[str, Callable[..., Any]]
+OWN_PROMPTS = "raft:episodes"  # placeholders, for an environment without a data set
 ENVIRONMENT_REWARD = "environment=raft.rewards.source:of_environment"
 
 
@@ -52,6 +55,10 @@ class ActingConfig:
         """Whether a sample is an episode."""
         return bool(self.tools or self.environment or self.reply)
 
+    def reading(self, flags: ReadingConfig) -> ReadingConfig:
+        """Return the settings to read prompts with: an environment takes rows without one."""
+        return ForEnvironments(**vars(flags)) if self.environment and Since.ENVIRONMENTS_OF_TRL.applies() else flags
+
     def functions(self) -> Tools:
         """Load the tools of ``--tools``, by name."""
         found: list[Any] = []
@@ -78,7 +85,10 @@ class ActingConfig:
 def methods_of(environment: object) -> Tools:
     """Return the tools of an environment, by name."""
     names = (name for name, _ in inspect.getmembers(type(environment), inspect.isroutine) if not name.startswith("_"))
-    return {name: getattr(environment, name) for name in names if name not in ("reset", "get_reward")}
+    methods = {name: getattr(environment, name) for name in names if name not in ("reset", "get_reward")}
+    return {
+        name: one for name, one in methods.items() if inspect.ismethod(one) or not Since.ENVIRONMENTS_OF_TRL.applies()
+    }
 
 
 def schemas_for(tools: Mapping[str, Callable[..., Any]]) -> list[dict[str, Any]]:

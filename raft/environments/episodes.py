@@ -7,15 +7,16 @@ share a batch in each round. One rank plays a chunk, which is a unit of the jour
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.data.dialogues import Message
+from raft.data.call_reading import before_calls, read_calls
+from raft.data.dialogues import PREFILL, Message
 from raft.data.templates import ConversationTemplate
-from raft.data.tool_calls import schemas_of, split_calls
+from raft.data.thoughts import split_thoughts
+from raft.data.tool_calls import Call, Schema, schemas_of, split_calls
 from raft.environments.agent import Agent, Session
 from raft.rollout.model_sampler import ModelSampler
 from raft.rollout.prompts import Prompt
@@ -25,7 +26,7 @@ from raft.rollout.samples import POLICY, Episode, Sample, Turn, turns_as_json, t
 from raft.rollout.sampling import SamplingParams
 from raft.runs.provenance import digest
 
-EPISODES_AT_ONCE = 64  # whose calls run side by side
+EPISODES_AT_ONCE = 64  # in a chunk of a sampler of texts
 RESET_TOKENS = 1024  # that the text of reset may add to the longest prompt, if no flag sets a limit
 
 
@@ -58,7 +59,10 @@ class Playing:
         """Return the conversation so far as the prompt of the next turn."""
         prompt = self.prompt
         messages = (*(prompt.guided or prompt.messages), *(turn.as_message() for turn in self.turns))
-        return replace(prompt, messages=messages, tokens=[*prompt.context, *self.tokens], guided=(), guided_tokens=None)
+        tail = (prompt.tail or "").removesuffix(prompt.messages[-1].get(PREFILL, "") if self.turns else "")
+        return replace(
+            prompt, messages=messages, tokens=[*prompt.context, *self.tokens], tail=tail, guided=(), guided_tokens=None
+        )
 
     def extend(self, tokens: Sequence[int], *, is_own: bool) -> None:
         """Append tokens of the model, or of what answers it."""
@@ -70,7 +74,10 @@ class Playing:
         answer = next((turn.content for turn in reversed(self.turns) if turn.role == "assistant"), "")
         episode = Episode(tuple(self.turns), self.mask, self.session.num_failed_calls, reward)
         source = self.last.source if self.last else POLICY
-        return Sample(0, 0, self.prompt, answer, self.tokens, self.finish_reason, source=source, episode=episode)
+        whole = self.last.as_sampled if self.last and self.last.response == answer else None
+        return Sample(
+            0, 0, self.prompt, answer, self.tokens, self.finish_reason, source=source, episode=episode, as_sampled=whole
+        )
 
 
 class _LaterTurn(SamplingParams):
@@ -156,8 +163,7 @@ class Episodes:
             answers = self.sampler.sample([one.as_prompt() for one in running], 1, later if turn else params, draw)
             first = {answer.prompt_index: answer for answer in reversed(answers)}
             running = [self._take(one, first[i]) for i, one in enumerate(running) if i in first]
-            with ThreadPoolExecutor(EPISODES_AT_ONCE) as pool:
-                answered = [*zip(running, pool.map(self._respond, running), strict=True)]
+            answered = zip(running, self._respond(running), strict=True)
             running = [one for one, new in answered if new and self._continue(one, new, turn == max_turns - 1)]
             if not running:
                 break
@@ -166,20 +172,25 @@ class Episodes:
     def _take(self, episode: Playing, answer: Sample) -> Playing:
         """Add a turn of the sampler; the calls of one that was cut off are not run."""
         if self.template:
-            said, calls = self.template.tool_turns.read(episode.prompt.messages, answer.response_tokens)
+            said, calls = self.template.tool_turns.read(
+                episode.prompt.messages, answer.response_tokens, answer.prompt.tail
+            )
         else:
-            said, calls = split_calls(answer.response) if schemas_of(episode.prompt.messages) else ("", [])
+            said, calls = _calls_in_text(answer.response, schemas_of(episode.prompt.messages))
         has_calls = calls and answer.finish_reason != "length"
         episode.turns.append(Turn(said, tuple(calls)) if has_calls else Turn(answer.response))
         episode.extend(answer.response_tokens, is_own=True)
         episode.last, episode.finish_reason = answer, answer.finish_reason
         return episode
 
-    def _respond(self, episode: Playing) -> list[Turn]:
-        """Run the calls of the last turn, or ask for the user's reply; nothing ends the episode."""
-        if calls := episode.turns[-1].calls:
-            return self.agent.results(episode.session, calls)
-        return [] if episode.finish_reason == "length" else self.agent.replies(episode.messages, episode.prompt.extra)
+    def _respond(self, episodes: Sequence[Playing]) -> list[list[Turn]]:
+        """Run the calls of each episode's last turn, or ask for the user's reply; nothing ends an episode."""
+        results = self.agent.results([(one.session, one.turns[-1].calls) for one in episodes])
+        asking = [i for i, one in enumerate(episodes) if not results[i] and one.finish_reason != "length"]
+        turns = [(episodes[i].session, episodes[i].messages, episodes[i].prompt.extra) for i in asking]
+        for i, replies in zip(asking, self.agent.replies(turns), strict=True):
+            results[i] = replies
+        return results
 
     def _continue(self, episode: Playing, replies: Sequence[Turn], is_last: bool) -> bool:
         """Append the replies; return whether the limits leave room for another turn."""
@@ -199,11 +210,23 @@ class Episodes:
         samples = [one.as_sample(self.agent.reward(one.session)) for one in played]
         candidates, environments = [one.as_candidate() for one in samples], [one.session.environment for one in played]
         scores = {flag: score(candidates, environments) for flag, score in self.agent.scorers.items() if played}
+        for one in episodes:
+            one.session.close()
         records = (
             _as_record(sample, {flag: its[i] for flag, its in scores.items()}, with_prompt=bool(self.agent.factories))
             for i, sample in enumerate(samples)
         )
         return [next(records) if one.turns else None for one in episodes]
+
+
+def _calls_in_text(text: str, schemas: Sequence[Schema]) -> tuple[str, list[Call]]:
+    """Read the calls after the thoughts of a text: a server without a parser leaves them in the model's own form."""
+    split = split_thoughts(text)
+    split = split and before_calls(split, schemas)
+    rest = text if split is None else split.rest or ""
+    said, calls = split_calls(rest)
+    said, calls = (said, calls) if calls else read_calls(rest, schemas, None)
+    return (text[: len(text) - len(rest)] + said).strip(), calls if schemas else []
 
 
 def _as_record(sample: Sample, scores: dict[str, Any], *, with_prompt: bool) -> list[Any]:
@@ -216,6 +239,7 @@ def _as_record(sample: Sample, scores: dict[str, Any], *, with_prompt: bool) -> 
     record |= {"reward": episode.reward, "scores": scores} | (
         {} if sample.source == POLICY else {"source": sample.source}
     )
+    record |= {} if sample.as_sampled is None else {"as_sampled": sample.as_sampled}
     return [sample.response_tokens, sample.finish_reason, record]
 
 
@@ -227,7 +251,5 @@ def _from_record(value: Sequence[Any], sample_id: int, prompt_index: int, prompt
     episode = Episode(
         turns_from_json(record["turns"]), record["mask"], record["failed"], record["reward"], record["scores"]
     )
-    source = record.get("source", POLICY)
-    return Sample(
-        sample_id, prompt_index, prompt, record["answer"], tokens, finish_reason, source=source, episode=episode
-    )
+    further = {"source": record.get("source", POLICY), "episode": episode, "as_sampled": record.get("as_sampled")}
+    return Sample(sample_id, prompt_index, prompt, record["answer"], tokens, finish_reason, **further)

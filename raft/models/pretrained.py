@@ -17,6 +17,7 @@ from raft.core.errors import UserError, reason_of
 from raft.core.folders import entries
 from raft.core.resources import named
 from raft.core.versions import Since
+from raft.data.template_settings import set_defaults
 from raft.models import tokenizer_files
 
 if TYPE_CHECKING:
@@ -74,6 +75,8 @@ def load_tokenizer(
         tokenizer_files.verify(tokenizer, name, flag, generates=needs_eos)
     if needs_eos and config.template == "auto":
         tokenizer_files.notice_lost_template(tokenizer, name)
+    if config.chat_template_kwargs:
+        set_defaults(tokenizer, config.chat_template_kwargs, warns=needs_eos)
     if tokenizer.eos_token_id is None and needs_eos:
         raise UserError(f"{flag}: the tokenizer of {config.model_name_or_path} has no EOS token, which ends responses.")
     if tokenizer.pad_token_id in (None, tokenizer.eos_token_id):

@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from raft.core.config import require
-from raft.data.dialogues import Message
+from raft.core.versions import Since
+from raft.data.dialogues import PREFILL, Message
 from raft.data.templates import ConversationTemplate
+from raft.data.thoughts import THINK, THOUGHT, open_thoughts, with_thoughts
 from raft.environments.agent import Agent
 from raft.environments.episodes import Episodes, acting
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -41,6 +43,8 @@ class Candidates:
         draw = replace(draw, attempt=self.name) if is_acting else draw  # a column may have had no episode before it
         for sample in self.sampler.sample(asked, self.k, params, draw):
             prompt = sample.prompt.encoded(self.template) if sample.episode else prompts[sample.prompt_index]
+            if Since.ONE_READING.applies():
+                sample = _self_contained(sample, prompt)
             tokens, mask = encode_turns(prompt.messages, sample.turns, self.template)
             limit = params.max_tokens
             episode = sample.episode and replace(sample.episode, loss_mask=mask[:limit])
@@ -48,6 +52,22 @@ class Candidates:
             own = replace(sample, prompt=prompt, response_tokens=tokens[:limit], episode=episode, logprobs=None)
             samples.append(replace(own, finish_reason=reason, source=self.name))
         return samples
+
+
+def _self_contained(sample: Sample, prompt: Prompt) -> Sample:
+    """Make a response read the same after the policy's ``prompt``, whichever of the two prompts opens thoughts."""
+    reading = sample.reading
+    if not (open_thoughts(sample.prompt.tail) or open_thoughts(prompt.tail)) or PREFILL in prompt.messages[-1]:
+        return sample
+    whole = (
+        with_thoughts(reading.thoughts, reading.answer or "")
+        if reading.thoughts
+        else f"{THINK}{THOUGHT}{sample.response}"
+    )
+    response = (
+        whole if open_thoughts(sample.prompt.tail) and reading.thoughts and not sample.episode else sample.response
+    )
+    return replace(sample, response=response, as_sampled=whole)
 
 
 def encode_turns(

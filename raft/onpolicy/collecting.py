@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from raft.core.errors import UserError
+from raft.core.versions import Since
 from raft.engine.engine import Engine
+from raft.environments.agent import check_calls
 from raft.onpolicy.phases import Phase
 from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
@@ -16,6 +19,7 @@ from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samplers import Draw, Sampler
 from raft.rollout.samples import Sample
+from raft.runs.journal import discard_units
 
 
 @dataclass
@@ -57,7 +61,14 @@ class Collector:
         draw = Draw(config.run.seed, "sampling", iteration, first_id, attempt=str(iteration))
         k, params = config.raft.samples_per_prompt, config.sampling.for_training()
         with self.progress.timed("sampling"):
-            return renumbered(self.sampler.sample([*prompts.values()], k, params, draw), [*prompts])
+            samples = renumbered(self.sampler.sample([*prompts.values()], k, params, draw), [*prompts])
+        try:
+            if Since.ENVIRONMENTS_OF_TRL.applies():
+                check_calls(samples)
+        except UserError:
+            discard_units(draw.name)  # a resumed run plays these episodes again
+            raise
+        return samples
 
     def take_candidates(self, phase: Phase, own: Sequence[Sample]) -> list[Sample]:
         """Get and score the responses of other samplers to the prompts of the policy's samples."""

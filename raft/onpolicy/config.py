@@ -19,7 +19,7 @@ from raft.core.config import (
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
-from raft.environments.config import ENVIRONMENT_REWARD, ActingConfig
+from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS, ActingConfig
 from raft.onpolicy.algorithm_config import (
     LEARNING_RATE,
     AlgorithmConfig,
@@ -354,12 +354,14 @@ class OnPolicyConfig(HasInputs):
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
         """Defaults that depend on other flags: the held-out prompts are of the same kind as those for training."""
         is_own = given.get("environment") and not given.get("reward_model_or_path")
-        held_out = {"eval_dataset_path": held_out_of(given["dataset_path"])} if given.get("dataset_path") else {}
-        return held_out | ({"reward": [ENVIRONMENT_REWARD]} if is_own else {})
+        data: dict[str, Any] = {"dataset_path": OWN_PROMPTS} if given.get("environment") else {}
+        if path := given.get("dataset_path") or data.get("dataset_path"):
+            data["eval_dataset_path"] = held_out_of(path)
+        return data | ({"reward": [ENVIRONMENT_REWARD]} if is_own else {})
 
     default_run: ClassVar[str] = "raft:default"
     """Settings of a run without ``replaces_default_run``."""
-    replaces_default_run: ClassVar[tuple[str, ...]] = ("dataset_path", "reward_model_or_path", "reward")
+    replaces_default_run: ClassVar[tuple[str, ...]] = ("dataset_path", "reward_model_or_path", "reward", "environment")
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:

@@ -9,6 +9,7 @@ from raft.core import distributed
 from raft.core.errors import UserError, nearest
 from raft.core.resources import named
 from raft.data.batching import Batching
+from raft.data.dialogues import OWN_PROMPT
 from raft.data.encoding import TokenRow, encode_rows, refuse_unknown_ids
 from raft.data.loading import listed, load_rows, load_split
 from raft.data.rows import Row
@@ -33,7 +34,9 @@ def load_prompts(
 ) -> tuple[list[Prompt], list[Prompt]]:
     """Load training and held-out prompts, and print how many were dropped."""
     held_out = config.held_out
-    data = load_split(config.raft.dataset_path, held_out, kinds={"prompt"}, reading=config.reading)
+    data = load_split(
+        config.raft.dataset_path, held_out, kinds={"prompt"}, reading=config.acting.reading(config.reading)
+    )
     for rows in (data.rows, data.held_out):
         rows[:] = with_schemas(rows, agent)
     limit, system = config.sampling.prompt_max_length, config.sampling.system
@@ -62,7 +65,7 @@ def load_prompts(
             print(f"{count} prompts: {remark}")
         if data.skipped.left_out:
             print(f"skipped: {listed(data.skipped.left_out)}")
-        seen = {hash(tuple(prompt.tokens)) for prompt in prompts}
+        seen = {hash(tuple(prompt.tokens)) for prompt in prompts if prompt.messages[-1]["content"] != OWN_PROMPT}
         if shared := sum(hash(tuple(prompt.tokens)) in seen for prompt in held_out_prompts):
             print(f"warning: {shared} of {total} held-out prompts also occur in the training prompts")
     return prompts, held_out_prompts

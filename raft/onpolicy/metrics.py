@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from raft.data.tool_calls import UNREADABLE
 from raft.functional import ranking
 from raft.functional.diversity import diversity_report
 from raft.functional.statistics import describe_interval, mean_interval
@@ -63,7 +64,9 @@ def episode_metrics(samples: Sequence[Sample], prefix: str = "episodes/") -> dic
         return {}
     roles = [Counter(turn.role for turn in episode.turns) for episode in episodes]
     calls, failed = _mean([count["tool"] for count in roles]), _mean([one.num_failed_calls for one in episodes])
+    unreadable = [sum(call.name == UNREADABLE for turn in one.turns for call in turn.calls) for one in episodes]
     return {
+        **({f"{prefix}unreadable_calls": _mean(unreadable)} if any(unreadable) else {}),
         f"{prefix}turns": _mean([count["assistant"] for count in roles]),
         f"{prefix}calls": calls,
         f"{prefix}failed_calls": failed,
@@ -155,7 +158,13 @@ def _mean(values: Sequence[float]) -> float:
 def _response_metrics(prefix: str, samples: Sequence[Sample]) -> dict[str, float]:
     """Response lengths in tokens, EOS included, and the EOS rate."""
     lengths = [len(sample.response_tokens) for sample in samples]
+    readings = [sample.reading for sample in samples]
+    cut = [
+        one.answer is None and sample.finish_reason == "length" for one, sample in zip(readings, samples, strict=True)
+    ]
+    thinks = any(one.thoughts or one.answer is None for one in readings)
     return {
+        **({f"{prefix}cut_in_thoughts_share": _mean(cut)} if thinks else {}),
         f"{prefix}length_mean": _mean(lengths),
         f"{prefix}length_std": float(np.std(lengths)),
         f"{prefix}eos_share": _mean([float(sample.finish_reason == "eos") for sample in samples]),

@@ -138,7 +138,9 @@ def load_reference_texts(config: OnPolicyConfig, template: ConversationTemplate,
     else:
         kinds = {"conversation", "preference", "prompt"}
         with redirect_stderr(StringIO()):  # loading the prompts has printed the notes
-            rows = load_split(config.raft.dataset_path, config.held_out, kinds=kinds, reading=config.reading).held_out
+            rows = load_split(
+                config.raft.dataset_path, config.held_out, kinds=kinds, reading=config.acting.reading(config.reading)
+            ).held_out
     rows = list(_with_response(rows))[: measuring.perplexity_num_texts]
     limit = min(config.sampling.prompt_max_length + config.sampling.output_max_length, context)
     try:

@@ -49,7 +49,7 @@ def accuracy(samples: Sequence[Sample]) -> float:
     def is_right(sample: Sample) -> bool:
         answer = sample.prompt.extra["answer"]
         if re.fullmatch(r"(?s)(.*####)?\s*-?\d[\d,.]*\s*", str(answer)):
-            return correct([sample.response], [answer]) == [1.0]
+            return correct([sample.reading.answer or ""], [answer]) == [1.0]
         return exact(sample.as_candidate()) == 0
 
     return sum(map(is_right, samples)) / len(samples)

@@ -10,6 +10,7 @@ from typing import Any
 from raft.analysis.drift.run import drift_summary
 from raft.analysis.drift.text import summary_lines as drift_lines
 from raft.core.terminal import visible
+from raft.data.tool_calls import UNREADABLE
 from raft.functional.statistics import describe_interval
 from raft.reports.changes import describe_changes, held_out_changes, no_change, paired
 from raft.rollout.samples import Sample, read_samples
@@ -36,6 +37,13 @@ def iteration_text(iteration: int, metrics: Mapping[str, Any]) -> str:
     line += f", {num_discarded} of {num} samples discarded" if num_discarded else ""
     if metrics["ranking/rewards_differ_share"] == 0 and not any(key.startswith("candidates/") for key in metrics):
         line += "\nwarning: every prompt's responses have equal rewards; ranking has no effect"
+    if iteration == 1 and (share := metrics.get("response/cut_in_thoughts_share", 0.0)) > 0.5:
+        line += (
+            f"\nwarning: {share:.0%} of the responses are cut off in their thoughts, and have no answer. Raise "
+            """--output_max_length, or turn thinking off: --chat_template_kwargs '{"enable_thinking": false}'"""
+        )
+    if unreadable := metrics.get("episodes/unreadable_calls"):
+        line += f"\nwarning: {unreadable:.2f} calls per episode cannot be read: see {UNREADABLE} in samples.jsonl"
     if (fraction := metrics.get("train/replay_grad_fraction", 0.0)) > MAX_REPLAY_FRACTION:
         line += f"\nwarning: supervised replay makes up {fraction:.0%} of the gradient norm; lower --replay_coef"
     return line
@@ -158,13 +166,13 @@ def _entry(change: float, before: Sample, after: Sample) -> str:
             f"## {change:+.2f} · {before.prompt.prompt_id}\n",
             quoted(_prompt_text(before)),
             f"\nbefore ({before.reward:.2f})\n",
-            quoted(before.text),
+            quoted(before.shown),
             *(
                 []
                 if after.prompt.messages == before.prompt.messages
                 else ["\nasked after\n", quoted(_prompt_text(after))]
             ),
             f"\nafter ({after.reward:.2f})\n",
-            quoted(after.text) + "\n",
+            quoted(after.shown) + "\n",
         ]
     )

@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.requirements import install_command
+from raft.data.thoughts import names_markup
 from raft.rewards.final_answer import final_choice, final_part, is_sentence, lone_choice, plain_numbers
 from raft.rewards.source import Candidate, NoScore
 
@@ -47,10 +48,11 @@ class Math:
             return NoScore(f"was given no {self.column}", "set column=NAME to the prompts' column with the answer")
         if not isinstance(answer, str | int | float | Decimal):
             return NoScore(f"was given an {self.column} that is not a text or a number", str(answer)[:80])
+        given = candidate.reading.answer or ""
         if threading.current_thread() is threading.main_thread():
-            score = compare_math(str(answer), candidate.response)
+            score = compare_math(str(answer), given)
         else:  # the time limit is a signal, which only a main thread receives
-            score = _worker().submit(compare_math, str(answer), candidate.response).result()
+            score = _worker().submit(compare_math, str(answer), given).result()
         missing = NoScore("found no mathematics in the answer", f"{str(answer)[:80]!r}; rule:exact compares texts")
         return missing if score is None else score
 
@@ -120,11 +122,14 @@ class Exact:
             raise ValueError(f"invalid regular expression {self.pattern!r}: {error}") from error
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
-        answer, response = candidate.extra.get(self.column), candidate.response
+        answer, response = candidate.extra.get(self.column), candidate.reading.answer
         if answer is None:
             return NoScore(f"was given no {self.column}", "set column=NAME to the prompts' column with the answer")
+        if response is None:
+            return -1.0
         if self.pattern:
-            response = (candidate.opening if "<think" in self.pattern else "") + response
+            if names_markup(self.pattern):
+                response = (candidate.opening if "<think" in self.pattern else "") + candidate.response
             matches = list(re.finditer(self.pattern, response))
             response = (matches[-1][min(1, matches[-1].re.groups)] or "") if matches else ""
         answers = [_text(one) for one in (answer if isinstance(answer, list | tuple) else [answer])]
@@ -166,7 +171,7 @@ class Json:
 
     def __call__(self, candidate: Candidate) -> float:
         try:
-            value = json_file.parse(candidate.response, "")
+            value = json_file.parse(candidate.reading.answer or "", "")
             json.dumps(value, allow_nan=False)  # Python also reads NaN and Infinity
         except ValueError:  # UserError is one
             return -1.0

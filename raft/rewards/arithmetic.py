@@ -22,7 +22,9 @@ def correct(responses: Sequence[str], answer: Sequence[Any], **columns: Any) -> 
     """Return 1 if the last number of a response equals the prompt's ``answer``, else 0.
 
     An answer in words, such as "$1,024", also counts by its last number. Without any number in it, the score is None.
+    In a run, only the part of a response after its thoughts counts.
     """
+    responses = columns.get("final_answers") or responses
     return [_correct(response, expected) for response, expected in zip(responses, answer, strict=True)]
 
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import MISSING, dataclass, fields
-from functools import lru_cache
-from typing import Any
+from dataclasses import MISSING, dataclass, fields, replace
+from functools import lru_cache, wraps
+from typing import Any, TypeVar
 
 from raft.core.errors import UserError, nearest
 from raft.core.requirements import install_command
+from raft.data.thoughts import names_markup
 from raft.functional.penalties import copied_share, outside_bounds, overlong_penalty, repeated_share
 from raft.functional.text_features import split_words
 from raft.functional.tokens import tokenize
@@ -24,6 +25,8 @@ Rule = Callable[[Candidate], float | NoScore]
 MIN_PROMPT_PROBABILITY = 0.3  # a prompt whose best language is less likely has no clear one ("OK", a formula)
 MAX_FOREIGN_PROBABILITY = 0.1  # the prompt is not in the response's language if that is less likely
 
+R = TypeVar("R")
+
 
 def _check_share(n: int, limit: float) -> None:
     if n < 1:
@@ -32,9 +35,22 @@ def _check_share(n: int, limit: float) -> None:
         raise ValueError(f"max: got {limit:g}, expected a fraction in [0, 1)")
 
 
+def on_the_answer(judge: Callable[[R, Candidate], float]) -> Callable[[R, Candidate], float]:
+    """Give a rule the answer as the response, without the thoughts; a response without an answer gets -1."""
+
+    @wraps(judge)
+    def judged(rule: R, candidate: Candidate) -> float:
+        answer = candidate.reading.answer
+        if answer == candidate.response.strip():
+            return judge(rule, candidate)
+        return -1.0 if answer is None else judge(rule, replace(candidate, response=answer, prompt_tail=None))
+
+    return judged
+
+
 @dataclass(frozen=True)
 class Regex:
-    """-1 if ``pattern`` matches anywhere."""
+    """-1 if ``pattern`` matches in the answer; a pattern that names a think tag sees the thoughts, too."""
 
     pattern: str
 
@@ -45,6 +61,10 @@ class Regex:
             raise ValueError(f"invalid regular expression {self.pattern!r}: {error}") from error
 
     def __call__(self, candidate: Candidate) -> float:
+        judge = Regex._judge if names_markup(self.pattern) else on_the_answer(Regex._judge)
+        return judge(self, candidate)
+
+    def _judge(self, candidate: Candidate) -> float:
         return -1.0 if candidate.matches(self.pattern) else 0.0
 
 
@@ -54,6 +74,7 @@ class Characters:
 
     characters: str
 
+    @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
         return -1.0 if set(self.characters) & set(candidate.response) else 0.0
 
@@ -68,6 +89,7 @@ class Repetition:
     def __post_init__(self) -> None:
         _check_share(self.n, self.max)
 
+    @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
         fraction = repeated_share(tokenize(candidate.response), self.n)
         return -fraction if fraction > self.max else 0.0
@@ -83,6 +105,7 @@ class Echo:
     def __post_init__(self) -> None:
         _check_share(self.n, self.max)
 
+    @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
         asked = next((turn["content"] for turn in reversed(candidate.messages) if turn["role"] == "user"), "")
         fraction = copied_share(split_words(candidate.response), split_words(asked), self.n)
@@ -110,8 +133,11 @@ class Length:
             if candidate.response_tokens is None:
                 return NoScore("was not given the response's tokens", "use unit=words instead")
             length = len(candidate.response_tokens)
+        elif (answer := candidate.reading.answer) is None:
+            return -1.0
         else:
-            length = len(split_words(candidate.response) if self.unit == "words" else candidate.response)
+            answer = candidate.response if answer == candidate.response.strip() else answer
+            length = len(split_words(answer) if self.unit == "words" else answer)
         return outside_bounds(length, self.min, self.max)
 
 
@@ -153,6 +179,7 @@ class Language:
             raise ValueError(f"confidence: got {self.confidence:g}, expected a number in [0, 1]")
         language_model()  # report a missing package now, not after the first sampling
 
+    @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
         prompt = "\n".join(message["content"] for message in candidate.messages if message["role"] == "user")
         return -1.0 if languages_differ(prompt, candidate.response, self.confidence) else 0.0
@@ -184,6 +211,7 @@ class Refusal:
         """The column, with a hint."""
         return {self.expected: "set as expected=NAME"} if self.expected else {}
 
+    @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
         start = candidate.response[:200].replace("\N{RIGHT SINGLE QUOTATION MARK}", "'")
         expected = candidate.extra.get(self.expected) if self.expected else False

@@ -5,9 +5,9 @@ A function is called with keyword arguments: those that it names or, if it has `
     def reward(prompts, responses, **columns) -> list[float]: ...
 
 `prompts` are lists of messages and `responses` are strings; then there are `finish_reasons`, `prompt_tails`,
-`response_tokens` and every other column of the prompts (None for rows without it). Functions written for TRL work
-unchanged: see ``raft.rewards.trl_arguments``. A function may be async. It returns a number for each response, or None
-for a response that it cannot judge.
+`response_tokens`, `thoughts`, `final_answers` and every other column of the prompts (None for rows without it).
+Functions written for TRL work unchanged: see ``raft.rewards.trl_arguments``. A function may be async. It returns a
+number for each response, or None for a response that it cannot judge.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.registered import describe, one_line
 from raft.rewards.source import MIN_FAILED, Candidate, NoScore
 
+PARTS = ("thoughts", "final_answers")
 REST = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 FAILURES = (Exception, SystemExit, asyncio.CancelledError)
 """Exceptions of a function that do not end the run, including exit and a cancelled task."""
@@ -51,9 +52,9 @@ class FunctionSource:
         except ValueError:
             raise UserError(f"{flag}: cannot inspect the signature (built-in function?); wrap it in a def.") from None
         required = [name for name, one in self.parameters.items() if one.default is one.empty and one.kind not in REST]
-        given = {*available_arguments([]), *trl.SERVICES, "environments"}
+        given = {*available_arguments([]), *trl.SERVICES, *PARTS, "environments"}
         self.needs = {name: "an argument of the function" for name in required if name not in given}
-        self._services = trl.mentioned_services(function)
+        self._services, self._parts = trl.mentioned_services(function), trl.mentioned_services(function, PARTS)
         takes = any(name == "environments" or one.kind is one.VAR_KEYWORD for name, one in self.parameters.items())
         self.reads_environments = takes and bool(trl.mentioned_services(function, ("environments",)))
         self._environments: dict[int, Any] = {}
@@ -171,10 +172,14 @@ class FunctionSource:
     def _arguments(self, batch: Sequence[Candidate], logs: Sequence[trl.Logs]) -> dict[str, Any]:
         available: dict[str, Any] = available_arguments(batch)
         if "prompt_tails" not in self.parameters:  # with them, a function completes its texts itself
-            available["completions"] = [[assistant(candidate.opening + candidate.response)] for candidate in batch]
+            available["completions"] = [[assistant(candidate.opening + candidate.completion)] for candidate in batch]
         for i, candidate in enumerate(batch):
             if candidate.turns:
                 available["completions"][i] = deepcopy([*candidate.turns])
+        for name in self._parts:  # a column of the same name takes its place
+            available.setdefault(
+                name, [(one.reading.thoughts if name == PARTS[0] else one.reading.answer) or "" for one in batch]
+            )
         if self._environments:
             available["environments"] = [self._environments[id(candidate)] for candidate in batch]
         if self._services:
@@ -199,7 +204,7 @@ def available_arguments(batch: Sequence[Candidate]) -> dict[str, list[Any]]:
     return {column: [deepcopy(candidate.extra.get(column)) for candidate in batch] for column in columns} | {
         "prompts": [[dict(message) for message in candidate.messages] for candidate in batch],
         "responses": [candidate.response for candidate in batch],
-        "completions": [[{"role": "assistant", "content": candidate.response}] for candidate in batch],
+        "completions": [[{"role": "assistant", "content": candidate.completion}] for candidate in batch],
         "finish_reasons": [candidate.finish_reason for candidate in batch],
         "prompt_tails": [candidate.prompt_tail for candidate in batch],
         "response_tokens": [_copy(candidate.response_tokens) for candidate in batch],

@@ -20,6 +20,7 @@ from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.text_file import decode
 from raft.core.versions import Since
+from raft.data.thoughts import REASONING_KEYS
 from raft.data.tool_calls import calls_in, with_calls
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.http_client import HttpClient, Refused, RemoteSettings, TransientError
@@ -56,10 +57,14 @@ class ChatEndpoint:
     def __init__(self, client: HttpClient, model: str) -> None:
         self.client, self.model, self._refused = client, model, set[str]()
 
-    def complete(
+    def complete(self, messages: Sequence[Mapping[str, Any]], fields: Mapping[str, Any]) -> tuple[str, str | None]:
+        """Return the text of the reply and its finish reason: see :meth:`reply`."""
+        return self.reply(messages, fields)[:2]
+
+    def reply(
         self, messages: Sequence[Mapping[str, Any]], fields: Mapping[str, Any], tools: Sequence[Mapping[str, Any]] = ()
-    ) -> tuple[str, str | None]:
-        """Return the text of the reply, followed by its calls, and its finish reason.
+    ) -> tuple[str, str | None, str]:
+        """Return the text of the reply followed by its calls, its finish reason, and the reasoning in a field.
 
         Raises:
             Refused: if the server rejects the messages or the tools.
@@ -81,7 +86,8 @@ class ChatEndpoint:
         if refused:
             warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(refused))}, so they are not sent")
         self._refused = refused
-        return _text(reply), json.loads(reply)["choices"][0].get("finish_reason")
+        choice = json.loads(reply)["choices"][0]
+        return _text(reply), choice.get("finish_reason"), _reasoning(choice["message"])
 
 
 class LlmJudge:
@@ -162,7 +168,7 @@ def _response_format(scale: Sequence[int]) -> dict[str, Any]:
 def fill(prompt: str, candidate: Candidate) -> str:
     """Insert the conversation, the response and the prompt's columns, such as {answer}; other braces remain."""
     turns = [f"{message['role']}: {message['content']}" for message in candidate.messages]
-    values = dict(candidate.extra) | {"prompt": "\n\n".join(turns), "response": candidate.response}
+    values = dict(candidate.extra) | {"prompt": "\n\n".join(turns), "response": candidate.reading.answer or ""}
     return _PLACE.sub(lambda match: str(values.get(match[1], match[0])), prompt)
 
 
@@ -175,12 +181,18 @@ def parse_score(reply: str) -> float | NoScore:
     return float(scores[-1]) if scores else NoScore("gave no score", f"the reply ends with {reply[-100:]!r}")
 
 
+def _reasoning(message: Mapping[str, Any]) -> str:
+    return next((text for key in REASONING_KEYS if isinstance(text := message.get(key), str)), "")
+
+
 def _text(body: bytes) -> str:
-    """The text of a reply; "" if the model wrote none, as after too many reasoning tokens."""
+    """The text of a reply, followed by its calls; "" if the model wrote none, as after too many reasoning tokens."""
     try:
         reply: Any = json_file.parse(body, "")
         message = reply["choices"][0]["message"]
         calls = calls_in(message.get("tool_calls") or [])
-        return with_calls(str((message.get("content") if calls else message["content"]) or ""), calls)
+        return with_calls(
+            str((message.get("content") if calls or _reasoning(message) else message["content"]) or ""), calls
+        )
     except (UserError, LookupError, TypeError, AttributeError, ValueError) as error:
         raise TransientError(f"expected a chat completion, got {body[:100]!r}") from error

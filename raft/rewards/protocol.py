@@ -54,7 +54,7 @@ def decode_identity(body: bytes) -> str | None:
 
 def encode_request(batch: Sequence[Candidate]) -> bytes:
     """Write the body of POST /score. Column values without a JSON type, such as dates, become strings."""
-    rows = [candidate.key() for candidate in batch]
+    rows = [one.key() | ({} if one.as_sampled is None else {"as_sampled": one.as_sampled}) for one in batch]
     for row in rows:
         row["columns"] = json_safe(row.pop("extra"))
     return json.dumps({"candidates": rows}, default=str).encode()
@@ -83,6 +83,7 @@ def _candidate(row: Any, where: str) -> Candidate:
         extra=_field(row, "columns", dict, where, optional=True) or {},
         prompt_tail=_field(row, "prompt_tail", str, where, optional=True),
         response_tokens=tokens,
+        as_sampled=_field(row, "as_sampled", str, where, optional=True),
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import importlib.util
 import inspect
@@ -18,6 +17,7 @@ from typing import Any
 
 from raft.core import moves
 from raft.core.errors import UserError, nearest
+from raft.core.workers import completed
 
 registered: dict[str, Callable[..., Any]] = {}
 """Functions by the text that names them in flags and records."""
@@ -92,11 +92,6 @@ def source_code(target: str) -> bytes | None:
         return Path(file or "").read_bytes()
     except (OSError, TypeError):  # a compiled module, a callable object
         return None
-
-
-def completed(result: Any) -> Any:
-    """Return the result of a call, also of an ``async`` function."""
-    return asyncio.run(result) if inspect.iscoroutine(result) else result
 
 
 def call_own_code(flag: str, function: Callable[..., Any], /, *arguments: Any, **columns: Any) -> Any:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from typing import Any, Protocol, TypeVar
 
 from raft.core.errors import UserError, nearest
-from raft.data.dialogues import Message
+from raft.core.versions import Since
+from raft.data.dialogues import PREFILL, Message
+from raft.data.thoughts import Reading, open_thoughts, opens_thoughts, read
 
 T = TypeVar("T", bound=Any)
 
@@ -29,6 +32,7 @@ class Candidate:
         response_tokens: the policy's token IDs, EOS included; None if the response was not sampled.
         turns: of an episode, whose last answer is the response, as messages of transformers; else empty.
         scores: that were taken as the episode ended, by flag.
+        as_sampled: the response with its white space, and with thoughts that have a channel; None: the same.
     """
 
     messages: Sequence[Message]
@@ -39,10 +43,26 @@ class Candidate:
     response_tokens: Sequence[int] | None = None
     turns: Sequence[Mapping[str, Any]] = ()
     scores: Mapping[str, Any] = field(default_factory=dict)
+    as_sampled: str | None = None
 
     def key(self) -> dict[str, Any]:
         """Return all that determines a score, for the journal."""
-        return {name: value for name, value in asdict(self).items() if self.turns or name not in ("turns", "scores")}
+        skipped = ("as_sampled",) if self.turns else ("as_sampled", "turns", "scores")
+        return {name: value for name, value in asdict(self).items() if name not in skipped}
+
+    @property
+    def completion(self) -> str:
+        """All that was sampled."""
+        return self.response if self.as_sampled is None else self.as_sampled
+
+    @cached_property
+    def reading(self) -> Reading:
+        """The thoughts and the answer, with the part of them that the prompt has written."""
+        if not Since.ONE_READING.applies():
+            return Reading("", self.response)
+        prefill = self.messages[-1].get(PREFILL, "") if self.messages and not self.turns[1:] else ""
+        start = "" if opens_thoughts(self.completion) else open_thoughts(self.prompt_tail) or prefill
+        return read(start + self.completion)
 
     @property
     def opening(self) -> str:
@@ -51,7 +71,7 @@ class Candidate:
         return tag + rest if tag and not rest.strip() and not self.response.lstrip().startswith(tag) else ""
 
     def matches(self, pattern: str) -> bool:
-        """Search the response. A pattern that names ``<think>`` sees the opening, which alone is not a match."""
+        """Search the whole response. A pattern that names ``<think>`` sees the opening, which alone is not a match."""
         opening = self.opening if "<think" in pattern else ""
         return any(
             not match[0] or match.end() > len(opening) for match in re.finditer(pattern, opening + self.response)

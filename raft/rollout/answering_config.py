@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 
 from raft.core.argument import argument
-from raft.core.config import ModelConfig, Template, require
+from raft.core.config import ModelConfig, Template, require, template_settings_argument
 from raft.core.precision import Dtype
 
 
@@ -23,6 +23,7 @@ class LoadingConfig:
         "it, else eager.",
     )
     trust_remote_code: bool = argument(False, "Run Python code that comes with the model. Read that code first.")
+    chat_template_kwargs: str | None = template_settings_argument()
 
     @classmethod
     def of(cls, model: ModelConfig) -> LoadingConfig:

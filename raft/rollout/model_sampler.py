@@ -12,7 +12,7 @@ from raft.data.templates import ConversationTemplate
 from raft.rollout.backend import Backend, NativeBackend
 from raft.rollout.prompts import Prompt
 from raft.rollout.rollout import rollout
-from raft.rollout.sampler import NO_TOKEN, response_text
+from raft.rollout.sampler import NO_TOKEN, response_texts
 from raft.rollout.samplers import Draw, TurnDraw
 from raft.rollout.samples import Sample
 from raft.rollout.sampling import GeneratedResponse, SamplingParams
@@ -107,12 +107,22 @@ class ModelSampler:
         tokenizer, distinct = self.template.tokenizer, dict[tuple[int, ...], int]()
         rows = [distinct.setdefault(tuple(prompt.context), len(distinct)) for prompt in prompts]  # share their prefill
         if isinstance(backend, NativeBackend):
-            backend.on_step = _streaming(TextStream(tokenizer, params.stop, draw.on_text)) if draw.on_text else None
+            backend.on_step = (
+                _streaming(TextStream(tokenizer, params.stop, draw.on_text, prompts[0].tail)) if draw.on_text else None
+            )
         generated = backend.generate([*map(list, distinct)], rows, draw.keys, params, draw.on_tokens)
         return [
-            Sample(i, i, prompt, response_text(one, params, tokenizer), one.tokens, one.finish_reason)
+            _sample(i, i, prompt, one, response_texts(one, params, tokenizer, prompt.tail))
             for i, (prompt, one) in enumerate(zip(prompts, generated, strict=True))
         ]
+
+
+def _sample(
+    sample_id: int, index: int, prompt: Prompt, one: GeneratedResponse, texts: tuple[str, str | None]
+) -> Sample:
+    return Sample(
+        sample_id, index, prompt, texts[0], one.tokens, one.finish_reason, logprobs=one.logprobs, as_sampled=texts[1]
+    )
 
 
 def _streaming(stream: TextStream) -> Callable[[Any], None]:
@@ -133,9 +143,11 @@ def make_samples(
     first_id: int = 0,
 ) -> list[Sample]:
     """Join the responses of a rollout, ``num_samples`` to each prompt, with their prompts; on all ranks together."""
-    texts = distributed.map_shares(lambda part: [response_text(one, sampling, tokenizer) for one in part], generated)
-    numbers = [number for number in prompts for _ in range(num_samples)]
+    pairs = [*zip((number for number in prompts for _ in range(num_samples)), generated, strict=True)]
+    texts = distributed.map_shares(
+        lambda part: [response_texts(one, sampling, tokenizer, prompts[number].tail) for number, one in part], pairs
+    )
     return [
-        Sample(sample_id, number, prompts[number], text, one.tokens, one.finish_reason, logprobs=one.logprobs)
-        for sample_id, (number, one, text) in enumerate(zip(numbers, generated, texts, strict=True), first_id)
+        _sample(sample_id, number, prompts[number], one, its)
+        for sample_id, ((number, one), its) in enumerate(zip(pairs, texts, strict=True), first_id)
     ]

@@ -10,7 +10,7 @@ import numpy as np
 
 from raft.core.errors import UserError
 from raft.data.compact import array_fields, compacted
-from raft.data.dialogues import Message
+from raft.data.dialogues import OWN_PROMPT, Message
 from raft.data.encoding import TOO_LONG, is_rejected
 from raft.data.loading import load_rows
 from raft.data.rows import Row
@@ -42,12 +42,13 @@ class Prompt:
         """Return the prompt in the tokens of a template; without one, as text only."""
         tokens = template.encode_prompt(self.messages) if template else []
         guided_tokens = template.encode_prompt(self.guided) if template and self.guided else None
-        return replace(self, tokens=tokens, guided_tokens=guided_tokens)
+        tail = prompt_tail(template, self.messages) if template else ""
+        return replace(self, tokens=tokens, guided_tokens=guided_tokens, tail=tail)
 
     def extended(self, text: str, template: ConversationTemplate | None) -> Prompt:
-        """Append a text to the last message."""
+        """Append a text to the last message, or put it in place of the placeholder."""
         messages, guided = (
-            (*turns[:-1], turns[-1] | {"content": turns[-1]["content"] + text}) if turns else ()
+            (*turns[:-1], turns[-1] | {"content": turns[-1]["content"].replace(OWN_PROMPT, "") + text}) if turns else ()
             for turns in (self.messages, self.guided)
         )
         return replace(self, messages=messages, guided=guided).encoded(template)

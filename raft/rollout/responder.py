@@ -10,12 +10,13 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.data.dialogues import Message
 from raft.data.templates import ConversationTemplate
+from raft.data.thoughts import Reading
 from raft.models.loading import max_context_length
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.backend import NativeBackend
 from raft.rollout.compatibility import refuse_unknown_tokens
 from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
-from raft.rollout.prompts import Prompt
+from raft.rollout.prompts import Prompt, prompt_tail
 from raft.rollout.samplers import Sampler, TurnDraw
 from raft.rollout.sampling import SamplingParams
 from raft.rollout.saved_model import Source, load_model, load_template
@@ -41,6 +42,7 @@ class Answer:
     tokens: list[int]
     finish_reason: str
     turns: Sequence[Message] = ()
+    reading: Reading | None = None
 
 
 class Responder:
@@ -93,14 +95,17 @@ class Responder:
             shown.append(piece)
             on_text(piece)
 
-        prompt, draw = Prompt("", tuple(messages), tokens, {}), TurnDraw(keys=[seed], on_text=show)
+        prompt, draw = (
+            Prompt("", tuple(messages), tokens, {}, prompt_tail(self.template, messages) if self.template else ""),
+            TurnDraw(keys=[seed], on_text=show),
+        )
         sample = next(iter(self.sampler.sample([prompt], 1, sampling, draw)), None)
         if sample is None:
             raise UserError(f"{self.name} has no answer to this message.")
         if rest := rest_of(sample.text, "".join(shown)):
             on_text(rest)
         turns = [turn.as_message() for turn in sample.turns] if sample.episode else ()
-        return Answer(sample.text, sample.response_tokens, sample.finish_reason, turns)
+        return Answer(sample.text, sample.response_tokens, sample.finish_reason, turns, sample.reading)
 
 
 def fit(messages: Sequence[Message], template: ConversationTemplate, context: int, max_new_tokens: int) -> list[int]:

@@ -15,8 +15,10 @@ import numpy as np
 import torch
 
 from raft.core.errors import UserError
+from raft.core.versions import Since
+from raft.data.sampled_text import sampled_texts
 from raft.data.tokenizing import vocabulary_size
-from raft.data.turns import answer_text, end_tokens
+from raft.data.turns import end_tokens
 from raft.functional.sampling import draw_tokens
 from raft.models.kv_cache import has_kv_cache
 from raft.rollout.decoding import CudaGraphDecoder, CudaGraphs, Decoder, EagerDecoder, can_graph
@@ -178,7 +180,14 @@ class StopStrings:
 
 def response_text(generated: GeneratedResponse, sampling: SamplingParams, tokenizer: Any) -> str:
     """Decode a response without special tokens, stop string and surrounding whitespace."""
-    text = answer_text(tokenizer, generated.tokens, is_cut=generated.finish_reason == "length")
-    if generated.finish_reason == "stop":
-        text = text[: min((text.find(stop) for stop in sampling.stop if stop in text), default=len(text))]
-    return text.strip()
+    return response_texts(generated, sampling, tokenizer)[0]
+
+
+def response_texts(
+    generated: GeneratedResponse, sampling: SamplingParams, tokenizer: Any, tail: str | None = ""
+) -> tuple[str, str | None]:
+    """Return ``response`` and ``as_sampled`` of a sample whose prompt ends with ``tail``."""
+    texts = sampled_texts(tokenizer, generated.tokens, tail, is_cut=generated.finish_reason == "length")
+    stops = sampling.stop if generated.finish_reason == "stop" else ()
+    text, whole = (one[: min((one.find(stop) for stop in stops if stop in one), default=len(one))] for one in texts)
+    return text.strip(), whole if whole != text.strip() and Since.ONE_READING.applies() else None

@@ -13,8 +13,10 @@ from typing import Any
 
 from raft.core import json_file
 from raft.core.errors import UserError
+from raft.core.versions import Since
 from raft.data.dialogues import Message
 from raft.data.encoding import TokenRow
+from raft.data.thoughts import Reading, open_thoughts, read
 from raft.data.tool_calls import Call, calls_in, structured, transcript, with_calls
 from raft.rewards.source import Candidate
 from raft.rollout.prompts import Prompt
@@ -31,6 +33,11 @@ class Turn:
     content: str
     calls: tuple[Call, ...] = ()
     role: str = "assistant"
+
+    @property
+    def reading(self) -> Reading:
+        """The thoughts and the answer in its content."""
+        return read(self.content)
 
     def as_message(self) -> Message:
         """Return the message that templates render."""
@@ -87,6 +94,7 @@ class Sample:
         logs: of reward functions: see ``raft.rewards.trl_arguments``.
         source: the policy, or the name of another sampler.
         logprobs: of the response's tokens according to vLLM, if an algorithm asked for them.
+        as_sampled: the response with its white space, and with thoughts that have a channel; None: the same.
     """
 
     sample_id: int
@@ -105,6 +113,20 @@ class Sample:
     source: str = POLICY
     episode: Episode | None = None
     logprobs: list[float] | None = None
+    as_sampled: str | None = None
+
+    @property
+    def reading(self) -> Reading:
+        """The thoughts and the answer of the last turn."""
+        return self.as_candidate().reading
+
+    @property
+    def shown(self) -> str:
+        """The text for a report, in which thoughts and answer are named."""
+        reading = self.reading
+        if len(self.turns) > 1 or self.turns[0].calls or not (reading.thoughts or reading.answer is None):
+            return self.text
+        return f"thoughts: {reading.thoughts}\nanswer: {reading.answer or '(none)'}"
 
     @property
     def turns(self) -> tuple[Turn, ...]:
@@ -144,6 +166,7 @@ class Sample:
             self.response_tokens or None,
             turns_as_json(episode.turns) if episode else (),
             episode.scores if episode else {},
+            self.as_sampled,
         )
 
     def environment_columns(self) -> dict[str, float]:
@@ -177,7 +200,10 @@ class Sample:
         row |= {"source": self.source} if self.source != POLICY else {}
         row |= {"episode": turns_as_json(episode.turns), "response_mask": episode.loss_mask} if episode else {}
         row |= {"logged": self.logs["extra"]} if "extra" in self.logs else {}
-        return row | ({"prompt_tail": prompt.tail, "prompt_index": self.prompt_index} if standalone else {})
+        may_differ = open_thoughts(prompt.tail) or (self.as_sampled or self.response).strip() != self.response
+        if standalone or (may_differ and Since.ONE_READING.applies()):  # else the response alone gives its reading
+            row |= {"prompt_tail": prompt.tail} | ({} if self.as_sampled is None else {"as_sampled": self.as_sampled})
+        return row | ({"prompt_index": self.prompt_index} if standalone else {})
 
     @classmethod
     def from_json(cls, row: Row, where: str = "a sample", required: Collection[str] = ()) -> Sample:
@@ -209,12 +235,13 @@ class Sample:
             logs={"extra": get("logged", {})} if get("logged") else {},
             source=get("source", POLICY),
             episode=_episode(get("episode"), get("response_mask", []), where),
+            as_sampled=get("as_sampled"),
         )
 
 
 _TEXT, _LIST, _OBJECT, _NUMBER = (str, "a string"), (list, "a list"), (dict, "an object"), (int, "an integer")
 _TYPES: dict[str, tuple[Any, str]] = {
-    **dict.fromkeys(("response", "finish_reason", "discarded", "source", "prompt_tail"), _TEXT),
+    **dict.fromkeys(("response", "finish_reason", "discarded", "source", "prompt_tail", "as_sampled"), _TEXT),
     **dict.fromkeys(("response_tokens", "episode", "response_mask"), _LIST),
     **dict.fromkeys(("columns", "scores", "judges", "logged"), _OBJECT),
     **dict.fromkeys(("sample_id", "prompt_index"), _NUMBER),

@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import Any
 
-from raft.data.turns import INCOMPLETE, answer_start, answer_text
+from raft.data.sampled_text import sampled_texts
+from raft.data.turns import INCOMPLETE, answer_start
 
 
 class TextStream:
@@ -18,9 +19,13 @@ class TextStream:
         tokenizer: decodes the tokens.
         stop: strings that end the response and are not shown.
         on_text: called with every piece.
+        tail: the end of the prompt.
     """
 
-    def __init__(self, tokenizer: Any, stop: Sequence[str], on_text: Callable[[str], None]) -> None:
+    def __init__(
+        self, tokenizer: Any, stop: Sequence[str], on_text: Callable[[str], None], tail: str | None = ""
+    ) -> None:
+        self._tail = tail
         self._tokenizer, self._stop, self._on_text = tokenizer, stop, on_text
         self._tokens: list[int] = []
         self.shown = ""
@@ -29,7 +34,7 @@ class TextStream:
         """Add the next token."""
         self._tokens.append(token)
         if answer_start(self._tokenizer, self._tokens) is not None:
-            text = answer_text(self._tokenizer, self._tokens).rstrip(INCOMPLETE)
+            text = sampled_texts(self._tokenizer, self._tokens, self._tail)[0].rstrip(INCOMPLETE)
             self._show(text[: self._certain(text)].strip())
 
     def finish(self, text: str) -> None:

@@ -19,6 +19,7 @@ from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.terminal import side_by_side, visible
 from raft.data.dialogues import Message
+from raft.data.thoughts import with_thoughts
 from raft.environments.agent import load_agent
 from raft.environments.episodes import acting
 from raft.models.pretrained import silence_libraries
@@ -110,11 +111,12 @@ class Chat:
             if at_once and self.is_interactive:
                 print("\r\x1b[K", end="", flush=True)
         for turns, answer in zip(self.turns, answers, strict=True):
-            turns += answer.turns or [{"role": "assistant", "content": answer.text}]
+            turns += answer.turns or [{"role": "assistant", "content": remembered(answer)}]
         names = [responder.name for responder in self.responders]
         if self.config.models.json:
             by_name = {
                 name: {"text": one.text, "finish_reason": one.finish_reason, "num_tokens": len(one.tokens)}
+                | (vars(one.reading) if one.reading and (one.reading.thoughts or one.reading.answer is None) else {})
                 for name, one in zip(names, answers, strict=True)
             }
             print(json.dumps({"message": message, "answers": by_name}, ensure_ascii=self.is_terminal), flush=True)
@@ -233,6 +235,12 @@ class Chat:
     def say(self, text: str) -> None:
         """Print a status line: to stderr if a program reads stdout."""
         print(text, file=sys.stdout if self.is_interactive else sys.stderr, flush=True)
+
+
+def remembered(answer: Answer) -> str:
+    """Return an answer as later turns see it: with its thoughts in tags, which the chat template lays out or drops."""
+    reading = getattr(answer, "reading", None)
+    return with_thoughts(reading.thoughts, reading.answer or "") if reading and reading.thoughts else answer.text
 
 
 def read_lines(interactive: bool) -> Iterator[str]:

@@ -88,7 +88,7 @@ def as_response(sample: Sample, shown: Prompt) -> Response:
     """Convert a sample for the tables; its own task stands before it if the ``shown`` one is another."""
     task = "" if sample.prompt.messages == shown.messages else f"user: {sample.prompt.messages[-1]['content']}\n"
     return Response(
-        task + sample.text, len(sample.response_tokens) or None, sample.finish_reason, sample.scores, sample.reward
+        task + sample.shown, len(sample.response_tokens) or None, sample.finish_reason, sample.scores, sample.reward
     )
 
 
@@ -99,7 +99,9 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     loaded = [load_sampler(text, FLAG, config.sampler_options()) for text in options.models]
     samplers = dict(zip(sampler_names(options.models, sources), loaded, strict=True))
     max_rows = None if options.blind else options.num_rows
-    rows = load_rows(options.dataset_path, kinds={"prompt"}, reading=config.reading, max_rows=max_rows).rows
+    rows = load_rows(
+        options.dataset_path, kinds={"prompt"}, reading=config.acting.reading(config.reading), max_rows=max_rows
+    ).rows
     rows = with_schemas(draw(rows, options.num_rows, config.answers.seed) if options.blind else rows, agent)
     limits = [one.model.context - sampling.max_tokens if isinstance(one, ModelSampler) else 10**9 for one in loaded]
     prompts = dict(

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
-from raft.environments.config import ActingConfig
+from raft.environments.config import OWN_PROMPTS, ActingConfig
 from raft.rewards.config import RewardConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.backend_config import BackendConfig
@@ -79,6 +81,11 @@ class CompareConfig(HasInputs):
     loading: LoadingConfig = field(default_factory=LoadingConfig)
     backend: BackendConfig = field(default_factory=BackendConfig)
     acting: ActingConfig = field(default_factory=ActingConfig)
+
+    @staticmethod
+    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Defaults that depend on other flags: an environment poses its own tasks."""
+        return {"dataset_path": held_out_of(OWN_PROMPTS)} if given.get("environment") else {}
 
     def sampler_options(self) -> SamplerOptions:
         """Collect the settings that samplers are loaded with."""

@@ -107,7 +107,7 @@ def _sample(row: dict[str, Any], text: str, score: str, where: str) -> Sample:
     if text != "response":
         named |= {"episode": row.get(f"{text}_episode"), "response_tokens": None}
     sample, prompt = Sample.from_json(row | named, where), row["prompt"]
-    messages = (user(prompt),) if isinstance(prompt, str) else tuple(prompt)  # as they are, whoever wrote the file
+    messages = (user(prompt),) if isinstance(prompt, str) else tuple(prompt)  # as the file has them
     return replace(sample, prompt=replace(sample.prompt, prompt_id=row.get("prompt_id", ""), messages=messages))
 
 

@@ -86,6 +86,7 @@ def main(config: PreviewConfig) -> None:
     silence_libraries()
     options = config.preview
     model = ModelConfig(model_name_or_path=options.model_name_or_path, trust_remote_code=options.trust_remote_code)
+    model = replace(model, chat_template_kwargs=options.chat_template_kwargs)
     reader = PairReader(replace(model, template=options.template)) if options.stage == "reward" else None
     template = reader.template if reader else ConversationTemplate(load_tokenizer(model), options.template)
     shown, counts = read(config, template, reader)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from raft.core.argument import argument
-from raft.core.config import Template, require
+from raft.core.config import Template, require, template_settings_argument
 from raft.data.encoding import Overlong
 from raft.data.reading import ReadingConfig
 from raft.onpolicy.config import SamplingConfig
@@ -56,6 +56,7 @@ class PreviewOptions:
     num_shown: int = argument(3, "Rows whose text is printed; --json prints every row.")
     json: bool = argument(False, "Print one JSON object per row, and the counts in the last line.")
     trust_remote_code: bool = argument(False, "Run Python code that comes with the tokenizer. Read that code first.")
+    chat_template_kwargs: str | None = template_settings_argument()
 
     def __post_init__(self) -> None:
         require(

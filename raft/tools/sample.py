@@ -61,7 +61,7 @@ def _options(config: SampleConfig) -> SamplerOptions:
 
 
 def _rows(config: SampleConfig) -> list[Row]:
-    data = load_rows(config.step.dataset_path, kinds={"prompt"}, reading=config.reading)
+    data = load_rows(config.step.dataset_path, kinds={"prompt"}, reading=config.acting.reading(config.reading))
     if data.skipped.left_out:
         warn_once(f"skipped: {listed(data.skipped.left_out)}")
     rows, held_out = split_rows(data.rows, config.step.held_out_percentage if data.rows[1:] else 0)

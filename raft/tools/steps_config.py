@@ -11,7 +11,7 @@ from raft.core.config import ModelConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
-from raft.environments.config import ActingConfig
+from raft.environments.config import OWN_PROMPTS, ActingConfig
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept
@@ -97,8 +97,9 @@ class SampleConfig:
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
         """Defaults that depend on other flags: held-out prompts as in a run, and one greedy response."""
         is_repeated = given.get("temperature") == 0 and given.get("collection_strategy") != "top"
-        held_out = {"eval_dataset_path": held_out_of(given.get("dataset_path") or "")}
-        return held_out | ({"num_samples_per_prompt": 1} if is_repeated else {})
+        data: dict[str, Any] = {"dataset_path": OWN_PROMPTS} if given.get("environment") else {}
+        data["eval_dataset_path"] = held_out_of(given.get("dataset_path") or data.get("dataset_path", ""))
+        return data | ({"num_samples_per_prompt": 1} if is_repeated else {})
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft sample --dataset_path raft:sums --raft_batch_size 4 --output_file samples.jsonl",

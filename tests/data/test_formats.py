@@ -614,8 +614,8 @@ BAD_ROWS: list[tuple[object, str]] = [
     ),
     *(
         (
-            {"messages": [*roles(("user", "a")), {"role": "assistant", "content": "b", key: "Hm."}]},
-            f'd.jsonl:3: field "messages[1].{key}": found "Hm.", expected none (write it into the content)',
+            {"messages": [*roles(("user", "a")), {"role": "assistant", "content": "b", key: 5}]},
+            f'd.jsonl:3: field "messages[1].{key}": found 5, expected a string',
         )
         for key in ("reasoning_content", "reasoning", "thinking")
     ),

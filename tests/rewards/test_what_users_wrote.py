@@ -38,8 +38,8 @@ def test_numbers(response, right, wrong):
 
 def test_patterns_and_completions_see_an_opened_thought():
     opened = Candidate([], "Hm</think>4", prompt_tail="assistant\n<think>\n")
-    patterns = [r"(?s)\A(?!<think>.*</think>4\Z)", "<think>", "^Hm"]
-    assert [Regex(pattern)(opened) for pattern in patterns] == [0, 0, -1]
+    patterns = [r"(?s)\A(?!<think>.*</think>4\Z)", "<think>", "Hm", "^4"]
+    assert [Regex(pattern)(opened) for pattern in patterns] == [0, 0, 0, -1]
     source = FunctionSource(lambda completions: [len(completions[0][0]["content"])], flag="f", batch_size=1)
     assert source.score_batch([opened]) == [len("<think>\nHm</think>4")]
 
@@ -85,6 +85,6 @@ def reward(completions, log_extra, log_metric=None, **kwargs):
     flags += ["--num_raft_iteration", 2, "--raft_batch_size", 2, "--output_max_length", 4, "--reward_batch_size", 2]
     raft("align", *flags, "--output_dir", tmp_path / "run", num_processes=2)
     for row in read_jsonl(tmp_path / "run/iterations/0002/samples.jsonl"):
-        assert row["logged"]["size"] == row["reward"] == len(row["response"])
+        assert row["logged"]["size"] == row["reward"] >= len(row["response"])  # with the white space at its ends
     metrics = read_jsonl(tmp_path / "run/metrics.jsonl")
     assert [row["logged/progress"] for row in metrics if "logged/progress" in row] == [0, 0.5]

@@ -74,7 +74,7 @@ def test_a_partial_stop_string_is_shown_once_the_text_continues_otherwise(tokeni
 class Revising:
     """Writes a space before a full stop until more text follows."""
 
-    def decode(self, tokens: list[str], skip_special_tokens: bool) -> str:
+    def decode(self, tokens: list[str], skip_special_tokens: bool = False) -> str:
         return "".join(tokens).replace(" .", "." if len(tokens) > 2 else " .")
 
 

@@ -166,7 +166,7 @@ def _roles_and_texts(sample: Sample) -> Prompt:
 def text_of(row: Sample | Row) -> str:
     """Return the response as the page shows it."""
     sample = as_sample(row)
-    return sample.text if sample.source == POLICY else f"[from {sample.source}] {sample.text}"
+    return sample.shown if sample.source == POLICY else f"[from {sample.source}] {sample.shown}"
 
 
 def clipped(text: str) -> tuple[str, int]:

@@ -1,0 +1,72 @@
+"""Settings for a chat template, such as ``enable_thinking``: from ``--chat_template_kwargs``, or a column of that name.
+
+They become defaults at the top of the template. An exported model therefore has them in every program.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raft.core import json_file
+from raft.core.errors import UserError
+from raft.core.terminal import warn_once
+
+KEY = "chat_template_kwargs"
+"""The flag, the column, and the key of a conversation's first message that has the column as JSON text."""
+
+
+def parse_settings(value: object, where: str) -> dict[str, Any]:
+    """Read settings from an object or its JSON text. Nulls, which tables add for missing keys, are dropped."""
+    settings = json_file.parse(value, where) if isinstance(value, str) else value
+    if not isinstance(settings, dict) or not all(re.fullmatch(r"[A-Za-z_]\w*", str(key), re.ASCII) for key in settings):
+        raise UserError(f'{where}: got {value!r:.60}, expected an object such as {{"enable_thinking": false}}.')
+    return {key: item for key, item in settings.items() if item is not None}
+
+
+def settings_of(messages: Sequence[Mapping[str, str]]) -> dict[str, Any]:
+    """Return the settings that a conversation carries."""
+    return next((parse_settings(message[KEY], KEY) for message in messages if KEY in message), {})
+
+
+def with_defaults(template: str, settings: Mapping[str, Any]) -> str:
+    """Start a template with defaults for those of the settings that it uses."""
+    used = [key for key in settings if _uses(template, key)]
+    lines = (
+        f"{{% if {key} is not defined or {key} is none %}}{{% set {key} = {_literal(settings[key])} %}}" for key in used
+    )
+    return "".join(f"{line}{{% endif %}}" for line in lines) + ("\n" * (bool(used) and template[:1] == "\n")) + template
+
+
+def set_defaults(tokenizer: Any, text: str, *, warns: bool = True) -> None:
+    """Give a tokenizer's templates the settings of the flag; warn of those that no template uses."""
+    settings, own = parse_settings(text, f"--{KEY}"), tokenizer.chat_template
+    templates = own if isinstance(own, dict) else {"": own or ""}
+    if warns:
+        warn_of_unused(settings, " ".join(templates.values()), f"--{KEY}")
+    changed = {name: with_defaults(template, settings) for name, template in templates.items()}
+    tokenizer.chat_template = changed if isinstance(own, dict) else changed[""] or None
+
+
+def warn_of_unused(settings: Mapping[str, Any], template: str, where: str) -> None:
+    """Warn once if a template never reads some of the settings."""
+    if unused := [key for key in settings if not _uses(template, key)]:
+        warn_once(f"{where}: the model's chat template does not use {', '.join(unused)}")
+
+
+def _uses(template: str, key: str) -> bool:
+    return bool(re.search(rf"\b{key}\b", template))
+
+
+def _literal(value: Any) -> str:
+    """Write a JSON value as a constant of Jinja."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_literal(str(key))}: {_literal(item)}" for key, item in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_literal, value))}]"
+    if value is None or (isinstance(value, float) and not math.isfinite(value)):
+        return "none"
+    return json.dumps(value, ensure_ascii=False, default=str)

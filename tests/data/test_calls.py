@@ -1,0 +1,133 @@
+"""Calls in the forms that models write, and conversations with tools in the forms that people log."""
+
+import json
+
+import pytest
+from datasets import Dataset
+
+from raft.data.call_reading import read_calls
+from raft.data.formats import parse_row
+from raft.data.loading import load_rows
+from raft.data.templates import ConversationTemplate
+from raft.data.tool_calls import UNREADABLE, Call, split_calls, with_tools
+from raft.data.turns import end_tokens
+from tests.thinkers import END, FAMILIES, thinker
+
+KINDS = {"code": {"type": "string"}, "stops": {"type": "array"}}
+SCHEMA = {"name": "route", "description": "Plan.", "parameters": {"type": "object", "properties": KINDS}}
+CALL = Call("route", {"code": "42", "stops": ["A", 2]})
+JSON, ASKED = json.dumps(CALL.arguments), {"role": "user", "content": "Q"}
+OWN = f'<tool_call>{{"name": "route", "arguments": {JSON}}}</tool_call>'
+FORMS = [
+    OWN,
+    f'<tool_call>\n{{"id": "x1", "arguments": {JSON}, "name": "route"}}\n</tool_call>',
+    f'<|python_tag|>{{"type": "function", "name": "route", "parameters": {JSON}}}',
+    f'[TOOL_CALLS][{{"name": "route", "arguments": {json.dumps(JSON)}}}]',
+    f"[TOOL_CALLS]route[CALL_ID]Zx81kQp0w[ARGS]{JSON}",
+    f"<|channel|>commentary to=functions.route <|constrain|>json<|message|>{JSON}<|call|>",
+    f"<|tool_call_begin|>functions.route:7<|tool_call_argument_begin|>{JSON}<|tool_call_end|>",
+    '<function=route><parameter=code>42</parameter>\n<parameter=stops>\n["A", 2]\n</parameter></function>',
+    "<tool_call>route<arg_key>stops</arg_key><arg_value>['A', 2]</arg_value>"
+    "<arg_key>code</arg_key><arg_value>42</arg_value></tool_call>",
+    '<invoke name="route"><parameter name="code">42</parameter><parameter name="stops">["A", 2]</parameter></invoke>',
+    '<|tool_call>call:route{code:<|"|>42<|"|>,stops:[<|"|>A<|"|>,2]}<tool_call|>',
+    f"<function=route><parameter=arguments>{JSON}</parameter></function>",
+    f" to=route<|channel|>analysis<|message|>{JSON}<|call|>",
+    '<|tool_call>call:route{code:42,stops:[<|"|>A<|"|>,2]}<tool_call|>',
+    "<|tool_call_start|>[route(code='42', stops=['A', 2])]<|tool_call_end|>",
+]
+
+
+def read(tokenizer, text):
+    turns = ConversationTemplate(tokenizer).tool_turns
+    return turns.read(with_tools([ASKED], [SCHEMA]), tokenizer(text + END).input_ids)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_call_is_read_in_any_form(tiny_model, form):
+    assert read(thinker(tiny_model), f"I look.\n{form}") == ("I look.", [CALL])
+    assert read_calls(form + form, [SCHEMA], None) == ("", [CALL, CALL])
+
+
+@pytest.mark.parametrize("code", ["a <think> b", "</think>", '<function name="f"><param name="k">', "it's\n'1', (2)]"])
+def test_markup_in_an_argument_is_text(tiny_model, code):
+    for text in (
+        f"<tool_call>{json.dumps({'name': 'route', 'arguments': {'code': code}})}</tool_call>",
+        f"<tool_call><function=route><parameter=code>{code}</parameter></function></tool_call>",
+        f"<|tool_call_start|>[route(code='{code}')]<|tool_call_end|>",
+    ):
+        assert read(thinker(tiny_model), f"<think>Hm</think>{text}")[1] == [Call("route", {"code": code})]
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_call_in_thoughts_is_not_one(tiny_model, family):
+    opening, closing, header, _ = FAMILIES[family]
+    tokenizer, draft = thinker(tiny_model, family), OWN.replace("42", "1")
+    assert read(tokenizer, f"{opening}{draft} Or not")[1] == []
+    assert read(tokenizer, f"{opening}{draft} Better:{OWN}")[1] == [CALL], "it ends the turn, so it is not a draft"
+    assert read(tokenizer, opening + draft + closing + header + "No.")[1] == []
+    assert read(tokenizer, opening + draft + closing + header + OWN)[1] == [CALL]
+
+
+@pytest.mark.parametrize("text", ["<tool_call>route, please</tool_call>", "[TOOL_CALLS]?", OWN + "<tool_call>{oops"])
+def test_a_broken_call_is_not_the_answer(tiny_model, text):
+    said, calls = read(thinker(tiny_model), text)
+    assert (said, calls[-1].name) == ("", UNREADABLE)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ['{"name": "Ada", "age": 36}', "[print(1)]", "Call route(code='1') yourself.", "A <tool_call> tag opens it."],
+)
+def test_an_answer_is_not_a_call(tiny_model, text):
+    assert read(thinker(tiny_model), text) == (text, [])
+
+
+def test_sampling_ends_at_the_token_after_the_calls_of_a_turn(tiny_model):
+    tokenizer = thinker(tiny_model)
+    tokenizer.add_tokens(["</tool_call>", "<|call|>"], special_tokens=True)
+    tokenizer.chat_template = tokenizer.chat_template.replace(END, f"{{{{ '<|call|>' if m.tool_calls else '{END}' }}}}")
+    assert tokenizer.convert_ids_to_tokens(end_tokens(tokenizer)) == [END, "<|call|>"]
+
+
+def calling(**arguments_by_id):
+    calls = [{"id": key, "function": {"name": "route", "arguments": one}} for key, one in arguments_by_id.items()]
+    return {"role": "assistant", "content": "", "tool_calls": calls}
+
+
+def test_results_follow_their_calls():
+    results = [{"role": "tool", "tool_call_id": key, "content": key} for key in "ba"]
+    turns = [ASKED, calling(a={"code": "A"}, b={"code": "B"}), *results, {"role": "assistant", "content": "Done"}]
+    (row,) = parse_row({"messages": turns, "tools": [SCHEMA]}, "row")
+    assert [call.arguments["code"] for call in split_calls(row.messages[1]["content"])[1]] == ["A", "B"]
+    assert [message["content"] for message in row.messages[2:4]] == ["a", "b"]
+
+
+def test_text_and_calls_in_a_row_are_one_turn():
+    call = {"role": "tool_call", "content": json.dumps({"name": "route", "args": CALL.arguments})}
+    (row,) = parse_row({"messages": [ASKED, {"role": "assistant", "content": "I look."}, call, call]}, "row")
+    assert [split_calls(message["content"]) for message in row.messages[1:]] == [("I look.", [CALL, CALL])]
+
+
+def test_parquet_gives_the_rows_of_json(tmp_path):
+    rows = [
+        {"messages": [ASKED, calling(a={key: value})], "tools": [SCHEMA | {"parameters": {"properties": {key: kind}}}]}
+        for key, value, kind in [("code", "A", {"type": "string"}), ("at", {"x": 1}, {"type": "object", "title": "T"})]
+    ]
+    Dataset.from_list(rows).to_parquet(tmp_path / "rows.parquet")
+    found = load_rows(str(tmp_path / "rows.parquet"), kinds={"conversation"}).rows
+    assert [row.messages for row in found] == [parse_row(row, "rows.jsonl")[0].messages for row in rows]
+
+
+def test_a_null_that_the_model_wrote_stays():
+    (row,) = parse_row({"messages": [ASKED, calling(a={"code": None})], "tools": [SCHEMA]}, "rows.jsonl:1")
+    assert split_calls(row.messages[1]["content"])[1] == [Call("route", {"code": None})]
+
+
+def test_a_call_that_the_template_loses_is_reported(tiny_model):
+    tokenizer = thinker(tiny_model)
+    tokenizer.chat_template = tokenizer.chat_template.replace("c in m.tool_calls", "c in (m.tool_calls or [])[:1]")
+    (row,) = parse_row({"messages": [ASKED, calling(a={"code": "A"}, b={"code": "B"})], "tools": [SCHEMA]}, "row")
+    assert [*ConversationTemplate(tokenizer).remarks(row.messages)] == [
+        "turn with several calls: the chat template writes only the first"
+    ]

@@ -1,0 +1,140 @@
+"""Thoughts are written in each family's markup, and read back from its tokens."""
+
+import pytest
+
+from raft.core.errors import UserError
+from raft.core.versions import following
+from raft.data.encoding import encode_rows
+from raft.data.formats import parse_row
+from raft.data.template_settings import with_defaults
+from raft.data.templates import ConversationTemplate
+from raft.data.thoughts import Reading, read
+from raft.data.turns import end_tokens
+from raft.rewards.answer_rules import Exact, Json, Math
+from raft.rewards.builtin_rules import Characters, Length, Regex
+from raft.rollout.model_sampler import make_samples
+from raft.rollout.prompts import Prompt
+from raft.rollout.samples import Sample
+from raft.rollout.sampling import GeneratedResponse, SamplingParams
+from tests.thinkers import END, FAMILIES, thinker
+
+ASKED = {"role": "user", "content": "Q"}
+EVERY = pytest.mark.parametrize(("family", "opens"), [(name, opens) for name in FAMILIES for opens in (False, True)])
+
+
+def written(family, opens, thoughts, answer):
+    opening, closing, header, _ = FAMILIES[family]
+    return opening * (not opens) + thoughts + ("" if answer is None else closing + header + answer + END)
+
+
+def sampled(tokenizer, text, messages=(ASKED,)):
+    prompt = Prompt("", tuple(messages), [], {"answer": "8"}).encoded(ConversationTemplate(tokenizer))
+    one = GeneratedResponse(tokenizer(text).input_ids, "eos" if text.endswith(END) else "length")
+    return make_samples({0: prompt}, [one], 1, SamplingParams(), tokenizer)[0]
+
+
+def trained(tokenizer, raw):
+    (row,) = encode_rows(parse_row(raw, "row"), ConversationTemplate(tokenizer), max_length=999).rows
+    return tokenizer.decode([token for token, is_own in zip(row.tokens, row.loss_mask, strict=True) if is_own])
+
+
+@EVERY
+def test_rules_judge_the_answer_also_of_a_stored_sample(tiny_model, family, opens):
+    tokenizer = thinker(tiny_model, family, opens)
+    rules = (Exact(), Json(), Math(), Regex("Maybe"), Characters("?"), Length(max=1, unit="words"))
+    for thoughts, answer, scores in [
+        ("Maybe 7?", "8", [0, 0, 0, 0, 0, 0]),
+        ("Maybe 8?", "7", [-1, 0, -1, 0, 0, 0]),
+        ("8", None, [-1] * 6),
+    ]:
+        sample = sampled(tokenizer, written(family, opens, thoughts, answer))
+        assert sample.reading == Sample.from_json(sample.as_json()).reading == Reading(thoughts, answer)
+        assert [rule(sample.as_candidate()) for rule in rules] == scores
+        assert sample.shown == f"thoughts: {thoughts}\nanswer: {answer or '(none)'}"
+
+
+@EVERY
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"reasoning_content": "Hm", "content": "8"},
+        {"thinking": "Hm", "content": "8"},
+        {"content": "<think>Hm</think>8"},
+        {"content": [{"type": "thinking", "thinking": "Hm"}, {"type": "text", "text": "8"}]},
+    ],
+)
+def test_thoughts_in_data_are_trained_in_the_models_markup(tiny_model, family, opens, fields):
+    row = {"messages": [ASKED, {"role": "assistant", **fields}]}
+    assert trained(thinker(tiny_model, family, opens), row) == written(family, opens, "Hm", "8")
+
+
+def test_thoughts_that_cannot_be_trained_are_counted(tiny_model):
+    raw = {"messages": [ASKED, {"role": "assistant", "reasoning_content": "Hm", "content": "8"}]}
+    (row,) = parse_row(raw | {"chat_template_kwargs": {"enable_thinking": False}}, "row")
+    template = ConversationTemplate(thinker(tiny_model))
+    assert "thoughts not trained" in next(template.remarks(row.messages, template.segments(row.messages)))
+
+
+@pytest.mark.parametrize(
+    ("text", "thoughts", "answer"),
+    [
+        ("8", "", "8"),
+        ("Hm</think>8", "Hm", "8"),
+        ("<think>Hm</think>\n", "Hm", None),
+        ("<think>A</think><think>B</think>8", "A\nB", "8"),
+        ("<think>A</think>8<think>B", "A\n8B", None),
+        ("The <think> tag", "", "The <think> tag"),
+        ("<think>Hm</think><response>8</response>", "Hm", "8"),
+        ("Write `<think>` first, and `</think>` last.", "", "Write `<think>` first, and `</think>` last."),
+    ],
+)
+def test_odd_texts(text, thoughts, answer):
+    assert read(text) == Reading(thoughts, answer)
+
+
+def test_stored_runs_keep_their_reading(tiny_model):
+    with following(3):
+        sample = sampled(thinker(tiny_model), "<think>It is 8")
+        assert Math()(sample.as_candidate()) == 0
+        assert sampled(thinker(tiny_model, "special tags"), f"<think>7</think>8{END}").reading.answer == "78"
+
+
+def test_a_response_template_reads_a_markup_that_we_do_not_know(tiny_model):
+    tokenizer = thinker(tiny_model)
+    fields = {"reasoning_content": {"open": "((", "close": "))"}, "content": {"close": END}}
+    tokenizer.response_template = {"start_anchor": "assistant:", "fields": fields}
+    assert sampled(tokenizer, f"((7))8{END}").reading == Reading("7", "8")
+
+
+def test_a_token_that_also_ends_thoughts_does_not_end_sampling(tiny_model):
+    tokenizer = thinker(tiny_model, "harmony")
+    tokenizer.chat_template = tokenizer.chat_template.replace(END, "<|end|>")
+    assert end_tokens(tokenizer) == [tokenizer.eos_token_id]
+
+
+@pytest.mark.parametrize(
+    ("start", "text", "reading"),
+    [("<think>Hm,", " 7</think>8", Reading("Hm, 7", "8")), ("[", "8]", Reading("", "[8]"))],
+)
+def test_the_start_of_an_answer_is_continued(tiny_model, start, text, reading):
+    tokenizer, turns = thinker(tiny_model), [ASKED, {"role": "assistant", "content": start}]
+    sample = sampled(tokenizer, text + END, parse_row({"prompt": turns}, "row")[0].as_prompt().messages)
+    expected = tokenizer.apply_chat_template(turns, tokenize=False, continue_final_message=True)
+    assert tokenizer.decode(sample.prompt.tokens) == expected
+    assert sample.reading == Sample.from_json(sample.as_json()).reading == reading
+
+
+@pytest.mark.parametrize("value", [False, 'a"b\\{{ 1 }}%}\n', 1.5, ["é", {"k": None}]])
+def test_settings_stay_data_in_the_template(tiny_model, value):
+    tokenizer, own = thinker(tiny_model), "\n{{ setting | tojson }}"
+    render = tokenizer.apply_chat_template
+    changed = with_defaults(own, {"setting": value})
+    expected = render([ASKED], tokenize=False, chat_template=own, setting=value)
+    assert render([ASKED], tokenize=False, chat_template=changed) == expected
+    assert render([ASKED], tokenize=False, chat_template=changed, setting=3).strip() == "3"
+
+
+@pytest.mark.parametrize("value", ["[1]", {"a b": 1}, 3])
+def test_invalid_settings_name_their_place(value):
+    with pytest.raises(UserError, match=r'row: field "chat_template_kwargs": got .*expected an object'):
+        parse_row({"prompt": "Q", "chat_template_kwargs": value}, "row")
