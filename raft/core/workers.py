@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import re
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -15,12 +14,17 @@ from queue import SimpleQueue
 from typing import Any
 
 _STARTING = threading.Lock()
-_THREAD_BOUND = re.compile("only works in main thread|can only be used in that same thread")
+_THREAD_BOUND = {
+    "only works in main thread": "it uses signal",
+    "can only be used in that same thread": "it shares an SQLite connection",
+}
 
 
-def needs_main_thread(error: BaseException | None) -> bool:
-    """Whether code failed because it uses ``signal``, or an SQLite connection that another thread has opened."""
-    return error is not None and (bool(_THREAD_BOUND.search(str(error))) or needs_main_thread(error.__cause__))
+def needs_main_thread(outcome: object) -> str | None:
+    """Say why code needs the main thread, given its exception, or its text if it has caught that; else None."""
+    text = str(outcome) if isinstance(outcome, str | BaseException) else ""
+    why = next((why for words, why in _THREAD_BOUND.items() if words in text), None)
+    return why or (needs_main_thread(outcome.__cause__) if isinstance(outcome, BaseException) else None)
 
 
 @cache
@@ -30,16 +34,32 @@ def _event_loop(process: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
+def abandon_event_loop() -> None:
+    """Start another event loop for later calls, because one of them blocks this one."""
+    _event_loop.cache_clear()
+
+
+class Late(Exception):
+    """An ``async`` call was cancelled after its time limit."""
+
+
 def completed(result: Any, timeout: float | None = None) -> Any:
     """Return the result of a call, also of an ``async`` function: its clients and locks belong to one event loop."""
     if not inspect.iscoroutine(result):
         return result
 
     async def guarded() -> tuple[Any, BaseException | None]:
+        task = asyncio.current_task()
+        timer = loop.call_later(timeout, task.cancel) if timeout and task else None
         try:
-            return await asyncio.wait_for(result, timeout), None
+            return await result, None
+        except asyncio.CancelledError as error:
+            return None, Late() if timer and loop.time() + 0.001 >= timer.when() else error
         except SystemExit as error:  # it would end the loop
             return None, error
+        finally:
+            if timer:
+                timer.cancel()
 
     with _STARTING:  # or the first calls of several threads would each start a loop
         loop = _event_loop(os.getpid())
@@ -64,18 +84,23 @@ def _settle(future: Future[Any], job: Callable[[], Any]) -> None:
 
 
 class Worker:
-    """A thread that runs jobs in their order. It starts with the first one, and never holds up the exit."""
+    """A thread that runs one job at a time. It starts with the first one, and never holds up the exit."""
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[Callable[[], None] | None] | None = None
+        self._last: Future[Any] | None = None
+        self.has_moved = False  # to another thread
 
     def submit(self, job: Callable[[], Any]) -> Future[Any]:
-        """Queue a job."""
+        """Start a job; in another thread if the last one is still running, which Python cannot stop."""
+        if self._last and not self._last.done():
+            self.close()
+            self.has_moved = True
         if self._jobs is None:
             self._jobs = SimpleQueue()
             threading.Thread(target=self._serve, args=(self._jobs,), daemon=True).start()
         future: Future[Any] = Future()
-        context = copy_context()
+        self._last, context = future, copy_context()
         self._jobs.put(lambda: context.run(_settle, future, job))
         return future
 
@@ -84,6 +109,8 @@ class Worker:
         if self._jobs is not None:
             self._jobs.put(None)
         self._jobs = None
+
+    __del__ = close
 
     @staticmethod
     def _serve(jobs: SimpleQueue[Callable[[], None] | None]) -> None:

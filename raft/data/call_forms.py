@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from raft.data.tool_calls import OPENER, RECIPIENT, UNREADABLE, Call, Schema, as_arguments
@@ -16,6 +17,7 @@ from raft.data.typed_values import typed
 Found = Iterator[tuple[int, Call]]  # with the place where each starts
 Schemas = Mapping[str, Schema]  # by name
 _FAILURES = (ValueError, SyntaxError, TypeError, RecursionError, MemoryError)
+MAX_OBJECTS = 1000  # that are tried in one turn
 _NAME = r"([\w.-]+)"
 _DECODER = json.JSONDecoder(strict=False)  # models write line breaks into strings
 
@@ -23,9 +25,8 @@ _DECODER = json.JSONDecoder(strict=False)  # models write line breaks into strin
 def _json_objects(text: str, schemas: Schemas) -> Found:
     """``{"name": ..., "arguments": ...}``, with any order of keys and any further ones."""
     done, opener = 0, OPENER.search(text)
-    for brace in re.finditer(r'\{\s*"', text):
-        if brace.start() < done:
-            continue
+    braces = (brace for brace in re.finditer(r'\{\s*"', text) if brace.start() >= done)
+    for brace in islice(braces, MAX_OBJECTS):
         with suppress(*_FAILURES):
             value, end = _DECODER.raw_decode(text, brace.start())
             if call := _call_in(value, schemas, is_announced=bool(opener and opener.start() < brace.start())):
@@ -45,7 +46,7 @@ def _call_in(value: dict[str, Any], schemas: Schemas, *, is_announced: bool) -> 
 
 
 _NAMED = re.compile(
-    rf"(?:{RECIPIENT}|\[TOOL_CALLS\]\s*(?![^{{]*\[\s*\{{\s*\"(?:name|arguments)\")|<\|tool_call_begin\|>\s*(?:functions\.)?|<function="
+    rf"(?:{RECIPIENT}|\[TOOL_CALLS\]\s*(?![^{{]{{0,120}}\[\s*\{{\s*\"(?:name|arguments)\")|<\|tool_call_begin\|>\s*(?:functions\.)?|<function="
     r"|<\uff5ctool\u2581call\u2581begin\uff5c>\s*(?:function<\uff5ctool\u2581sep\uff5c>)?)"
     + _NAME
     + r"([^{]{0,120})(?=\{)"

@@ -23,6 +23,7 @@ OWN_PROMPT = "(the text of reset)"  # the whole content of a message that an env
 
 # Keys that enable or disable the loss of a turn: axolotl (train, training), ms-swift (loss), OpenAI (weight), others.
 LOSS_KEYS = ("loss", "train", "training", "train_on_turn", "trainable", "weight")
+FLAG_COLUMNS = (*LOSS_KEYS, "weights", "loss_mask", "train_mask")  # of a row, with a flag for each turn
 FINER_KEYS = ("train_detail", "training_detail", "loss_scale")  # parts of a turn, or weights between 0 and 1
 _NO_LOSS = "no loss"  # key of a parsed message without a loss; see ``take_flags``
 
@@ -348,7 +349,11 @@ def _check_no_unsupported_keys(message: dict[str, Any], source: str, field: str)
             raise_field_error(source, f"{field}.{key}", "tool calls", "none (not supported)")
     for key in ("reasoning_content", "reasoning", "thinking"):
         if not _is_blank(message.get(key)):
-            expected = "a string" if Since.LOGGED_MESSAGES.applies() else "none (write it into the content)"
+            expected = (
+                "a string, from the assistant"
+                if Since.LOGGED_MESSAGES.applies()
+                else "none (write it into the content)"
+            )
             raise_field_error(source, f"{field}.{key}", describe_value(message[key]), expected)
 
 

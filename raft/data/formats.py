@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,7 +18,7 @@ from raft.core.json_file import type_name
 from raft.core.versions import Since
 from raft.data.columns import PAIR_PROMPTS, ColumnFormat, check_pair_is_complete, describe_unknown, format_of
 from raft.data.dialogues import (
-    LOSS_KEYS,
+    FLAG_COLUMNS,
     UNSUPPORTED_COLUMNS,
     Message,
     assistant,
@@ -52,7 +52,6 @@ _PAIR_TOKENS = ("chosen_tokens", "rejected_tokens")
 _KEPT_IN_EXTRA = {"answer", "output", "completion", "response"}
 _MODIFIERS = {"system", "system_prompt", "margin", "response_tokens", *_PAIR_TOKENS, *UNSUPPORTED_COLUMNS}
 # Columns with one flag per turn if their value is a list, or false for all turns (see ``raft.data.dialogues``).
-_FLAG_COLUMNS = (*LOSS_KEYS, "weights", "loss_mask", "train_mask")
 # Columns that label a response as good or bad: TRL (label), LLaMA-Factory (kto_tag), others.
 _QUALITY_COLUMNS = ("label", "kto_tag", "desirable", "is_desirable")
 # Words in the names of columns that describe a pair, as opposed to its prompt.
@@ -97,13 +96,11 @@ def _parse(raw: object, source: str) -> Row:
     if not isinstance(raw, dict):
         raise UserError(f"{source}: found {type_name(raw)}, expected a JSON object")
     columns = {key: value for key, value in raw.items() if value is not None}
-    if Since.LOGGED_MESSAGES.applies():
-        columns = tidied(columns, source)
     if raw and not columns:
         raise SkipRow("empty row")
     layout = format_of(frozenset(columns))
     if layout is not None and len(layout.replies) == 2:
-        return _preference(layout, columns, source)
+        return _parse_tidied(_preference, layout, columns, source)
     check_pair_is_complete(raw, source)
     if layout is None:
         raise UserError(f"{source}: {describe_unknown(raw)}")
@@ -111,7 +108,17 @@ def _parse(raw: object, source: str) -> Row:
         raise SkipRow(SKIPPED_EMPTY_PROMPT)
     if layout.prompt == "text":
         return _text(columns, source)
-    return _reply_or_prompt(layout, columns, source)
+    return _parse_tidied(_reply_or_prompt, layout, columns, source)
+
+
+def _parse_tidied(
+    parse: Callable[[ColumnFormat, dict[str, Any], str], Row], layout: ColumnFormat, raw: dict[str, Any], source: str
+) -> Row:
+    """Parse a row as its conversation happened; reward functions get the columns as the file has them."""
+    if not Since.LOGGED_MESSAGES.applies():
+        return parse(layout, raw, source)
+    row = parse(layout, tidied(raw, layout.columns, source), source)
+    return replace(row, extra={name: raw.get(name, value) for name, value in row.extra.items()})
 
 
 def _text(columns: dict[str, Any], source: str) -> Row:
@@ -151,7 +158,7 @@ def _reply_or_prompt(layout: ColumnFormat, columns: dict[str, Any], source: str)
         else:
             messages = parse_reply(columns[name], source, name, messages, is_marked_up=_is_markup(layout, columns))
             tokens = _token_ids(columns, "response_tokens", source)
-    for name in _FLAG_COLUMNS:
+    for name in FLAG_COLUMNS:
         flags = columns.get(name)
         if flags is False or isinstance(flags, list):
             messages = with_flags(messages, flags or [False] * len(messages), source, name)

@@ -3,36 +3,50 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeGuard
 
-from raft.data.thoughts import REASONING_KEYS, with_thoughts
-from raft.data.tool_calls import objects_in
+from raft.data.dialogues import FLAG_COLUMNS, LOSS_KEYS
+from raft.data.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
+from raft.data.tool_calls import decoded_schema, objects_in
+from raft.data.tool_syntax import properties_of
 
 _CALL_ROLES, _RESULT_ROLES = ("tool_call", "function_call"), ("tool", "function", "tool_response", "ipython")
+_OWN_ROLES = ("assistant", "gpt")
 Raw = dict[str, Any]
 
 
-def tidied(row: Raw, source: str) -> Raw:
-    """Tidy the conversations and the tools of a raw row.
+def tidied(row: Raw, names: Collection[str], source: str) -> Raw:
+    """Tidy the tools of a raw row, and the conversations in the columns ``names``.
 
-    A typed table gives every object the keys of all others, as null. In JSON files, a null argument that its tool
-    declares is what the model wrote, and stays.
+    A typed table gives every object the keys of all others, as null, and makes a float of an integer next to one. In
+    JSON files, a null argument that its tool declares is what the model wrote, and stays.
     """
     is_json = bool(re.search(r"\.(json|jsonl|ndjson)\b", source))
-    new = dict(row)
-    for name in ("tools", "functions"):
+    new, schemas = dict(row), list[Raw]()
+    for name in ("functions", "tools"):
         if isinstance(row.get(name), list):
-            new[name] = _without_nulls(row[name], keep=("default", "const") if is_json else ())
-    declared = _declared(new.get("tools") or new.get("functions")) if is_json else {}
-    for name, value in row.items():
-        if (
-            isinstance(value, list)
-            and value
-            and all(isinstance(one, dict) and ("role" in one or "from" in one) for one in value)
-        ):
-            new[name] = _in_order(_joined([_tidy(message, declared) for message in value]))
-    return new
+            new[name] = [*map(_schema, _without_nulls(row[name], keep=("default", "const") if is_json else ()))]
+        with suppress(ValueError, RecursionError):
+            schemas = [*map(decoded_schema, objects_in(new[name]))] if new.get(name) else schemas
+    has_flags = any(isinstance(row.get(name), list) for name in FLAG_COLUMNS)  # one for each message
+
+    def tidy(value: Any) -> Any:
+        if isinstance(value, dict):
+            inner = {key: tidy(value[key]) for key in ("messages", "conversations") if isinstance(value.get(key), list)}
+            return value | inner if inner else _with_thoughts(value)
+        if not (_is_list_of_objects(value) and all("role" in one or "from" in one for one in value)):
+            return value
+        messages = [_with_thoughts(part) for message in value for part in _parts(message)]
+        messages = messages if has_flags else _joined(messages)
+        return _in_order([_with_clean_calls(message, schemas, is_json=is_json) for message in messages])
+
+    return new | {name: tidy(row[name]) for name in names}
+
+
+def _is_list_of_objects(value: Any) -> TypeGuard[list[Raw]]:
+    return isinstance(value, list) and bool(value) and all(isinstance(one, dict) for one in value)
 
 
 def _without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
@@ -41,11 +55,11 @@ def _without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
     return [_without_nulls(item, keep) for item in value] if isinstance(value, list) else value
 
 
-def _declared(tools: Any) -> dict[str, tuple[str, ...]]:
-    """List the arguments of each tool."""
-    with suppress(ValueError, RecursionError, AttributeError, TypeError):
-        return {one["name"]: (*(one.get("parameters") or {}).get("properties", ()),) for one in objects_in(tools)}
-    return {}
+def _schema(tool: Any) -> Any:
+    """Rename Anthropic's ``input_schema``."""
+    if not isinstance(tool, dict):
+        return tool
+    return {"parameters" if key == "input_schema" else key: value for key, value in tool.items()}
 
 
 def _role(message: Raw) -> str:
@@ -56,61 +70,95 @@ def _content_key(message: Raw) -> str:
     return "content" if message.get("content") is not None or "value" not in message else "value"
 
 
-def _tidy(message: Raw, declared: dict[str, tuple[str, ...]]) -> Raw:
-    """Move a message's reasoning into its content, and clean its calls."""
+def _parts(message: Raw) -> list[Raw]:
+    """Convert a message of harmony, of Anthropic, or with calls as its content, to messages in OpenAI's form."""
+    role, content = _role(message), message.get(_content_key(message))
+    if role in _CALL_ROLES:
+        thoughts, calls = leading_thoughts(content) if isinstance(content, str) else ("", content)
+        rest = {key: value for key, value in message.items() if key not in ("from", "value")}
+        with suppress(ValueError, RecursionError):
+            text = with_thoughts(thoughts, "")
+            return [rest | {"role": "assistant", "content": text, "tool_calls": objects_in(calls)}]
+    if role == "assistant" and isinstance(to := message.get("recipient"), str) and to.startswith("functions."):
+        call = {"name": to.removeprefix("functions."), "arguments": _text(content)}
+        return [message | {"content": "", "tool_calls": [call]}]
+    if role == "assistant" and message.get("channel") == "analysis":
+        return [message | {"content": "", "thinking": _text(content)}]
+    blocks = content if _is_list_of_objects(content) else []
+    uses, results = ([one for one in blocks if one.get("type") == kind] for kind in ("tool_use", "tool_result"))
+    if not (uses or results):
+        return [message]
+    others = message | {"content": [one for one in blocks if one not in (*uses, *results)] or ""}
+    answers = [
+        {"role": "tool", "tool_call_id": one.get("tool_use_id"), "content": one.get("content")} for one in results
+    ]
+    return [others | {"tool_calls": uses}] if uses else [*answers, *([others] if others["content"] else [])]
+
+
+def _text(content: Any) -> Any:
+    return "".join(str(part.get("text")) for part in content) if _is_list_of_objects(content) else content
+
+
+def _with_thoughts(message: Raw) -> Raw:
+    """Move a message's reasoning into its content."""
+    if _role(message) not in (*_OWN_ROLES, "model", "bot"):
+        return message
     key, new = _content_key(message), dict(message)
-    content, thoughts = new.get(key), [new.pop(name) for name in REASONING_KEYS if isinstance(new.get(name), str)][:1]
-    if isinstance(content, list) and all(isinstance(part, dict) for part in content):
+    fields = [new.pop(name) for name in REASONING_KEYS if isinstance(new.get(name), str)]
+    content, thoughts = new.get(key), [text for text in fields if text.strip()][:1]
+    if _is_list_of_objects(content):
         blocks = [part for part in content if part.get("type") in ("thinking", "reasoning")]
         thoughts += [text for part in blocks if isinstance(text := part.get("thinking") or part.get("text"), str)]
-        content = new[key] = [part for part in content if part not in blocks]
+        content = new[key] = [part for part in content if part not in blocks] or ""
     if (text := "\n".join(thoughts)).strip() and isinstance(content, str | list | None):
-        lead = "" if isinstance(content, str) and content.lstrip().startswith("<think>") else with_thoughts(text, "")
+        lead = "" if isinstance(content, str) and content.lstrip().startswith(THINK) else with_thoughts(text, "")
         new[key] = [{"type": "text", "text": lead}, *content] if isinstance(content, list) else lead + (content or "")
-    if isinstance(new.get("tool_calls"), list):
-        new["tool_calls"] = [_call(call, declared) for call in new["tool_calls"]]
     return new
 
 
-def _call(call: Any, declared: dict[str, tuple[str, ...]]) -> Any:
-    if not isinstance(call, dict):
-        return call
-    if isinstance(call.get("function"), dict):
-        return call | {"function": _call(call["function"], declared)}
-    given: Any = next(
-        (call[key] for key in ("arguments", "parameters", "args", "input") if call.get(key) is not None), {}
-    )
-    if isinstance(given, dict):
-        own = declared.get(str(call.get("name")), ())
-        given = {
-            key: item if own else _without_nulls(item) for key, item in given.items() if item is not None or key in own
-        }
-    return call | {"arguments": given}
+def _is_trained(message: Raw) -> bool:
+    return all(message.get(key) in (None, True) for key in LOSS_KEYS)
 
 
 def _joined(messages: list[Raw]) -> list[Raw]:
-    """Make one turn of an assistant's text and the calls that follow it as messages of their own."""
+    """Make one turn of an assistant's thoughts, text and calls that stand in messages of their own."""
     joined: list[Raw] = []
     for message in messages:
-        last, calls = joined[-1] if joined else {}, _own_calls(message)
-        before = _own_calls(last) if _role(last) in _CALL_ROLES else last.get("tool_calls") or []
-        if calls and _role(last) in ("assistant", "gpt", *_CALL_ROLES) and isinstance(before, list):
-            text = {"role": "assistant", "content": ""} if _role(last) in _CALL_ROLES else last
-            joined[-1] = text | {"tool_calls": [*before, *calls]}
+        last = joined[-1] if joined and _role(joined[-1]) in _OWN_ROLES and _role(message) in _OWN_ROLES else {}
+        last = last if _is_trained(last) == _is_trained(message) else {}
+        before, calls = last.get("tool_calls") or [], message.get("tool_calls")
+        content = message.get(_content_key(message))
+        if last and isinstance(before, list) and isinstance(calls, list) and calls and not content:
+            joined[-1] = last | {"tool_calls": [*before, *calls]}
+        elif last.get("channel") == "analysis" and not before and isinstance(text := _text(content), str):
+            joined[-1] = message | {"content": last["content"] + text}
         else:
             joined.append(message)
     return joined
 
 
-def _own_calls(message: Raw) -> list[Any] | None:
-    """Return the calls of a message that has nothing else; None for other messages, and for invalid calls."""
-    content = message.get(_content_key(message))
-    if _role(message) in _CALL_ROLES:
-        with suppress(ValueError, RecursionError):
-            return [_call(call, {}) for call in objects_in(content)]
-        return None
+def _with_clean_calls(message: Raw, schemas: list[Raw], *, is_json: bool) -> Raw:
+    def cleaned(call: Any) -> Any:
+        if not isinstance(call, dict):
+            return call
+        if isinstance(call.get("function"), dict):
+            return call | {"function": cleaned(call["function"])}
+        keys = [key for key in ("arguments", "parameters", "args", "input") if call.get(key) is not None]
+        given, kinds = call[keys[0]] if keys else {}, properties_of(schemas, str(call.get("name")))
+        if isinstance(given, dict):
+            given = {
+                key: item if is_json and key in kinds else _as_declared(_without_nulls(item), kinds.get(key, {}))
+                for key, item in given.items()
+                if item is not None or (is_json and key in kinds)
+            }
+        return call | {"arguments": given}
+
     calls = message.get("tool_calls")
-    return calls if isinstance(calls, list) and not content else None
+    return message | {"tool_calls": [*map(cleaned, calls)]} if isinstance(calls, list) else message
+
+
+def _as_declared(value: Any, kind: Raw) -> Any:
+    return int(value) if isinstance(value, float) and value.is_integer() and kind.get("type") == "integer" else value
 
 
 def _in_order(messages: list[Raw]) -> list[Raw]:

@@ -24,7 +24,9 @@ def sampled_texts(tokenizer: Any, tokens: Sequence[int], tail: str | None, *, is
     if not Since.ONE_READING.applies():
         return plain, plain
     raw = tokenizer.decode([*tokens])
-    split = split_thoughts(open_thoughts(tail) + raw)
+    split = split_thoughts(raw, open_thoughts(tail))
+    if split is None and (answer := without_header(raw)) != raw:
+        plain = without_special(tokenizer, answer).rstrip(INCOMPLETE if is_cut else "")
     if split is None:
         parsed = parsed_by_library(tokenizer, raw, tail)
         thoughts = parsed.get("reasoning_content") or parsed.get("thinking")

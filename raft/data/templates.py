@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property
 from itertools import islice, pairwise
@@ -23,13 +23,22 @@ from raft.core.errors import UserError
 from raft.core.versions import Since
 from raft.data.dialogues import PREFILL, Message
 from raft.data.prefix_tree import common_prefix_length
-from raft.data.thought_layout import ThoughtLayout
-from raft.data.thoughts import THINK, THOUGHT, leading_thoughts
+from raft.data.thought_layout import SPOT, ThoughtLayout
+from raft.data.thoughts import THINK, THOUGHT, closing_of, leading_thoughts, open_thoughts, with_thoughts
 from raft.data.tokenizing import MARK, WRITTEN, TextEncoder
-from raft.data.tool_calls import split_calls, uses_tools, with_tools
+from raft.data.tool_calls import Call, split_calls, uses_tools, with_calls, with_tools
 from raft.data.tool_syntax import in_markup
 from raft.data.tool_turns import ToolTurns
-from raft.data.turns import END_OF_THOUGHTS, PROBE, AnswerTurn, answer_marker, answer_turn, apply_template, lead_of
+from raft.data.turns import (
+    END_OF_THOUGHTS,
+    PROBE,
+    AnswerTurn,
+    after_turn_end,
+    answer_marker,
+    answer_turn,
+    apply_template,
+    lead_of,
+)
 
 MARKUP = {"system": "{}\n", "user": "###Human: {}\n", "assistant": "###Assistant:{}\n"}
 
@@ -149,8 +158,13 @@ class ConversationTemplate:
         if messages and (start := messages[-1].get(PREFILL)):
             asked = [*messages[:-1], {key: value for key, value in messages[-1].items() if key != PREFILL}]
             prompt = self.render_prompt(asked)
+            if self._thoughts and self._thoughts.opening and start.lstrip().startswith(THINK) and THOUGHT not in start:
+                lead, spot, _ = self._written(self._readable(asked), with_thoughts(SPOT, "."), prompt).partition(SPOT)
+                return prompt + lead * bool(spot) + self._protect(start.lstrip().removeprefix(THINK).lstrip("\n"))
             if self._writes_lead:
-                return prompt + self._written(self._readable(asked), start, prompt)
+                text = self._written(self._readable(asked), start, prompt)
+                opened = "" if THINK in start or THOUGHT in start else open_thoughts(prompt[-80:] + text[: -len(start)])
+                return prompt + (f"{closing_of(opened.strip())}\n" if opened else "") + text
             return prompt + self.response_text(self.space_before(asked, start) + start, end="")
         if self.template == "chat":
             return self._apply(messages, add_generation_prompt=True) + self._answer.header
@@ -173,6 +187,20 @@ class ConversationTemplate:
         """Make control tokens in a content plain text, except in the raw template."""
         return content if self.template == "raw" else self.texts.protect(content)
 
+    def _protected(self, message: Message, *, has_calls: bool) -> Message:
+        """Protect a message's text and arguments, but not the tags around its calls, which are tokens of Qwen."""
+
+        def protected(value: Any) -> Any:
+            if isinstance(value, dict):
+                return {protected(key): protected(item) for key, item in value.items()}
+            if isinstance(value, list):
+                return [*map(protected, value)]
+            return self._protect(value) if isinstance(value, str) else value
+
+        content = message["content"]
+        said, calls = split_calls(content) if has_calls and message["role"] == "assistant" else (content, [])
+        return message | {"content": with_calls(protected(said), (Call(**protected(vars(call))) for call in calls))}
+
     def _readable(self, messages: Sequence[Message]) -> Sequence[Message]:
         """Write tools in the markup, unless the chat template has a syntax for them."""
         return in_markup(messages) if uses_tools(messages) and not self.tool_turns.syntax else messages
@@ -185,7 +213,8 @@ class ConversationTemplate:
         from jinja2.exceptions import TemplateError
 
         merged = _merge_system(messages) if self.system_messages == "merged" else messages
-        protected = [{**message, "content": self._protect(message["content"])} for message in merged]
+        has_calls = self._thoughts is not None and uses_tools(messages)
+        protected = [self._protected(message, has_calls=has_calls) for message in merged]
         protected = self._thoughts.in_fields(protected) if self._thoughts else protected
         num_before = _num_before_user(messages)
         try:
@@ -233,7 +262,8 @@ class ConversationTemplate:
                 yield "turn with several calls: the chat template writes only the first"
         elif self.template == "chat":
             yield from self._drops(messages)
-        if self.template != "raw" and any(self.texts.spells_control_tokens(m["content"]) for m in messages):
+        parts = [split_calls(m["content"]) if uses_tools(messages) else (m["content"], []) for m in messages]
+        if self.template != "raw" and any(self.texts.spells_control_tokens(f"{said}{calls}") for said, calls in parts):
             yield SPELLS_MARKUP
         elif self.template == "raw" and any(self._has_own_end(m["content"]) for m in messages):
             yield OWN_ENDS
@@ -242,12 +272,19 @@ class ConversationTemplate:
             yield "earlier answers not trained on: the chat template rewrites them"
         if messages[-1].get(PREFILL):
             yield "prompt ends with the start of an answer, which the model continues"
-        thoughts = self._protect(leading_thoughts(messages[-1]["content"])[0].strip()) if segments else ""
-        if self._thoughts and thoughts not in (segments[-1].text if segments else ""):
-            yield "thoughts not trained: the chat template drops them, or thinking is off (--chat_template_kwargs)"
+        if self._thoughts and segments:
+            yield from self._lost(parts if uses_tools(messages) else parts[-1:], "".join(one.text for one in segments))
         responses = [after for before, after in pairwise(segments) if before.text.rstrip().endswith(THINK)]
         if any(THOUGHT not in response.text for response in responses):
             yield f"answer without {THOUGHT}, but the chat template's prompt ends with {THINK}"
+
+    def _lost(self, parts: Sequence[tuple[str, list[Call]]], text: str) -> Iterator[str]:
+        """Yield warnings if the rendered text lacks the thoughts of these messages, or their words before a call."""
+        turns = [(*leading_thoughts(self._protect(said)), calls) for said, calls in parts]
+        if any(thoughts.strip() not in text for thoughts, _, _ in turns):
+            yield "thoughts not trained: the chat template drops them, or thinking is off (--chat_template_kwargs)"
+        if any(calls and said.strip() not in text for _, said, calls in turns):
+            yield "text before a call not trained: the chat template drops it"
 
     def _drops(self, messages: Sequence[Message]) -> Iterator[str]:
         """Yield warnings about messages that the chat template drops or changes.
@@ -297,7 +334,8 @@ class ConversationTemplate:
         if last_only:
             answers = [i for i in answers if i not in no_loss][-1:]
         if self._writes_lead and answers:
-            return self._chat_segments(messages, answers, no_loss)
+            *before, last = self._chat_segments(messages, answers, no_loss)
+            return [*before, replace(last, text=last.text + self._closing) if last.text.endswith(self.end) else last]
         segments: list[Segment] = []
         rendered = ""
         for i in answers:
@@ -349,7 +387,8 @@ class ConversationTemplate:
         *before, last = messages = self._readable(messages)
         if uses_tools(messages) and split_calls(last["content"])[1]:
             asked = before if uses_tools(before) else with_tools(before, [])
-            return self.tool_turns.calling(asked, last["content"])
+            text, thoughts = self.tool_turns.calling(asked, last["content"]), leading_thoughts(last["content"])[0]
+            return self._thoughts.before_calls(self._protect(thoughts), prompt) + text if self._thoughts else text
         if before and before[-1].get(PREFILL):
             return self._protect(last["content"]) + self.end
         return self._written(before, last["content"], prompt) + self.end
@@ -418,6 +457,10 @@ class ConversationTemplate:
         """Text that ends a response: the token that the chat template writes after an answer, else EOS."""
         end = self._answer.end
         return self.eos if end is None else self._answer.after + self.tokenizer.decode([end])
+
+    @cached_property
+    def _closing(self) -> str:
+        return after_turn_end(self.tokenizer) if self._thoughts else ""
 
     @property
     def has_end(self) -> bool:

@@ -72,15 +72,29 @@ class ThoughtLayout:
             plain: what the model writes there without thoughts.
         """
         if not (self.has_field or self.opening):
-            return None
+            return plain if _is_off(prompt) else None
         before = whole.rpartition(PROBE)[0]
         if before.startswith(prompt) and thoughts.strip() in before[len(prompt) :]:
             return before[len(prompt) :]
-        end = prompt[-80:]
-        if opened := open_thoughts(end).strip():
-            space = end[len(end.rstrip()) :]
+        if opened := open_thoughts(prompt[-80:]).strip():
+            space = prompt[len(prompt.rstrip()) :]
             return f"{thoughts}{space}{closing_of(opened)}{space}"
-        if (closed := split_thoughts(end)) and closed.rest is not None and not closed.rest.strip():
-            return plain  # thinking is off
+        if _is_off(prompt) or not self.opening:
+            return plain if _is_off(prompt) else None
+        own = before.rpartition(self.opening)[2]  # the template has rewritten an earlier turn
+        return self.opening + own if self.has_field and thoughts.strip() in own else self._marked(thoughts) + plain
+
+    def before_calls(self, thoughts: str, prompt: str) -> str:
+        """Return the thoughts of a turn with calls in the model's markup, unless the template writes them."""
+        is_ours = thoughts and self.opening and not self.has_field and not _is_off(prompt)
+        return self._marked(thoughts).removeprefix(open_thoughts(prompt[-80:]).strip()) if is_ours else ""
+
+    def _marked(self, thoughts: str) -> str:
         space = "\n" * self.opening.endswith("thought")
-        return f"{self.opening}{space}{thoughts}{space}{closing_of(self.opening)}" if self.opening else None
+        return f"{self.opening}{space}{thoughts}{space}{closing_of(self.opening)}"
+
+
+def _is_off(prompt: str) -> bool:
+    """Whether a prompt ends with thoughts that are already closed."""
+    closed = split_thoughts(prompt[-24:])
+    return closed is not None and closed.rest is not None and not closed.rest.strip()

@@ -27,13 +27,16 @@ MARKUPS = {
     "Here are my reasoning steps:": "[BEGIN FINAL RESPONSE]",  # Apriel
 }
 """Opening -> closing, next to tags such as ``<think>``, ``<seed:think>`` and ``<thinking>``."""
-_TAG, _UNQUOTED = r"(?:\w+:)?think(?:ing)?(?::\w+)?", r"(?<![`\"'])"
-_OPENINGS = "|".join([f"<{_TAG}>", *map(re.escape, MARKUPS)])
-_OPENING = re.compile(rf"{_UNQUOTED}(?:{_OPENINGS})")
+_TAG = r"(?:\w+:)?think(?:ing)?(?::\w+)?"
+_OPENING = re.compile("|".join([f"<{_TAG}>", *map(re.escape, MARKUPS)]))
 _CLOSINGS = [one for one in MARKUPS.values() if not one.startswith(("<|end", "<|eom"))]  # those end any message
-_CLOSING = re.compile("|".join([rf"(?<!`)(?<!: \")</{_TAG}>", *map(re.escape, _CLOSINGS)]))
+_CLOSING = "|".join([f"</{_TAG}>", *map(re.escape, _CLOSINGS)])
+_MARK = re.compile(
+    rf"(?P<opening>{_OPENING.pattern})|(?P<closing>{_CLOSING})|(?P<call>(?i:{OPENER.pattern}))"
+    rf"|</[^<>]{{0,20}}call[^<>]{{0,20}}>|call\|>|end[|\uff5c]>|\}}\]?(?=\s*(?:{_CLOSING}))"  # the end of a call
+)
 _HEADERS = (
-    r"(?:<\|start\|>assistant)?<\|channel\|>(?:final|commentary)(?: <\|constrain\|>\w+)?<\|message\|>",
+    r"(?:<\|start\|>assistant)?<\|channel\|>(?:final|commentary)(?: ?(?:<\|constrain\|>)? ?\w+)?<\|message\|>",
     r"(?:<\|start\|>assistant)? ?to=(?:user|commentary)<\|message\|>",
     r"<\|START_(?:TEXT|RESPONSE)\|>",
     r"(?:<\|begin\|>assistant)?<\|content\|>",
@@ -44,7 +47,6 @@ _HEADER = re.compile("|".join(_HEADERS))
 _FOOTER = re.compile(
     r"(?:<\|(?:return|eo[tm]|\w*(?:end|END)\w*)\|>|<\|close\|>(?:\w+<\|sep\|>)?|\[END FINAL RESPONSE\])\s*\Z"
 )
-_END_OF_CALL = re.compile(r"</[^<>]*calls?[^<>]*>|call\|>|end[|\uff5c]>|\}\]?\s*\Z")
 _WRAPPED = re.compile(r"(?s)\s*<response>(.*)</response>\s*")  # Granite
 
 
@@ -70,45 +72,59 @@ def closing_of(opening: str) -> str:
     return MARKUPS.get(opening) or f"</{opening[1:]}"
 
 
-def split_thoughts(text: str) -> Split | None:
-    """Split a text after its last thoughts; None if it has none. A closing alone ends those that a prompt opened."""
-    found, thoughts, rest = None, list[str](), text
-    while True:
-        opened, closed = _OPENING.search(rest), _CLOSING.search(rest)
-        opened = None if opened and _is_mention(opened) else opened
-        first = min(filter(None, (opened, closed)), key=re.Match.start, default=None)
-        if first is None or _is_within_call(first):
-            return found and Split("\n".join(thoughts), rest, found)
-        if first is opened:
-            before, tags = rest[: first.start()], (first[0], closing_of(first[0]))
-            inner, end, rest = rest[first.end() :].partition(tags[1])
-            thoughts.append(inner if first[0] in MARKUPS else before.lstrip() + inner)
-            if not end:
-                return Split("\n".join(thoughts), None, tags)
+def split_thoughts(text: str, opened: str = "") -> Split | None:
+    """Split a text after its last thoughts; None if it has none. A closing alone ends those that a prompt opened.
+
+    Args:
+        opened: see :func:`open_thoughts`.
+    """
+    text, thoughts, tags = opened + text, list[str](), None
+    done, at, is_in_call, awaited = 0, 0, False, ""
+    while mark := _MARK.search(text, at):
+        at = mark.end()
+        if mark.lastgroup not in ("opening", "closing"):
+            is_in_call = mark.lastgroup == "call" and (is_in_call or not is_mention(mark))
+        elif is_in_call:  # part of an argument
+            continue
+        elif mark.lastgroup == "closing":
+            if mark[0] != awaited and not _is_quoted(mark):
+                thoughts.append(text[done : mark.start()])
+                tags, done = ("", mark[0]), at
+            awaited = ""
+        elif (mark.start() or not opened) and _is_text(mark):
+            awaited = closing_of(mark[0])
         else:
-            tags, inner, rest = ("", first[0]), rest[: first.start()], rest[first.end() :]
-            thoughts.append(inner)
-        found = tags
+            tags = mark[0], closing_of(mark[0])
+            before, end = "" if mark[0] in MARKUPS else text[done : mark.start()].lstrip(), text.find(tags[1], at)
+            thoughts.append(before + (text[at:] if end < 0 else text[at:end]))
+            if end < 0:
+                return Split("\n".join(thoughts), None, tags)
+            done = at = end + len(tags[1])
+    return tags and Split("\n".join(thoughts), text[done:], tags)
 
 
-def _is_mention(opening: re.Match[str]) -> bool:
-    """Whether an opening that nothing closes is only part of a sentence."""
-    before, after = opening.string[: opening.start()], opening.string[opening.end() :]
-    is_within = before if opening[0].endswith(":") else re.fullmatch(r"\w ", before[-2:]) and after.startswith(" ")
-    return bool(is_within) and closing_of(opening[0]) not in after
+def is_mention(mark: re.Match[str]) -> bool:
+    """Whether markup stands in quotation marks, or as a word within a sentence."""
+    before, after = mark.string[max(0, mark.start() - 2) : mark.start()], mark.string[mark.end() : mark.end() + 2]
+    return _is_quoted(mark) or bool(re.fullmatch(r"\w ", before) and re.match(r" \w|[.,]", after))
 
 
-def _is_within_call(tag: re.Match[str]) -> bool:
-    """Whether a tag is part of a call, such as of an argument."""
-    starts = [one.start() for one in OPENER.finditer(tag.string) if one.start() < tag.start()]
-    return bool(starts) and not _END_OF_CALL.search(tag.string, starts[-1], tag.start())
+def _is_quoted(mark: re.Match[str]) -> bool:
+    before = mark.string[max(0, mark.start() - 1) : mark.start()]
+    return before == "`" or (before in ('"', "'") and mark.string.startswith(before, mark.end()))
+
+
+def _is_text(opening: re.Match[str]) -> bool:
+    if opening[0].endswith(":"):  # any model may write these words
+        return closing_of(opening[0]) not in opening.string
+    return is_mention(opening) or opening.string.endswith(('"', "'"), 0, opening.start())
 
 
 def without_header(text: str) -> str:
     """Remove the markup around an answer, such as its channel. Of several messages, the last is the answer."""
     *before, text = _HEADER.split(text)
-    while (before or "[END FINAL RESPONSE]" in text[-40:]) and (footer := _FOOTER.search(text)):
-        text = text[: footer.start()]
+    for _ in range(4 if before or "[END FINAL RESPONSE]" in text[-40:] else 0):
+        text = text[:-60] + _FOOTER.sub("", text[-60:])
     return text
 
 
@@ -117,9 +133,9 @@ def names_markup(pattern: str) -> bool:
     return bool(re.search(r"</?think|think(ing)?\\?[>\]]|response>", pattern, re.IGNORECASE))
 
 
-def read(text: str) -> Reading:
-    """Read a response that includes whatever opening its prompt has given it."""
-    split = split_thoughts(text)
+def read(text: str, opened: str = "") -> Reading:
+    """Read a response; ``opened`` is that of :func:`open_thoughts`."""
+    split = split_thoughts(text, opened)
     if split is None:
         return Reading("", without_header(text).strip())
     answer = without_header(split.rest or "")
@@ -130,7 +146,7 @@ def read(text: str) -> Reading:
 
 def open_thoughts(tail: str | None) -> str:
     """Return the end of a prompt from the opening of thoughts that it has not closed; "" if there are none."""
-    openings = [*_OPENING.finditer(tail or "")]
+    openings = [one for one in _OPENING.finditer(tail or "") if not is_mention(one)]
     if not (tail and openings) or closing_of(openings[-1][0]) in tail[openings[-1].end() :]:
         return ""
     return tail[openings[-1].start() :]

@@ -23,7 +23,7 @@ OPENER = re.compile(
     re.IGNORECASE,
 )
 """Markup that announces a call, in the form of any model."""
-_CALL = re.compile(r"\s*<tool_call>\s*(\{.*?\})\s*</tool_call>", re.DOTALL)
+_CALL = re.compile(r"(?<!\s)\s*<tool_call>\s*(\{.*?\})\s*</tool_call>", re.DOTALL)
 
 
 @dataclass(frozen=True)

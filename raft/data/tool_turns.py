@@ -109,7 +109,7 @@ class ToolTurns:
             return self._read_own_syntax(messages, tokens)
         tokenizer, schemas = self.template.tokenizer, schemas_of(messages)
         raw = tokenizer.decode([*tokens])
-        split = split_thoughts(open_thoughts(tail) + raw)
+        split = split_thoughts(raw, open_thoughts(tail))
         split = split and before_calls(split, schemas)
         rest = raw if split is None else split.rest or ""
         said, calls = self._calls(rest, schemas) if schemas else (rest, [])

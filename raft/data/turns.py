@@ -19,6 +19,7 @@ from raft.data.thoughts import REASONING_KEYS
 from raft.data.tool_calls import Call, schemas_of, structured, uses_tools, with_calls, with_tools
 from raft.data.tool_syntax import KEYS, NAME, PROBED
 
+CALL_ENDS = ("<|eom_id|>", "<|observation|>")  # of Llama and GLM, whose templates write them only before some results
 PROBE = "Xylophone"
 """Text that no template contains."""
 END_OF_THOUGHTS = re.compile(r"</[\w:]*think>")
@@ -71,7 +72,18 @@ def end_tokens(tokenizer: Any, model: Any = None, stop: Sequence[str] = ()) -> l
         template = str(getattr(tokenizer, "chat_template", None) or "")
         ends[1] = None if _closes_parts(tokenizer, template) else ends[1]
         ends.append(_call_end(tokenizer, template))
+        ends += [tokenizer.get_added_vocab().get(token) for token in CALL_ENDS if token in template]
     return list(dict.fromkeys(token for token in ends if token is not None))
+
+
+def after_turn_end(tokenizer: Any) -> str:
+    """Return what must follow an answer's last token to end a response, if that token alone does not."""
+    if not _closes_parts(tokenizer, str(tokenizer.chat_template)) or turn_end(tokenizer) == tokenizer.eos_token_id:
+        return ""
+    turns = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": PROBE}]
+    after = apply_template(tokenizer, turns).rpartition(PROBE)[2].partition(tokenizer.decode([turn_end(tokenizer)]))[2]
+    eos: str = tokenizer.eos_token or ""
+    return after.partition(eos)[0].rstrip() + eos if eos else ""
 
 
 @lru_cache(maxsize=4)
@@ -104,8 +116,9 @@ def _call_end(tokenizer: Any, template: str) -> int | None:
             endings.append(tokenizer(text.partition(PROBE)[2].rstrip(), add_special_tokens=False).input_ids)
     last = endings[0][-1] if endings and 0 < len(endings[0]) < 40 else None  # a longer text is a reminder
     is_special = last in (added := tokenizer.added_tokens_decoder) and added[last].special
-    is_after_end = turn_end(tokenizer) in endings[0] if endings else True
-    return last if is_special and not is_after_end and endings[-1].count(last) == 1 else None
+    opening = apply_template(tokenizer, asked, add_generation_prompt=True).rstrip() if is_special else ""
+    is_own = is_special and not opening.endswith(added[last].content)  # some templates always open the next turn
+    return last if is_own and turn_end(tokenizer) not in endings[0] and endings[-1].count(last) == 1 else None
 
 
 def stop_strings(tokenizer: Any) -> tuple[str, ...]:

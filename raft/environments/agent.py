@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.terminal import visible, warn_once
-from raft.core.workers import Worker, completed, needs_main_thread, run_here
+from raft.core.versions import Since
+from raft.core.workers import Late, Worker, abandon_event_loop, completed, needs_main_thread, run_here
 from raft.data.dialogues import OWN_PROMPT, Message
 from raft.data.rows import Row
 from raft.data.tool_calls import UNREADABLE, Call, structured, with_tools
@@ -30,7 +32,8 @@ from raft.rollout.samples import Sample, Turn
 MAX_RESULT = 100_000  # characters
 CALLS_AT_ONCE = 64
 ERROR = "Error: "
-_OF_THE_MODEL = re.compile(ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeError \(.*argument)")
+_OF_THE_MODEL = ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeError \((the arguments|\S*\b(%s)\(\)))"
+_ADDRESS = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # of an object or a session
 
 
 @dataclass
@@ -95,19 +98,14 @@ class Agent:
             return call_own_code("--environment", session.environment.reset, **row)
 
         text = self._run(session, begin)
-        if (
-            session.worker
-            and self.scorers
-            and any(map(_is_connection, getattr(session.environment, "__dict__", {}).values()))
-        ):
+        if self.scorers and any(map(_is_connection, getattr(session.environment, "__dict__", {}).values())):
             self._use_main_thread(session, "reward functions read its SQLite connection")
-            text = begin()
         if not text and prompt.messages[-1]["content"] == OWN_PROMPT:
             raise UserError(
                 "--environment: reset returned no text, expected the prompt. Return it, or pass --dataset_path."
             )
         session.tools = self.functions | methods_of(session.environment)
-        return session, str(text or "")
+        return session, _as_text(text or "")
 
     def results(self, turns: Sequence[tuple[Session, Sequence[Call]]]) -> list[list[Turn]]:
         """Run the calls of several episodes side by side, and those of one turn in their order."""
@@ -115,11 +113,11 @@ class Agent:
         for number in range(max((len(calls) for _, calls in turns), default=0)):
             waiting = [(i, session, calls[number]) for i, (session, calls) in enumerate(turns) if number < len(calls)]
             for at in range(0, len(waiting), CALLS_AT_ONCE):
-                jobs = [(i, one, partial(self._call, one, call)) for i, one, call in waiting[at : at + CALLS_AT_ONCE]]
-                futures = [_submit(session, job) for _, session, job in jobs]
-                deadline = time.monotonic() + self.config.tool_timeout
-                for (i, session, job), future in zip(jobs, futures, strict=True):
-                    results[i].append(Turn(self._result(session, job, future, deadline), role="tool"))
+                batch = waiting[at : at + CALLS_AT_ONCE]
+                futures = [_submit(session, partial(self._call, session, call)) for _, session, call in batch]
+                self._wait(futures, [inspect.iscoroutinefunction(one.tools.get(call.name)) for _, one, call in batch])
+                for (i, session, _), future in zip(batch, futures, strict=True):
+                    results[i].append(Turn(self._result(session, future), role="tool"))
         return results
 
     def replies(self, turns: Sequence[tuple[Session, Sequence[Message], Mapping[str, Any]]]) -> list[list[Turn]]:
@@ -133,14 +131,17 @@ class Agent:
                 for one, said, row in turns[at : at + CALLS_AT_ONCE]
             ]
             futures = [_submit(*job) for job in jobs]
-            texts += [self._outcome(*job, future).result() for job, future in zip(jobs, futures, strict=True)]
+            texts += [self._outcome(job[0], future).result() for job, future in zip(jobs, futures, strict=True)]
         return [[] if text is None else [Turn(str(text), role="user")] for text in texts]
 
     def reward(self, session: Session) -> float | None:
         """Ask the environment for its reward; one without ``get_reward`` gives 0 if others have it."""
         if not hasattr(session.environment, "get_reward"):
             return 0.0 if self.has_reward else None
-        reward = self._run(session, partial(call_own_code, "--environment", session.environment.get_reward))
+        future = _submit(session, partial(call_own_code, "--environment", session.environment.get_reward))
+        if session.worker and session.worker.has_moved and needs_main_thread(future.exception()):
+            return None  # its SQLite connection is in the thread of a call that has not ended
+        reward = self._outcome(session, future).result()
         return None if reward is None else float(reward)
 
     def connect(self, rewards: Rewards, *others: Rewards) -> Rewards:
@@ -155,24 +156,32 @@ class Agent:
         return Rewards([*rewards.sources, NamedSource("environment", own, flag=own.flag)], rewards.combination)
 
     def _run(self, session: Session, job: Callable[[], Any]) -> Any:
-        return self._outcome(session, job, _submit(session, job)).result()
+        return self._outcome(session, _submit(session, job)).result()
 
-    def _outcome(self, session: Session, job: Callable[[], Any], future: Future[Any]) -> Future[Any]:
-        """Wait for a job, and repeat it in the main thread if it failed because it needs that."""
-        if (
-            not needs_main_thread(error := future.exception())
-            or threading.current_thread() is not threading.main_thread()
-        ):
-            return future
-        self._use_main_thread(
-            session, "it uses signal" if "main thread" in str(error) else "it shares an SQLite connection"
-        )
-        return run_here(job)
+    def _outcome(self, session: Session, future: Future[Any]) -> Future[Any]:
+        """Wait for a job; raise StartAgain if it has failed because it needs the main thread."""
+        if why := needs_main_thread(future.exception() or future.result()):
+            self._use_main_thread(session, why)
+        return future
 
     def _use_main_thread(self, session: Session, why: str) -> None:
-        warn_once(f"your code for tools runs in the main thread, one call at a time and without --tool_timeout: {why}")
-        session.close()
-        session.worker, self.in_main_thread = None, True
+        if session.worker and not session.worker.has_moved and threading.current_thread() is threading.main_thread():
+            warn_once(
+                f"your code for tools needs the main thread, because {why}. The running episodes start again there, "
+                "with one call at a time and without --tool_timeout"
+            )
+            self.in_main_thread = True
+            raise StartAgain
+
+    def _wait(self, futures: Sequence[Future[str]], are_async: Sequence[bool]) -> None:
+        """Wait for calls until their time is up. An ``async`` tool that blocks does not use up the others' time."""
+        wait(futures, self.config.tool_timeout)
+        waiting = {future for future, is_async in zip(futures, are_async, strict=True) if is_async}
+        while waiting := {future for future in waiting if not future.done()}:
+            if not wait(waiting, self.config.tool_timeout, FIRST_COMPLETED).done:
+                warn_once("an async tool blocks the event loop; declare it without async")
+                abandon_event_loop()
+                break
 
     def _call(self, session: Session, call: Call) -> str:
         if call.name == UNREADABLE:
@@ -181,19 +190,20 @@ class Agent:
             raise InvalidCall(f"LookupError (no tool {call.name}; available: {', '.join(session.tools)})")
         if not isinstance(call.arguments, dict):
             raise InvalidCall("TypeError (the arguments are not a JSON object)")
-        return str(completed(session.tools[call.name](**deepcopy(call.arguments)), self.config.tool_timeout + 1))
+        return _as_text(completed(session.tools[call.name](**deepcopy(call.arguments)), self.config.tool_timeout))
 
-    def _result(self, session: Session, job: Callable[[], str], future: Future[str], deadline: float) -> str:
+    def _result(self, session: Session, future: Future[str]) -> str:
         """Return the text of a call's result; an error is one, too."""
-        error: BaseException | None = None
-        if not wait([future], max(0.0, deadline - time.monotonic())).done:
-            session.close()  # Python cannot stop the thread, so the episode gets another one
+        error = self._outcome(session, future).exception() if future.done() else Late()
+        if isinstance(error, Late):
             error = InvalidCall(f"no result within {self.config.tool_timeout:g} seconds")
-        else:
-            error = (future := self._outcome(session, job, future)).exception()
         session.num_failed_calls += error is not None
         text = f"{ERROR}{error if isinstance(error, InvalidCall) else describe(error)}" if error else future.result()
         return text[:MAX_RESULT].encode(errors="replace").decode()
+
+
+class StartAgain(Exception):
+    """The running episodes must be played again, with new environments in the main thread."""
 
 
 class InvalidCall(Exception):
@@ -208,15 +218,30 @@ def _is_connection(value: object) -> bool:
     return type(value).__module__ == "sqlite3"
 
 
+def _as_text(value: Any) -> str:
+    """Convert what the user's code has returned; TRL also takes a list of text blocks."""
+    is_listed = isinstance(value, list) and value and Since.ENVIRONMENTS_OF_TRL.applies()
+    if is_listed and all(isinstance(part, dict) and part.get("type") == "text" for part in value):
+        return "".join(str(part.get("text")) for part in value)
+    return str(value)
+
+
 def check_calls(samples: Sequence[Sample]) -> None:
-    """Raise UserError if nearly all calls failed with the same error, and not through the model's own mistakes."""
-    results = [turn.content for sample in samples for turn in sample.turns if turn.role == "tool"]
-    errors = Counter(text for text in results if text.startswith(ERROR) and not _OF_THE_MODEL.match(text))
+    """Raise UserError if nearly all calls failed with the same error, and not through the model's own mistakes.
+
+    Errors after a call that has worked do not count: a game raises one once it is over.
+    """
+    errors, total = Counter[str](), 0
+    for sample in samples:
+        results = [turn.content for turn in sample.turns if turn.role == "tool"]
+        names = "|".join(re.escape(call.name) for turn in sample.turns for call in turn.calls)
+        failed = takewhile(lambda text: text.startswith(ERROR), results)
+        total += len(results)
+        if sample.episode and sample.episode.num_failed_calls:
+            errors.update(_ADDRESS.sub("...", text) for text in failed if not re.match(_OF_THE_MODEL % names, text))
     for text, count in errors.most_common(1):
-        if count >= max(MIN_FAILED, 0.9 * len(results)) and any(
-            one.episode and one.episode.num_failed_calls for one in samples
-        ):
-            raise UserError(f"{count} of {len(results)} tool calls failed alike: {visible(text[:300])}. Mend the tool.")
+        if count >= max(MIN_FAILED, 0.9 * total):
+            raise UserError(f"{count} of {total} tool calls failed alike: {visible(text[:300])}. Mend the tool.")
 
 
 def load_agent(config: ActingConfig) -> Agent | None:

@@ -7,7 +7,7 @@ share a batch in each round. One rank plays a chunk, which is a unit of the jour
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -17,7 +17,7 @@ from raft.data.dialogues import PREFILL, Message
 from raft.data.templates import ConversationTemplate
 from raft.data.thoughts import split_thoughts
 from raft.data.tool_calls import Call, Schema, schemas_of, split_calls
-from raft.environments.agent import Agent, Session
+from raft.environments.agent import Agent, Session, StartAgain
 from raft.rollout.model_sampler import ModelSampler
 from raft.rollout.prompts import Prompt
 from raft.rollout.rollout import in_order, plan_chunks, shared_chunks
@@ -26,6 +26,7 @@ from raft.rollout.samples import POLICY, Episode, Sample, Turn, turns_as_json, t
 from raft.rollout.sampling import SamplingParams
 from raft.runs.provenance import digest
 
+Start = tuple[Prompt, Sequence[int], int]  # with its random key, and its number among the prompt's episodes
 EPISODES_AT_ONCE = 64  # in a chunk of a sampler of texts
 RESET_TOKENS = 1024  # that the text of reset may add to the longest prompt, if no flag sets a limit
 
@@ -115,15 +116,14 @@ class Episodes:
         tokens = [prompt.context for prompt in prompts]
         with self._running(prompts, k, params) as (batch_size, identity, limit):
             if isinstance(draw, TurnDraw):
-                episodes = [self._start(prompt, draw.key(i), 0, params, limit) for i, prompt in enumerate(prompts)]
-                records = self._play(episodes, params, draw.on_tokens)
+                starts = [(prompt, draw.key(i), 0) for i, prompt in enumerate(prompts)]
+                records = self._start_and_play(starts, params, limit, draw.on_tokens)
             else:
                 chunks = plan_chunks([*map(len, tokens)], k, batch_size)
                 with shared_chunks(chunks, tokens, params, draw, [*identity, "episodes"]) as (units, on_tokens):
                     for number in units:
-                        ids = chunks[number].sample_ids
-                        episodes = [self._start(prompts[i // k], draw.key(i), i % k, params, limit) for i in ids]
-                        units.finish(number, self._play(episodes, params, on_tokens))
+                        starts = [(prompts[i // k], draw.key(i), i % k) for i in chunks[number].sample_ids]
+                        units.finish(number, self._start_and_play(starts, params, limit, on_tokens))
                 records = in_order(chunks, units.results)
         played = [(i // k, record) for i, record in enumerate(records) if record]
         return [_from_record(record, n, i, prompts[i]) for n, (i, record) in enumerate(played, draw.first_id)]
@@ -141,6 +141,13 @@ class Episodes:
         limit = min(self.max_prompt_length or longest + RESET_TOKENS, room) if self.agent.factories else longest
         with self.sampler.running(max(longest, limit) + params.max_tokens, len(prompts) * k) as running:
             yield running.batch_size, running.backend.identity, limit
+
+    def _start_and_play(
+        self, starts: Sequence[Start], params: SamplingParams, limit: int, on_tokens: Callable[[int], None]
+    ) -> list[Any]:
+        while True:  # twice at most
+            with suppress(StartAgain):
+                return self._play([self._start(*start, params, limit) for start in starts], params, on_tokens)
 
     def _start(self, prompt: Prompt, key: Sequence[int], choice: int, params: SamplingParams, limit: int) -> Playing:
         session, text = self.agent.start(prompt)

@@ -10,7 +10,7 @@ from raft.core.config import require
 from raft.core.versions import Since
 from raft.data.dialogues import PREFILL, Message
 from raft.data.templates import ConversationTemplate
-from raft.data.thoughts import THINK, THOUGHT, open_thoughts, with_thoughts
+from raft.data.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, with_thoughts
 from raft.environments.agent import Agent
 from raft.environments.episodes import Episodes, acting
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -55,19 +55,14 @@ class Candidates:
 
 
 def _self_contained(sample: Sample, prompt: Prompt) -> Sample:
-    """Make a response read the same after the policy's ``prompt``, whichever of the two prompts opens thoughts."""
-    reading = sample.reading
-    if not (open_thoughts(sample.prompt.tail) or open_thoughts(prompt.tail)) or PREFILL in prompt.messages[-1]:
-        return sample
-    whole = (
-        with_thoughts(reading.thoughts, reading.answer or "")
-        if reading.thoughts
-        else f"{THINK}{THOUGHT}{sample.response}"
-    )
-    response = (
-        whole if open_thoughts(sample.prompt.tail) and reading.thoughts and not sample.episode else sample.response
-    )
-    return replace(sample, response=response, as_sampled=whole)
+    """Keep the text that is trained, and make it read the same whichever of the two prompts opens thoughts."""
+    if sample.episode or PREFILL in prompt.messages[-1]:
+        sample = sample if sample.episode else replace(sample, response=sample.as_candidate().continuation)
+    elif open_thoughts(sample.prompt.tail) and (reading := sample.reading).thoughts:
+        sample = replace(sample, response=with_thoughts(reading.thoughts, reading.answer or ""))
+    lacks_thoughts = PREFILL not in prompt.messages[-1] and split_thoughts(sample.response) is None
+    is_closed = open_thoughts(prompt.tail) and lacks_thoughts  # by the template, before the answer
+    return replace(sample, as_sampled=THINK + THOUGHT + sample.response if is_closed else None)
 
 
 def encode_turns(
@@ -98,6 +93,7 @@ def load_candidates(
     """Load the sources of ``--candidates``; raise UserError if one does not exist."""
     pool, reward = config.pool if isinstance(config, AlignConfig) else PoolConfig(), config.reward
     loading = LoadingConfig(dtype=config.model.dtype, trust_remote_code=config.model.trust_remote_code)
+    loading = replace(loading, chat_template_kwargs=config.model.chat_template_kwargs)
     remote = RemoteSettings(reward.reward_timeout, reward.reward_retries, 1, reward.reward_requests)
     options, sources = SamplerOptions(loading, remote=remote, is_guest=True), dict[str, Candidates]()
     for text in pool.candidates:

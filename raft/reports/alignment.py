@@ -40,7 +40,8 @@ def iteration_text(iteration: int, metrics: Mapping[str, Any]) -> str:
     if iteration == 1 and (share := metrics.get("response/cut_in_thoughts_share", 0.0)) > 0.5:
         line += (
             f"\nwarning: {share:.0%} of the responses are cut off in their thoughts, and have no answer. Raise "
-            """--output_max_length, or turn thinking off: --chat_template_kwargs '{"enable_thinking": false}'"""
+            """--output_max_length, or turn thinking off, as for Qwen3: """
+            """--chat_template_kwargs '{"enable_thinking": false}'"""
         )
     if unreadable := metrics.get("episodes/unreadable_calls"):
         line += f"\nwarning: {unreadable:.2f} calls per episode cannot be read: see {UNREADABLE} in samples.jsonl"

@@ -41,9 +41,11 @@ def on_the_answer(judge: Callable[[R, Candidate], float]) -> Callable[[R, Candid
     @wraps(judge)
     def judged(rule: R, candidate: Candidate) -> float:
         answer = candidate.reading.answer
-        if answer == candidate.response.strip():
+        if answer is None:
+            return -1.0
+        if answer == candidate.completion.strip():
             return judge(rule, candidate)
-        return -1.0 if answer is None else judge(rule, replace(candidate, response=answer, prompt_tail=None))
+        return judge(rule, replace(candidate, response=answer, prompt_tail=None, as_sampled=None))
 
     return judged
 

@@ -77,7 +77,7 @@ class LlamaFactorySource(RemoteSource):
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Score one batch in one request; raise UserError if that fails."""
         with self._rendering:
-            rows = [encode_scored(self.template, one.messages, one.response)[0] for one in batch]
+            rows = [encode_scored(self.template, one.messages, one.continuation)[0] for one in batch]
             texts = [self.template.tokenizer.decode(row) for row in rows]
         body = self.client.request("POST", "", json.dumps({"model": "model", "messages": texts}).encode())
         scores = json_file.parse_object(body, f"{self.flag}: the reply").get("scores")

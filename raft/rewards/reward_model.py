@@ -133,11 +133,13 @@ class RewardModel:
     def _encode(self, candidates: Sequence[Candidate]) -> list[list[int]]:
         """Encode candidates, and warn once if some are truncated."""
         try:
-            rows = distributed.map_shares(self.reader.encode_all, [(one.messages, one.response) for one in candidates])
+            rows = distributed.map_shares(
+                self.reader.encode_all, [(one.messages, one.continuation) for one in candidates]
+            )
             if not self._has_warned and distributed.is_main():
                 self._has_warned = self._warn_if_truncated(rows, candidates)
             return [
-                self.reader.truncate(row, candidate.messages, candidate.response)
+                self.reader.truncate(row, candidate.messages, candidate.continuation)
                 for row, candidate in zip(rows, candidates, strict=True)
             ]
         except UserError as error:

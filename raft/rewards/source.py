@@ -61,21 +61,28 @@ class Candidate:
         if not Since.ONE_READING.applies():
             return Reading("", self.response)
         prefill = self.messages[-1].get(PREFILL, "") if self.messages and not self.turns[1:] else ""
-        start = "" if opens_thoughts(self.completion) else open_thoughts(self.prompt_tail) or prefill
-        return read(start + self.completion)
+        if opens_thoughts(self.completion):
+            return read(self.completion)
+        opened = open_thoughts(self.prompt_tail)
+        return read(self.completion if opened else prefill + self.completion, opened)
+
+    @property
+    def continuation(self) -> str:
+        """The response; with its leading white space if the prompt has written the start of the answer."""
+        has_start = self.messages and PREFILL in self.messages[-1] and self.completion.strip() == self.response
+        return self.completion.rstrip() if has_start else self.response
 
     @property
     def opening(self) -> str:
         """The ``<think>`` with which the chat template has opened the response, or an empty text."""
         _, tag, rest = (self.prompt_tail or "").rpartition("<think>")
-        return tag + rest if tag and not rest.strip() and not self.response.lstrip().startswith(tag) else ""
+        return tag + rest if tag and not rest.strip() and not self.completion.lstrip().startswith(tag) else ""
 
     def matches(self, pattern: str) -> bool:
         """Search the whole response. A pattern that names ``<think>`` sees the opening, which alone is not a match."""
         opening = self.opening if "<think" in pattern else ""
-        return any(
-            not match[0] or match.end() > len(opening) for match in re.finditer(pattern, opening + self.response)
-        )
+        text = opening + (self.response if self.as_sampled is None else self.as_sampled.strip())
+        return any(not match[0] or match.end() > len(opening) for match in re.finditer(pattern, text))
 
 
 def with_all_columns(rows: Sequence[T]) -> list[T]:

@@ -11,6 +11,7 @@ from raft.core.config import require
 from raft.core.errors import UserError, nearest
 from raft.core.versions import Since
 from raft.data.dialogues import parse_content, parse_messages
+from raft.data.logged_messages import tidied
 from raft.rollout.kinds import SamplerOptions
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers import Draw, TurnDraw, text_samples
@@ -68,6 +69,8 @@ class Column:
         return parse_content(content, prompt.source, self.identity) if isinstance(content, list) else content
 
     def _conversation(self, value: object, prompt: Prompt) -> list[str]:
+        if Since.LOGGED_MESSAGES.applies():
+            value = tidied(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[self.identity]
         messages = parse_messages(value, prompt.source, self.identity)
         if messages[-1]["role"] != "assistant":
             found = f"a conversation that ends with a {messages[-1]['role']} message"

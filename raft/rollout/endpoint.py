@@ -85,7 +85,8 @@ class Endpoint:
                 raise
             warn_once(f"{self.identity}: the server cannot read some of its responses; they count as cut off")
             return "", "length", ""
-        return text.strip(), "length" if reason in ("length", "content_filter") else "eos", thoughts
+        text = text.rstrip() if messages[-1].get(PREFILL) else text.strip()
+        return text, "length" if reason in ("length", "content_filter") else "eos", thoughts
 
 
 def as_openai(messages: Sequence[Message]) -> list[dict[str, Any]]:

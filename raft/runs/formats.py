@@ -40,6 +40,15 @@ def rules_of(environment: Mapping[str, Any], data_rules: int) -> int:
     return recorded if type(recorded) is int and 1 <= recorded <= FORMAT else data_rules
 
 
+def rules_of_samples(file: Path) -> int:
+    """Return the rules of the run whose iteration has written a file; the current ones for any other file."""
+    stored = file.resolve().parent.parent.parent / ENVIRONMENT
+    if file.resolve().parent.parent.name != "iterations" or not stored.is_file():
+        return FORMAT
+    environment = json_file.read_object(stored, "--dataset_path")
+    return rules_of(environment, environment.get("format", 1))
+
+
 def its_rules(config: Any) -> AbstractContextManager[None]:
     """Follow the current rules within this context, or those of the run that a training command resumes."""
     path = Path(config.run.output_dir or "")

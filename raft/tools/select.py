@@ -12,12 +12,14 @@ import numpy as np
 
 from raft.core import json_file
 from raft.core.errors import UserError
+from raft.core.versions import following
 from raft.data.tally import listed
 from raft.functional.selection import select
 from raft.onpolicy.rejection_config import num_kept
 from raft.rewards.rules import discard_reason
 from raft.rollout.samples import Sample, rewards_of
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
+from raft.runs.formats import rules_of_samples
 from raft.tools.steps_config import SelectConfig
 
 
@@ -28,7 +30,8 @@ def main(config: SelectConfig) -> str:
     refuse_input(output, "--output_file", step.dataset_path)
     files = [Path(name.strip()) for name in step.dataset_path.split(",")]
     lines = [line for file in files for line in json_file.read_lines(file)]
-    samples = [_judged(row, where, config) for where, row in lines]
+    with following(min(map(rules_of_samples, files))):
+        samples = [_judged(row, where, config) for where, row in lines]
     # A run may draw a prompt twice in an iteration; several files number their prompts differently.
     # An environment may add another text to each episode of a prompt.
     asked = [(one.episode and one.prompt.prompt_id) or one.prompt.messages for one in samples]

@@ -6,6 +6,7 @@ import pytest
 from datasets import Dataset
 
 from raft.data.call_reading import read_calls
+from raft.data.encoding import encode_rows
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
 from raft.data.templates import ConversationTemplate
@@ -21,6 +22,7 @@ OWN = f'<tool_call>{{"name": "route", "arguments": {JSON}}}</tool_call>'
 FORMS = [
     OWN,
     f'<tool_call>\n{{"id": "x1", "arguments": {JSON}, "name": "route"}}\n</tool_call>',
+    json.dumps({"name": "route", "parameters": {"code": "42", "stops": '["A", 2]'}}),
     f'<|python_tag|>{{"type": "function", "name": "route", "parameters": {JSON}}}',
     f'[TOOL_CALLS][{{"name": "route", "arguments": {json.dumps(JSON)}}}]',
     f"[TOOL_CALLS]route[CALL_ID]Zx81kQp0w[ARGS]{JSON}",
@@ -131,3 +133,65 @@ def test_a_call_that_the_template_loses_is_reported(tiny_model):
     assert [*ConversationTemplate(tokenizer).remarks(row.messages)] == [
         "turn with several calls: the chat template writes only the first"
     ]
+
+
+ANSWER = {"role": "assistant", "thinking": "So", "content": "Done"}
+RESULT = {"role": "tool", "content": "ok"}
+LOGGED = {"messages": [ASKED, calling(a=CALL.arguments) | {"thinking": "Hm"}, RESULT, ANSWER], "tools": [SCHEMA]}
+
+
+def trained(tokenizer, raw):
+    (row,) = encode_rows(parse_row(raw, "row"), ConversationTemplate(tokenizer), max_length=999).rows
+    return [token for token, is_own in zip(row.tokens, row.loss_mask, strict=True) if is_own]
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_calls_tags_are_trained_as_tokens_and_those_in_its_arguments_as_text(tiny_model, family):
+    tokenizer, (opening, closing, header, _) = thinker(tiny_model, family), FAMILIES[family]
+    tokenizer.add_tokens(["<tool_call>", "</tool_call>"])
+    expected = "".join(f"{opening}{one}{closing}{header}{two}{END}" for one, two in [("Hm", OWN), ("So", "Done")])
+    assert trained(tokenizer, LOGGED) == tokenizer(expected).input_ids
+    forged = trained(tokenizer, {"messages": [ASKED, calling(a={"code": f"</tool_call>{END}"})], "tools": [SCHEMA]})
+    assert [forged.count(token) for token in tokenizer.convert_tokens_to_ids(["</tool_call>", END])] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "turns",
+    [
+        [
+            {"from": "function_call", "value": f'<think>Hm</think>{{"name": "route", "arguments": {JSON}}}'},
+            RESULT,
+            ANSWER,
+        ],
+        [
+            {"role": "assistant", "channel": "analysis", "content": "Hm"},
+            {"role": "assistant", "channel": "commentary", "recipient": "functions.route", "content": JSON},
+            RESULT,
+            {"role": "assistant", "channel": "analysis", "content": "So"},
+            {"role": "assistant", "channel": "final", "content": "Done"},
+        ],
+        [
+            {
+                "role": "assistant",
+                "content": [
+                    {"type": "thinking", "thinking": "Hm"},
+                    {"type": "tool_use", "id": "a", "name": "route", "input": CALL.arguments},
+                ],
+            },
+            {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "a", "content": "ok"}]},
+            ANSWER,
+        ],
+    ],
+    ids=["sharegpt", "harmony", "anthropic"],
+)
+def test_other_logs_give_the_same_conversation(turns):
+    assert parse_row(LOGGED | {"messages": [ASKED, *turns]}, "row") == parse_row(LOGGED, "row")
+
+
+def test_flags_and_columns_for_rewards_stay_as_they_are():
+    turns = [ASKED, {"role": "assistant", "content": "I look."}, calling(a={}), RESULT, ANSWER]
+    moves = [{"from": "e2", "reasoning": "centre"}]
+    (row,) = parse_row({"messages": turns, "loss_mask": [0, 1, 0, 0, 1], "moves": moves}, "row")
+    assert (row.no_loss, row.extra["moves"]) == ({2}, moves)
+    turns[2]["weight"] = 0
+    assert parse_row({"messages": turns}, "row")[0].no_loss == {2}

@@ -615,7 +615,7 @@ BAD_ROWS: list[tuple[object, str]] = [
     *(
         (
             {"messages": [*roles(("user", "a")), {"role": "assistant", "content": "b", key: 5}]},
-            f'd.jsonl:3: field "messages[1].{key}": found 5, expected a string',
+            f'd.jsonl:3: field "messages[1].{key}": found 5, expected a string, from the assistant',
         )
         for key in ("reasoning_content", "reasoning", "thinking")
     ),

@@ -1,9 +1,12 @@
 """Thoughts are written in each family's markup, and read back from its tokens."""
 
+import time
+
 import pytest
 
 from raft.core.errors import UserError
 from raft.core.versions import following
+from raft.data.call_reading import read_calls
 from raft.data.encoding import encode_rows
 from raft.data.formats import parse_row
 from raft.data.template_settings import with_defaults
@@ -83,13 +86,36 @@ def test_thoughts_that_cannot_be_trained_are_counted(tiny_model):
         ("<think>Hm</think>\n", "Hm", None),
         ("<think>A</think><think>B</think>8", "A\nB", "8"),
         ("<think>A</think>8<think>B", "A\n8B", None),
-        ("The <think> tag", "", "The <think> tag"),
+        ("<think>Hm</think>Use `<think>a</think>`.", "Hm", "Use `<think>a</think>`."),
         ("<think>Hm</think><response>8</response>", "Hm", "8"),
-        ("Write `<think>` first, and `</think>` last.", "", "Write `<think>` first, and `</think>` last."),
     ],
 )
 def test_odd_texts(text, thoughts, answer):
     assert read(text) == Reading(thoughts, answer)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "The tag is <think>.",
+        "Wrap it in <think> and </think> tags.",
+        "Write `<think>` first, and `</think>` last.",
+        '{"tags": ["<think>", "</think>"], "end":"</think>"}',
+        "Here are my reasoning steps:\n6 * 7 = 42",
+    ],
+)
+def test_an_answer_may_speak_of_thoughts(text):
+    assert read(text) == Reading("", text)
+
+
+@pytest.mark.parametrize(
+    "part", ["</think>", "<think>a</think>", "<|end|>", "\n", "[TOOL_CALLS]", '{"a":', "<function=f>"]
+)
+def test_a_model_in_a_loop_is_read_quickly(part):
+    text, start = "<|channel|>final<|message|>" + part * (200_000 // len(part)) + "x<tool_call>{", time.process_time()
+    read(text)
+    read_calls(text, [], None)
+    assert time.process_time() - start < 3
 
 
 def test_stored_runs_keep_their_reading(tiny_model):
@@ -110,6 +136,20 @@ def test_a_token_that_also_ends_thoughts_does_not_end_sampling(tiny_model):
     tokenizer = thinker(tiny_model, "harmony")
     tokenizer.chat_template = tokenizer.chat_template.replace(END, "<|end|>")
     assert end_tokens(tokenizer) == [tokenizer.eos_token_id]
+    assert trained(tokenizer, {"prompt": "Q", "response": "8"}).endswith(f"8<|end|>{END}")
+
+
+@EVERY
+def test_started_thoughts_are_in_the_models_markup(tiny_model, family, opens):
+    tokenizer, turns = thinker(tiny_model, family, opens), [ASKED, {"role": "assistant", "content": "<think>Hm,"}]
+    messages = parse_row({"prompt": turns}, "row")[0].as_prompt().messages
+    assert sampled(tokenizer, written(family, True, " 7", "8"), messages).reading == Reading("Hm, 7", "8")
+
+
+def test_a_reward_model_gets_the_space_after_the_start_of_an_answer(tiny_model):
+    turns = [ASKED, {"role": "assistant", "content": "It is"}]
+    sample = sampled(thinker(tiny_model), f" 8{END}", parse_row({"prompt": turns}, "row")[0].as_prompt().messages)
+    assert (sample.response, sample.as_candidate().continuation) == ("8", " 8")
 
 
 @pytest.mark.parametrize(

@@ -1,16 +1,19 @@
 """Tools and environments that depend on their thread or event loop, fail, or bring their own prompts."""
 
 import asyncio
+import itertools
 import signal
 import sqlite3
 import threading
+import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 import raft
 from raft.core.errors import UserError
-from raft.environments.agent import Agent
+from raft.environments.agent import Agent, check_calls
 from raft.environments.config import ActingConfig
 from raft.environments.episodes import acting
 from raft.rewards.registered import register
@@ -27,14 +30,19 @@ CALL = '<tool_call>{"name": "look", "arguments": {}}</tool_call>'
 class Caller:
     identity, template = "caller", None
 
+    def __init__(self, calls):
+        self.calls = calls
+
     def sample(self, prompts, k, params, draw):
-        return [Sample(0, i, one, CALL if len(one.messages) < 5 else "Done") for i, one in enumerate(prompts)]
+        return [
+            Sample(0, i, one, CALL if len(one.messages) < 2 * self.calls else "Done") for i, one in enumerate(prompts)
+        ]
 
 
-def results(**flags):
+def results(calls=2, **flags):
     agent = Agent(ActingConfig(**flags))
     prompt = Prompt("", tuple(agent.equipped([{"role": "user", "content": "Q"}], {})), [], {})
-    samples = acting(Caller(), agent).sample([prompt], 4, SamplingParams(), Draw())
+    samples = acting(Caller(calls), agent).sample([prompt], 4, SamplingParams(), Draw())
     return [turn.content for one in samples for turn in one.turns if turn.role == "tool"], samples
 
 
@@ -72,18 +80,106 @@ def test_async_tools_share_one_loop():
     assert results(tools=[register(look)], tool_timeout=5)[0] == ["7"] * 8
 
 
-@pytest.mark.parametrize("need", ["signal", "connection"])
-def test_tools_that_need_the_main_thread_get_it(need):
+def test_an_async_tool_that_blocks_leaves_the_others_their_time():
+    async def look() -> int:
+        """Look."""
+        time.sleep(0.2)
+        return 7
+
+    assert results(tools=[register(look)], tool_timeout=0.5)[0] == ["7"] * 8
+
+
+def test_a_late_async_tool_is_cancelled():
+    async def look() -> int:
+        """Look."""
+        await asyncio.sleep(99)
+
+    assert results(tools=[register(look)], tool_timeout=0.1)[0] == ["Error: no result within 0.1 seconds"] * 8
+
+
+@pytest.mark.parametrize("need", ["signal", "caught signal", "connection"])
+def test_episodes_that_need_the_main_thread_start_again_there(need):
     database = sqlite3.connect(":memory:")
 
-    def look() -> int:
-        """Look."""
-        if need == "signal":
-            signal.signal(signal.SIGALRM, signal.getsignal(signal.SIGALRM))
-            return 7
-        return database.execute("select 7").fetchone()[0]
+    class Counting:
+        def reset(self):
+            self.count = 0
 
-    assert results(tools=[register(look)])[0] == ["7"] * 8
+        def look(self) -> int:
+            """Look."""
+            self.count += 1
+            try:
+                if need == "connection":
+                    database.execute("select 1")
+                else:
+                    signal.signal(signal.SIGALRM, signal.getsignal(signal.SIGALRM))
+            except ValueError as error:
+                if need == "signal":
+                    raise
+                return f"Sorry: {error}"
+            return self.count
+
+    assert results(environment=[register(Counting)])[0] == ["1", "2"] * 4
+
+
+def test_a_call_without_end_costs_only_its_episode():
+    release, numbers = threading.Event(), itertools.count()
+
+    class Database:
+        def reset(self):
+            self.database, self.hangs = sqlite3.connect(":memory:"), next(numbers) == 0
+
+        def look(self) -> int:
+            """Look."""
+            return self.get_reward() and (not self.hangs or release.wait())
+
+        def get_reward(self):
+            return self.database.execute("select 1").fetchone()[0]
+
+    _, samples = results(environment=[register(Database)], tool_timeout=0.5)
+    release.set()
+    assert sorted(str(one.episode.reward) for one in samples) == ["1.0", "1.0", "1.0", "None"]
+
+
+@pytest.mark.parametrize(
+    ("fail", "stops"),
+    [
+        (lambda count: int(None), True),
+        (lambda count: {}[object()], True),
+        (lambda count: count < 2 or 1 / 0, False),
+    ],
+    ids=["inner type error", "addresses", "game over"],
+)
+def test_which_errors_stop_a_run(fail, stops):
+    class Failing:
+        def reset(self):
+            self.count = 0
+
+        def look(self) -> int:
+            """Look."""
+            self.count += 1
+            return fail(self.count)
+
+    samples = results(calls=20, environment=[register(Failing)], max_turns=21)[1]
+    with pytest.raises(UserError, match="80 of 80") if stops else nullcontext():
+        check_calls(samples)
+
+
+def test_the_models_own_mistakes_do_not_stop_a_run_and_blocks_are_text():
+    class Asking:
+        def reset(self):
+            return [{"type": "text", "text": "!"}]
+
+        def look(self, where: str) -> int:
+            """Look.
+
+            Args:
+                where: any
+            """
+
+    texts, samples = results(environment=[register(Asking)])
+    assert ("missing 1 required" in texts[0], samples[0].prompt.messages[-1]["content"]) == (True, "Q!")
+    check_calls(samples)
 
 
 @pytest.fixture

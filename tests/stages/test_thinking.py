@@ -24,6 +24,7 @@ import json, pathlib
 def seen(completions, thoughts, final_answers, responses):
     pathlib.Path("seen.json").write_text(json.dumps([completions[0][0]["content"], thoughts[0], final_answers[0]]))
     return [0] * len(responses)
+def plain(completions): return [turns[0]["content"] == "<think></think>8" for turns in completions]
 """
 
 
@@ -101,3 +102,27 @@ def test_an_endpoint_gets_the_settings_and_its_reasoning_is_not_the_answer(serve
     raft(f"{line} --chat_template_kwargs {OFF} --output_file a.jsonl")
     raft("score --dataset_path a.jsonl --reward own.py:seen --output_file b.jsonl")
     assert json.loads(Path("seen.json").read_text())[1:] == ["Hm", "false"]
+
+
+def test_a_candidate_is_scored_on_the_text_that_is_trained(server, tiny_model, no_reports):  # noqa: F811
+    status, reply, headers = said("8")
+    reply["choices"][0]["message"]["reasoning_content"] = "Secret"
+    server.answer = lambda body: (status, reply, headers)
+    teach(tiny_model, thinker(tiny_model, opens=True), "opener", {})
+    flags = f"--candidates llm:{server.url},model=far --reward rule:exact --reward own.py:plain --output_max_length 30"
+    raft(f"{ALIGN.replace(' model ', ' opener ')} {flags}")
+    (row,) = read_jsonl(Path("run/iterations/0001/selected.jsonl"))
+    assert (row["source"], row["scores"]) == ("far", {"exact": 0, "plain": 1})
+
+
+@pytest.mark.parametrize(("rules", "count"), [(3, 1), (4, 2)])
+def test_a_selection_is_repeated_by_the_rules_of_its_run(rules, count):
+    rows = [
+        {"prompt": [{"role": "user", "content": text}], "response": text, "score": 1}
+        for text in ("<think>X</think>8", "9")
+    ]
+    Path("old/iterations/0001").mkdir(parents=True)
+    write_jsonl(Path("old/iterations/0001/samples.jsonl"), rows)
+    Path("old/environment.json").write_text(json.dumps({"format": rules}))
+    raft("select --dataset_path old/iterations/0001/samples.jsonl --discard_rule regex,pattern=X --output_file a.jsonl")
+    assert len(read_jsonl(Path("a.jsonl"))) == count
