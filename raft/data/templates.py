@@ -229,7 +229,14 @@ class ConversationTemplate:
             raise UserError(message) from error
 
     def _render(self, messages: Sequence[Message], *, add_generation_prompt: bool = False) -> str:
-        return apply_template(self.tokenizer, messages, add_generation_prompt=add_generation_prompt, time=self.time)
+        own = str(self.tokenizer.chat_template) if self._thoughts else ""
+        return apply_template(
+            self.tokenizer,
+            messages,
+            add_generation_prompt=add_generation_prompt,
+            time=self.time,
+            calls_as_text="<tool_call>" in own and "tool_calls" not in own,  # as SmolLM3's does
+        )
 
     @cached_property
     def system_messages(self) -> Literal["rendered", "merged", "dropped"]:

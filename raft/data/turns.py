@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
@@ -19,6 +20,7 @@ from raft.data.thoughts import REASONING_KEYS
 from raft.data.tool_calls import Call, schemas_of, structured, uses_tools, with_calls, with_tools
 from raft.data.tool_syntax import KEYS, NAME, PROBED
 
+HERMES = "<tool_call>\n{}\n</tool_call>"
 CALL_ENDS = ("<|eom_id|>", "<|observation|>")  # of Llama and GLM, whose templates write them only before some results
 PROBE = "Xylophone"
 """Text that no template contains."""
@@ -34,12 +36,21 @@ def apply_template(
     *,
     add_generation_prompt: bool = False,
     time: datetime | None = None,
+    calls_as_text: bool = False,
 ) -> str:
-    """Render messages with the tokenizer's chat template, which sees ``time``, by default the run's."""
-    turns, options = [*messages], {}
+    """Render messages with the tokenizer's chat template, which sees ``time``, by default the run's.
+
+    Args:
+        calls_as_text: put calls into the content, in the form of Hermes, for a template that asks for that form.
+    """
+    turns: list[dict[str, Any]] = [*messages]
+    options = {}
     if uses_tools(messages):
         tools = [{"type": "function", "function": schema} for schema in schemas_of(messages)]
         turns, options = structured(messages), {"tools": tools or None}
+        for turn in turns if calls_as_text else ():
+            calls = [json.dumps(call["function"], ensure_ascii=False) for call in turn.pop("tool_calls", [])]
+            turn["content"] = "\n".join(filter(None, [turn["content"], *map(HERMES.format, calls)]))
     render = partial(tokenizer.apply_chat_template, turns, tokenize=False, add_generation_prompt=add_generation_prompt)
     if settings := settings_of(messages):
         template = tokenizer.get_chat_template(tools=options.get("tools"))

@@ -195,3 +195,11 @@ def test_flags_and_columns_for_rewards_stay_as_they_are():
     assert (row.no_loss, row.extra["moves"]) == ({2}, moves)
     turns[2]["weight"] = 0
     assert parse_row({"messages": turns}, "row")[0].no_loss == {2}
+
+
+def test_a_template_that_asks_for_calls_but_writes_none_gets_them_as_text(tiny_model):
+    tokenizer = thinker(tiny_model)
+    start, end = (tokenizer.chat_template.index(text) for text in ("{% for c in", END))
+    tokenizer.chat_template = f"Use <tool_call>.{tokenizer.chat_template[:start]}{tokenizer.chat_template[end:]}"
+    text = tokenizer.decode(trained(tokenizer, {"messages": [ASKED, calling(a=CALL.arguments)], "tools": [SCHEMA]}))
+    assert text == f'<tool_call>\n{{"name": "route", "arguments": {JSON}}}\n</tool_call>{END}'
