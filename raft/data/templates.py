@@ -158,14 +158,7 @@ class ConversationTemplate:
         if messages and (start := messages[-1].get(PREFILL)):
             asked = [*messages[:-1], {key: value for key, value in messages[-1].items() if key != PREFILL}]
             prompt = self.render_prompt(asked)
-            if self._thoughts and self._thoughts.opening and start.lstrip().startswith(THINK) and THOUGHT not in start:
-                lead, spot, _ = self._written(self._readable(asked), with_thoughts(SPOT, "."), prompt).partition(SPOT)
-                return prompt + lead * bool(spot) + self._protect(start.lstrip().removeprefix(THINK).lstrip("\n"))
-            if self._writes_lead:
-                text = self._written(self._readable(asked), start, prompt)
-                opened = "" if THINK in start or THOUGHT in start else open_thoughts(prompt[-80:] + text[: -len(start)])
-                return prompt + (f"{closing_of(opened.strip())}\n" if opened else "") + text
-            return prompt + self.response_text(self.space_before(asked, start) + start, end="")
+            return prompt + self._started(asked, start, prompt)
         if self.template == "chat":
             return self._apply(messages, add_generation_prompt=True) + self._answer.header
         messages = self._readable(messages)
@@ -177,6 +170,18 @@ class ConversationTemplate:
         if self.template == "raw":
             return "".join(texts)
         return "".join(MARKUP[m["role"]].format(t) for m, t in zip(messages, texts, strict=True)) + "###Assistant:"
+
+    def _started(self, messages: Sequence[Message], start: str, prompt: str) -> str:
+        """Format the start of an answer, or of its thoughts, as the model writes it after ``prompt``."""
+        if not self._writes_lead:
+            return self.response_text(self.space_before(messages, start) + start, end="")
+        messages = self._readable(messages)
+        if self._thoughts and self._thoughts.opening and start.lstrip().startswith(THINK) and THOUGHT not in start:
+            lead, spot, _ = self._written(messages, with_thoughts(SPOT, "."), prompt).partition(SPOT)
+            return (lead if spot else "") + self._protect(start.lstrip().removeprefix(THINK).lstrip("\n"))
+        text = self._written(messages, start, prompt)
+        opened = "" if THINK in start or THOUGHT in start else open_thoughts(prompt[-80:] + text[: -len(start)])
+        return f"{closing_of(opened.strip())}\n{text}" if opened else text
 
     def render_whole(self, messages: Sequence[Message]) -> str:
         """Render a complete conversation, including anything that the chat template writes after the last answer."""

@@ -17,7 +17,8 @@ from raft.data.dialogues import PREFILL, Message
 from raft.data.templates import ConversationTemplate
 from raft.data.thoughts import split_thoughts
 from raft.data.tool_calls import Call, Schema, schemas_of, split_calls
-from raft.environments.agent import Agent, Session, StartAgain
+from raft.environments.agent import Agent
+from raft.environments.sessions import Session, StartAgain
 from raft.rollout.model_sampler import ModelSampler
 from raft.rollout.prompts import Prompt
 from raft.rollout.rollout import in_order, plan_chunks, shared_chunks
@@ -192,7 +193,7 @@ class Episodes:
 
     def _respond(self, episodes: Sequence[Playing]) -> list[list[Turn]]:
         """Run the calls of each episode's last turn, or ask for the user's reply; nothing ends an episode."""
-        results = self.agent.results([(one.session, one.turns[-1].calls) for one in episodes])
+        results = self.agent.sessions.results([(one.session, one.turns[-1].calls) for one in episodes])
         asking = [i for i, one in enumerate(episodes) if not results[i] and one.finish_reason != "length"]
         turns = [(episodes[i].session, episodes[i].messages, episodes[i].prompt.extra) for i in asking]
         for i, replies in zip(asking, self.agent.replies(turns), strict=True):

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from raft.core.errors import UserError
-from raft.core.versions import Since
 from raft.engine.engine import Engine
-from raft.environments.agent import check_calls
+from raft.environments.failures import check_calls
 from raft.onpolicy.phases import Phase
 from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
@@ -19,7 +17,6 @@ from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samplers import Draw, Sampler
 from raft.rollout.samples import Sample
-from raft.runs.journal import discard_units
 
 
 @dataclass
@@ -62,12 +59,7 @@ class Collector:
         k, params = config.raft.samples_per_prompt, config.sampling.for_training()
         with self.progress.timed("sampling"):
             samples = renumbered(self.sampler.sample([*prompts.values()], k, params, draw), [*prompts])
-        try:
-            if Since.ENVIRONMENTS_OF_TRL.applies():
-                check_calls(samples)
-        except UserError:
-            discard_units(draw.name)  # a resumed run plays these episodes again
-            raise
+        check_calls(samples, draw)
         return samples
 
     def take_candidates(self, phase: Phase, own: Sequence[Sample]) -> list[Sample]:

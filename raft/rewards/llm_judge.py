@@ -182,7 +182,7 @@ def parse_score(reply: str) -> float | NoScore:
 
 
 def _reasoning(message: Mapping[str, Any]) -> str:
-    return next((text for key in REASONING_KEYS if isinstance(text := message.get(key), str)), "")
+    return next((text for key in REASONING_KEYS if isinstance(text := message.get(key), str) and text), "")
 
 
 def _text(body: bytes) -> str:
@@ -191,8 +191,7 @@ def _text(body: bytes) -> str:
         reply: Any = json_file.parse(body, "")
         message = reply["choices"][0]["message"]
         calls = calls_in(message.get("tool_calls") or [])
-        return with_calls(
-            str((message.get("content") if calls or _reasoning(message) else message["content"]) or ""), calls
-        )
+        content = message.get("content") if calls or _reasoning(message) else message["content"]
+        return with_calls(str(content or ""), calls)
     except (UserError, LookupError, TypeError, AttributeError, ValueError) as error:
         raise TransientError(f"expected a chat completion, got {body[:100]!r}") from error

@@ -95,10 +95,8 @@ class Responder:
             shown.append(piece)
             on_text(piece)
 
-        prompt, draw = (
-            Prompt("", tuple(messages), tokens, {}, prompt_tail(self.template, messages) if self.template else ""),
-            TurnDraw(keys=[seed], on_text=show),
-        )
+        tail = prompt_tail(self.template, messages) if self.template else ""
+        prompt, draw = Prompt("", tuple(messages), tokens, {}, tail), TurnDraw(keys=[seed], on_text=show)
         sample = next(iter(self.sampler.sample([prompt], 1, sampling, draw)), None)
         if sample is None:
             raise UserError(f"{self.name} has no answer to this message.")

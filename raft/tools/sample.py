@@ -13,6 +13,7 @@ from raft.data.loading import listed, load_rows, split_rows
 from raft.data.rows import Row
 from raft.environments.agent import load_agent, with_schemas
 from raft.environments.episodes import acting
+from raft.environments.failures import check_calls
 from raft.models.loading import num_token_ids
 from raft.models.pretrained import MODEL_FLAG, silence_libraries
 from raft.rewards.http_client import RemoteSettings
@@ -47,6 +48,7 @@ def main(config: SampleConfig) -> str:
     with use_journal(Journal(journal)):
         draw = Draw(step.seed, iteration=step.iteration)
         samples = acting(sampler, agent, limit).sample(prompts, k, config.sampling.for_training(), draw)
+        check_calls(samples, draw)
     if distributed.is_main():
         write_jsonl(output, (sample.as_json(standalone=True) for sample in samples))
         shutil.rmtree(journal, ignore_errors=True)

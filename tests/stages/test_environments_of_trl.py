@@ -13,9 +13,10 @@ import pytest
 
 import raft
 from raft.core.errors import UserError
-from raft.environments.agent import Agent, check_calls
+from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig
 from raft.environments.episodes import acting
+from raft.environments.failures import check_calls
 from raft.rewards.registered import register
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers import Draw
@@ -162,7 +163,7 @@ def test_which_errors_stop_a_run(fail, stops):
 
     samples = results(calls=20, environment=[register(Failing)], max_turns=21)[1]
     with pytest.raises(UserError, match="80 of 80") if stops else nullcontext():
-        check_calls(samples)
+        check_calls(samples, Draw())
 
 
 def test_the_models_own_mistakes_do_not_stop_a_run_and_blocks_are_text():
@@ -179,7 +180,7 @@ def test_the_models_own_mistakes_do_not_stop_a_run_and_blocks_are_text():
 
     texts, samples = results(environment=[register(Asking)])
     assert ("missing 1 required" in texts[0], samples[0].prompt.messages[-1]["content"]) == (True, "Q!")
-    check_calls(samples)
+    check_calls(samples, Draw())
 
 
 @pytest.fixture

@@ -1,0 +1,39 @@
+"""Stop a command whose tool is broken, before it trains on episodes without any result."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import takewhile
+
+from raft.core.errors import UserError
+from raft.core.terminal import visible
+from raft.core.versions import Since
+from raft.environments.sessions import ERROR
+from raft.rewards.source import MIN_FAILED
+from raft.rollout.samplers import Draw
+from raft.rollout.samples import Sample
+from raft.runs.journal import discard_units
+
+_OF_THE_MODEL = ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeError \((the arguments|\S*\b(%s)\(\)))"
+_ADDRESS = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # of an object or a session
+
+
+def check_calls(samples: Sequence[Sample], draw: Draw) -> None:
+    """Raise UserError if nearly all calls failed with the same error, and not through the model's own mistakes.
+
+    Errors after a call that has worked do not count: a game raises one once it is over.
+    """
+    errors, total = Counter[str](), 0
+    for sample in samples:
+        results = [turn.content for turn in sample.turns if turn.role == "tool"]
+        names = "|".join(re.escape(call.name) for turn in sample.turns for call in turn.calls)
+        failed = takewhile(lambda text: text.startswith(ERROR), results)
+        total += len(results)
+        if sample.episode and sample.episode.num_failed_calls:
+            errors.update(_ADDRESS.sub("...", text) for text in failed if not re.match(_OF_THE_MODEL % names, text))
+    for text, count in errors.most_common(1):
+        if count >= max(MIN_FAILED, 0.9 * total) and Since.ENVIRONMENTS_OF_TRL.applies():
+            discard_units(draw.name)  # a resumed command plays these episodes again
+            raise UserError(f"{count} of {total} tool calls failed alike: {visible(text[:300])}. Mend the tool.")
