@@ -15,7 +15,7 @@ from typing import Any
 
 _STARTING = threading.Lock()
 _THREAD_BOUND = {
-    "only works in main thread": "it uses signal",
+    "only works in main thread of the main interpreter": "it uses signal",
     "can only be used in that same thread": "it shares an SQLite connection",
 }
 
@@ -32,11 +32,6 @@ def _event_loop(process: int) -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="raft-tools", daemon=True).start()
     return loop
-
-
-def abandon_event_loop() -> None:
-    """Start another event loop for later calls, because one of them blocks this one."""
-    _event_loop.cache_clear()
 
 
 class Late(Exception):
@@ -73,13 +68,15 @@ def run_here(job: Callable[[], Any]) -> Future[Any]:
     """Run a job in this thread, and return its outcome."""
     future: Future[Any] = Future()
     _settle(future, job)
+    if isinstance(error := future.exception(), KeyboardInterrupt):
+        raise error
     return future
 
 
 def _settle(future: Future[Any], job: Callable[[], Any]) -> None:
     try:
         future.set_result(job())
-    except (Exception, SystemExit, asyncio.CancelledError) as error:
+    except BaseException as error:  # or no one would learn that the job has ended
         future.set_exception(error)
 
 

@@ -31,7 +31,7 @@ def read_calls(text: str, schemas: Sequence[Schema], own: CallSyntax | None) -> 
     found = min(forms, key=lambda calls: calls[0][0], default=[])  # the arguments of a call may look like another
     said, calls = own.read(text, schemas) if own else (text, [])
     if found and not (calls and text.find(calls[0].name, len(said)) < found[0][0]):
-        said, calls = text[: found[0][0]], [_fitted(call, schemas) for _, call in found]
+        said, calls = text[: found[0][0]], [fitted(call, schemas) for _, call in found]
         if own and "{" in own.opening and not OPENER.search(said):
             said = said.removesuffix(common_end(said, own.opening.partition("{")[0]))
         calls += [Call(UNREADABLE, part) for part in _unread(text, found)]
@@ -51,7 +51,7 @@ def before_calls(split: Split, schemas: Sequence[Schema]) -> Split:
     return split
 
 
-def _fitted(call: Call, schemas: Sequence[Schema]) -> Call:
+def fitted(call: Call, schemas: Sequence[Schema]) -> Call:
     """Take the arguments out of a wrapper that the tool does not have, and give texts their declared types."""
     known, given = properties_of(schemas, call.name), call.arguments
     if isinstance(given, str):

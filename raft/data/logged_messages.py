@@ -35,7 +35,7 @@ def tidied(row: Raw, names: Collection[str], source: str) -> Raw:
     def tidy(value: Any) -> Any:
         if isinstance(value, dict):
             inner = {key: tidy(value[key]) for key in ("messages", "conversations") if isinstance(value.get(key), list)}
-            return value | inner if inner else _with_thoughts(value)
+            return value | inner if inner else _with_clean_calls(_with_thoughts(value), schemas, is_json=is_json)
         if not (_is_list_of_objects(value) and all("role" in one or "from" in one for one in value)):
             return value
         messages = [_with_thoughts(part) for message in value for part in _parts(message)]
@@ -79,7 +79,11 @@ def _parts(message: Raw) -> list[Raw]:
         with suppress(ValueError, RecursionError):
             text = with_thoughts(thoughts, "")
             return [rest | {"role": "assistant", "content": text, "tool_calls": objects_in(calls)}]
-    if role == "assistant" and isinstance(to := message.get("recipient"), str) and to.startswith("functions."):
+    if (
+        role == "assistant"
+        and isinstance(to := message.get("recipient"), str)
+        and to not in ("", "all", "assistant", "user")
+    ):
         call = {"name": to.removeprefix("functions."), "arguments": _text(content)}
         return [message | {"content": "", "tool_calls": [call]}]
     if role == "assistant" and message.get("channel") == "analysis":
@@ -117,7 +121,7 @@ def _with_thoughts(message: Raw) -> Raw:
 
 
 def _is_trained(message: Raw) -> bool:
-    return all(message.get(key) in (None, True) for key in LOSS_KEYS)
+    return all(message.get(key) in (None, True) for key in LOSS_KEYS) and message.get("masked") is not True
 
 
 def _joined(messages: list[Raw]) -> list[Raw]:
@@ -131,7 +135,8 @@ def _joined(messages: list[Raw]) -> list[Raw]:
         if last and isinstance(before, list) and isinstance(calls, list) and calls and not content:
             joined[-1] = last | {"tool_calls": [*before, *calls]}
         elif last.get("channel") == "analysis" and not before and isinstance(text := _text(content), str):
-            joined[-1] = message | {"content": last["content"] + text}
+            (first, _), (more, said) = leading_thoughts(last["content"]), leading_thoughts(text)
+            joined[-1] = message | {"content": with_thoughts(f"{first}\n{more}", said)}
         else:
             joined.append(message)
     return joined
@@ -153,6 +158,8 @@ def _with_clean_calls(message: Raw, schemas: list[Raw], *, is_json: bool) -> Raw
             }
         return call | {"arguments": given}
 
+    if isinstance(message.get("function_call"), dict):
+        return message | {"function_call": cleaned(message["function_call"])}
     calls = message.get("tool_calls")
     return message | {"tool_calls": [*map(cleaned, calls)]} if isinstance(calls, list) else message
 

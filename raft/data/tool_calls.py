@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raft.core.versions import Since
+
 Messages = Sequence[Mapping[str, str]]
 Schema = dict[str, Any]  # name, description, parameters
 UNREADABLE = "unreadable_call"
@@ -79,11 +81,21 @@ def with_calls(text: str, calls: Iterable[Call]) -> str:
 
 
 def split_calls(content: str) -> tuple[str, list[Call]]:
-    """Undo :func:`with_calls`."""
+    """Undo :func:`with_calls`; a call that is drafted in thoughts stays text."""
+    start = _end_of_thoughts(content) if Since.ONE_READING.applies() else 0
+    thoughts, rest = content[:start], content[start:]
     try:
-        return _CALL.sub("", content), [call for text in _CALL.findall(content) for call in calls_in(text)]
+        return thoughts + _CALL.sub("", rest), [call for text in _CALL.findall(rest) for call in calls_in(text)]
     except (ValueError, RecursionError):
         return content, []
+
+
+def _end_of_thoughts(content: str) -> int:
+    before, closing, _ = content.partition("</think>")
+    is_opened = content.lstrip().startswith("<think>")
+    if closing:  # without an opening, it may be part of an argument
+        return len(before + closing) if is_opened or before.count("<tool_call>") <= before.count("</tool_call>") else 0
+    return len(content) if is_opened and not content.rstrip().endswith("</tool_call>") else 0
 
 
 def uses_tools(messages: Messages) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from raft.core.errors import UserError
 from raft.core.versions import Since
-from raft.data.call_reading import before_calls, read_calls
+from raft.data.call_reading import before_calls, fitted, read_calls
 from raft.data.dialogues import Message, assistant, user
 from raft.data.sampled_text import parsed_by_library, without_special
 from raft.data.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, without_header
@@ -130,6 +130,7 @@ class ToolTurns:
             return read_calls(text, schemas, self.syntax)
         plain = without_special(self.template.tokenizer, without_header(text))
         said, calls = read_markup(plain, schemas)
+        calls = [fitted(call, schemas) for call in calls]
         if not calls:
             said, calls = read_calls(text, schemas, None)
         if opened := re.search("|".join(f"<{re.escape(schema['name'])}>" for schema in schemas), said):

@@ -20,8 +20,16 @@ _OF_THE_MODEL = ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeErro
 _ADDRESS = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # of an object or a session
 
 
-def check_calls(samples: Sequence[Sample], draw: Draw) -> None:
-    """Raise UserError if nearly all calls failed with the same error, and not through the model's own mistakes.
+def check_calls(samples: Sequence[Sample], *draws: Draw) -> None:
+    """Raise UserError for a :func:`common_failure`; a resumed command plays the episodes of ``draws`` again."""
+    if failure := common_failure(samples):
+        for draw in draws:
+            discard_units(draw.name)
+        raise UserError(f"{failure}. Mend the tool.")
+
+
+def common_failure(samples: Sequence[Sample]) -> str | None:
+    """Describe the error if nearly all calls failed with the same one, and not through the model's own mistakes.
 
     Errors after a call that has worked do not count: a game raises one once it is over.
     """
@@ -35,5 +43,5 @@ def check_calls(samples: Sequence[Sample], draw: Draw) -> None:
             errors.update(_ADDRESS.sub("...", text) for text in failed if not re.match(_OF_THE_MODEL % names, text))
     for text, count in errors.most_common(1):
         if count >= max(MIN_FAILED, 0.9 * total) and Since.ENVIRONMENTS_OF_TRL.applies():
-            discard_units(draw.name)  # a resumed command plays these episodes again
-            raise UserError(f"{count} of {total} tool calls failed alike: {visible(text[:300])}. Mend the tool.")
+            return f"{count} of {total} tool calls failed alike: {visible(text[:300])}"
+    return None

@@ -11,15 +11,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.versions import Since
-from raft.core.workers import Late, Worker, abandon_event_loop, completed, needs_main_thread, run_here
+from raft.core.workers import Late, Worker, completed, needs_main_thread, run_here
 from raft.data.tool_calls import UNREADABLE, Call
 from raft.environments.config import Tools
 from raft.rewards.registered import describe
 from raft.rollout.samples import Turn
 
 MAX_RESULT = 100_000  # characters
+MAX_BLOCKED = 60.0  # seconds
 CALLS_AT_ONCE = 64
 ERROR = "Error: "
 
@@ -81,7 +83,7 @@ class Sessions:
 
     def _outcome(self, session: Session, future: Future[Any]) -> Future[Any]:
         """Wait for a job; raise StartAgain if it has failed because it needs the main thread."""
-        if why := needs_main_thread(future.exception() or future.result()):
+        if why := needs_main_thread(future.exception()):
             self.use_main_thread(session, why)
         return future
 
@@ -100,10 +102,10 @@ class Sessions:
         wait(futures, self.timeout)
         waiting = {future for future, is_async in zip(futures, are_async, strict=True) if is_async}
         while waiting := {future for future in waiting if not future.done()}:
-            if not wait(waiting, self.timeout, FIRST_COMPLETED).done:
-                warn_once("an async tool blocks the event loop; declare it without async")
-                abandon_event_loop()
-                break
+            if not wait(waiting, limit := max(self.timeout, MAX_BLOCKED), FIRST_COMPLETED).done:
+                raise UserError(
+                    f"an async tool has blocked all others for {limit:g} seconds. Declare it without async."
+                )
 
     def _call(self, session: Session, call: Call) -> str:
         if call.name == UNREADABLE:
@@ -117,6 +119,8 @@ class Sessions:
     def _result(self, session: Session, future: Future[str]) -> str:
         """Return the text of a call's result; an error is one, too."""
         error = self._outcome(session, future).exception() if future.done() else Late()
+        if not error and len(future.result()) < 200 and (why := needs_main_thread(future.result())):
+            self.use_main_thread(session, why)  # the tool has caught its error, and returned the message
         if isinstance(error, Late):
             error = InvalidCall(f"no result within {self.timeout:g} seconds")
         session.num_failed_calls += error is not None

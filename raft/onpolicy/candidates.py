@@ -56,6 +56,8 @@ class Candidates:
 
 def _self_contained(sample: Sample, prompt: Prompt) -> Sample:
     """Keep the text that is trained, and make it read the same whichever of the two prompts opens thoughts."""
+    if sample.episode and (reading := sample.reading).answer is None:
+        return replace(sample, as_sampled=THINK + reading.thoughts)
     if sample.episode or PREFILL in prompt.messages[-1]:
         sample = sample if sample.episode else replace(sample, response=sample.as_candidate().continuation)
     elif open_thoughts(sample.prompt.tail) and (reading := sample.reading).thoughts:

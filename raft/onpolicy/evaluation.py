@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from raft.engine.engine import Engine
+from raft.environments.failures import check_calls, common_failure
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.metrics import episode_metrics, held_out_metrics, held_out_text, source_metrics
 from raft.onpolicy.policy_metrics import PolicyMetrics
@@ -50,6 +51,10 @@ class Evaluator:
             with progress.timed("evaluation"):
                 params = config.sampling.at(config.held_out.eval_temperature)
                 samples = self.sampler.sample(self.prompts, 1, params, self.draw())
+                if progress.at_the_start and common_failure(samples):  # of the tool, or only of the likeliest call
+                    again = replace(self.draw(), attempt="again")
+                    varied = self.sampler.sample(self.prompts, 1, config.sampling.for_training(), again)
+                    check_calls(varied, again, self.draw())
             self.score(samples, with_judges=True)
             if progress.at_the_start:
                 check_first_rewards(config, samples)

@@ -129,7 +129,7 @@ class Exact:
             return -1.0
         if self.pattern:
             if names_markup(self.pattern):
-                response = (candidate.opening if "<think" in self.pattern else "") + candidate.completion
+                response = (candidate.opening if "<think" in self.pattern else "") + candidate.completion.strip()
             matches = list(re.finditer(self.pattern, response))
             response = (matches[-1][min(1, matches[-1].re.groups)] or "") if matches else ""
         answers = [_text(one) for one in (answer if isinstance(answer, list | tuple) else [answer])]

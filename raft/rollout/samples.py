@@ -14,7 +14,7 @@ from typing import Any
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.versions import Since
-from raft.data.dialogues import Message
+from raft.data.dialogues import PREFILL, Message
 from raft.data.encoding import TokenRow
 from raft.data.thoughts import Reading, open_thoughts, read
 from raft.data.tool_calls import Call, calls_in, structured, transcript, with_calls
@@ -200,7 +200,8 @@ class Sample:
         row |= {"source": self.source} if self.source != POLICY else {}
         row |= {"episode": turns_as_json(episode.turns), "response_mask": episode.loss_mask} if episode else {}
         row |= {"logged": self.logs["extra"]} if "extra" in self.logs else {}
-        may_differ = open_thoughts(prompt.tail) or (self.as_sampled or self.response).strip() != self.response
+        whole, is_started = self.as_sampled or self.response, any(PREFILL in message for message in prompt.messages)
+        may_differ = open_thoughts(prompt.tail) or (whole if is_started else whole.strip()) != self.response
         if standalone or (may_differ and Since.ONE_READING.applies()):  # else the response alone gives its reading
             row |= {"prompt_tail": prompt.tail} | ({} if self.as_sampled is None else {"as_sampled": self.as_sampled})
         return row | ({"prompt_index": self.prompt_index} if standalone else {})

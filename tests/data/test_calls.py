@@ -4,13 +4,14 @@ import json
 
 import pytest
 from datasets import Dataset
+from transformers import AutoTokenizer
 
 from raft.data.call_reading import read_calls
 from raft.data.encoding import encode_rows
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
 from raft.data.templates import ConversationTemplate
-from raft.data.tool_calls import UNREADABLE, Call, split_calls, with_tools
+from raft.data.tool_calls import UNREADABLE, Call, split_calls, with_calls, with_tools
 from raft.data.turns import end_tokens
 from tests.thinkers import END, FAMILIES, thinker
 
@@ -203,3 +204,14 @@ def test_a_template_that_asks_for_calls_but_writes_none_gets_them_as_text(tiny_m
     tokenizer.chat_template = f"Use <tool_call>.{tokenizer.chat_template[:start]}{tokenizer.chat_template[end:]}"
     text = tokenizer.decode(trained(tokenizer, {"messages": [ASKED, calling(a=CALL.arguments)], "tools": [SCHEMA]}))
     assert text == f'<tool_call>\n{{"name": "route", "arguments": {JSON}}}\n</tool_call>{END}'
+
+
+@pytest.mark.parametrize("text", [f"<think>{OWN} No.</think>Blue", f"{OWN} No.</think>Blue", f"<think>{OWN} Or"])
+def test_a_draft_stays_text_in_data_and_records(text):
+    assert split_calls(text) == (text, [])
+    assert split_calls(with_calls("<think>" + OWN + "</think>", [CALL]))[1] == [CALL]
+
+
+def test_the_toolkits_tags_give_declared_types_too(tiny_model):
+    text = f"<route>{json.dumps({'code': '42', 'stops': json.dumps(['A', 2])})}</route>"
+    assert read(AutoTokenizer.from_pretrained(tiny_model), text)[1] == [CALL]

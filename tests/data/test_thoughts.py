@@ -150,6 +150,12 @@ def test_a_reward_model_gets_the_space_after_the_start_of_an_answer(tiny_model):
     turns = [ASKED, {"role": "assistant", "content": "It is"}]
     sample = sampled(thinker(tiny_model), f" 8{END}", parse_row({"prompt": turns}, "row")[0].as_prompt().messages)
     assert (sample.response, sample.as_candidate().continuation) == ("8", " 8")
+    assert Sample.from_json(sample.as_json()).reading.answer == "It is 8"
+
+
+def test_a_pattern_for_the_format_ignores_white_space_at_the_ends(tiny_model):
+    sample = sampled(thinker(tiny_model), f" <think>Hm</think>8\n\n{END}")
+    assert Exact(pattern=r"^<think>.*</think>(\d)$")(sample.as_candidate()) == 0
 
 
 @pytest.mark.parametrize(

@@ -211,7 +211,9 @@ class Game:
         return 1
 
 
-def test_a_run_stops_if_all_calls_fail_alike_and_resumes_with_the_mended_tool(flags, monkeypatch):
+@pytest.mark.parametrize("held_out", [2, 8])
+def test_a_run_stops_if_all_calls_fail_alike_and_resumes_with_the_mended_tool(flags, monkeypatch, held_out):
+    flags |= {"num_eval_prompts": held_out}
     monkeypatch.setattr(Game, "is_broken", True)
     with pytest.raises(UserError, match=r"8 of 8 tool calls failed alike: .*no such file"):
         raft.align(environment_factory=Game, **flags)
@@ -219,6 +221,21 @@ def test_a_run_stops_if_all_calls_fail_alike_and_resumes_with_the_mended_tool(fl
     raft.align(environment_factory=Game, resume="auto", **flags)
     rows = read_jsonl(flags["output_dir"] / "iterations/0001/samples.jsonl")
     assert [(row["prompt"][-1]["content"], row["episode"][-1]["content"]) for row in rows] == [("Go", "7")] * 8
+    if held_out == 8:  # enough to stop before the first evaluation is recorded
+        assert {row["episode"][-1]["content"] for row in read_jsonl(flags["output_dir"] / "held_out/0000.jsonl")} == {
+            "7"
+        }
+
+
+def test_any_exception_of_an_environment_ends_the_wait():
+    class Odd(BaseException): ...
+
+    class Raising(Game):
+        def get_reward(self):
+            raise Odd
+
+    with pytest.raises(Odd):
+        results(environment=[register(Raising)])
 
 
 def test_unreadable_calls_are_counted_and_rows_need_no_prompt(flags, capsys):
