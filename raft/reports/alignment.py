@@ -108,7 +108,7 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
         before, after = pairs[changes[number][1]]
         print(f"\n{title}")
         both = (("before", before), ("after", after))
-        responses = [f"  {when} ({sample.reward:.2f}): {sample.response}" for when, sample in both]
+        responses = [f"  {when} ({sample.reward:.2f}): {_answer_text(sample)}" for when, sample in both]
         responses[1:1] = [] if after.prompt.messages == before.prompt.messages else [_prompt_text(after)]
         print(visible("\n".join([_prompt_text(before), *responses])))
     print(f"\nall responses: {run}/before_after.md   curves: {run}/plots   model: {run}/final")
@@ -152,6 +152,11 @@ def describe(summary: Mapping[str, Any]) -> str:
 
 def _held_out(run: Path, iteration: int) -> list[Sample]:
     return [*read_samples(run / f"held_out/{iteration:04d}.jsonl")]
+
+
+def _answer_text(sample: Sample) -> str:
+    answer = sample.reading.answer
+    return "(only thoughts, no answer)" if answer is None else answer
 
 
 def _prompt_text(sample: Sample) -> str:
