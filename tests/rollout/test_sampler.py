@@ -40,7 +40,9 @@ def decoder(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.fixture(scope="module")
 def tiny(tiny_model: str) -> Loaded:
-    return load(tiny_model)
+    loaded = load(tiny_model)
+    assert can_share_prompts(loaded[0])  # now, so that no test scripts the passes of this probe
+    return loaded
 
 
 @pytest.fixture(scope="module")
