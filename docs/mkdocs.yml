@@ -42,6 +42,7 @@ nav:
       - README.md
       - docs/install.md
       - docs/first_model.md
+      - docs/probe.md
       - docs/migration.md
       - docs/troubleshooting.md
   - Data:

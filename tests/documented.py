@@ -54,6 +54,7 @@ TINY: dict[str, dict[str, object]] = {
         "num_raft_iteration": 1, "kl_num_responses": 2, "discard_unfinished": "false", "discard_below": -1,
         "num_train_epochs": 1,
     },
+    "raft probe": {"raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 4, "discard_below": -1},
     "raft ppo": {
         "raft_batch_size": 2, "output_max_length": 4, "num_eval_prompts": 2, "num_raft_iteration": 1,
         "num_train_epochs": 1, "kl_num_responses": 2,
@@ -71,6 +72,8 @@ TINY: dict[str, dict[str, object]] = {
     "drift_watch.py": {"sizes": 16, "num_runs": 1, "num_iterations": 2, "num_held_out": 8, "num_workers": 1},
     "reviews.py": {"seeds": 0, "num_raft_iteration": 1, "raft_batch_size": 2, "num_eval_prompts": 2},
     "sql.py": {"seeds": 0, "num_questions": 1, "num_raft_iteration": 1, "raft_batch_size": 1, "num_eval_prompts": 1},
+    "probe.py": {"cases": ["sums", "calculator_unaided"], "num_raft_iteration": 1, "raft_batch_size": 1,
+                 "num_eval_prompts": 1, "output_max_length": 2},
     "counts.py": {},
     "equal_time.py": {"methods": "RAFT", "seeds": 0, "rates": 1e-5, "minutes": 0.001, "num_questions": 2},
     "idle.py": {"seconds": 0, "raft_batch_size": 2, "output_max_length": 4},

@@ -29,6 +29,7 @@ LINES = {  # command line: a file that it writes, or a text that it prints
     f"dpo {MODEL} --dataset_path pairs.jsonl --use_lora --dtype bf16 --max_steps 2 --output_dir dpo": "dpo/final",
     f"align {SMALL} --output_dir default": "default/report.html",
     f"align {SMALL} {REWARD} --deepspeed raft:zero3 --output_dir run": "run/final/model.safetensors",
+    f"probe {SMALL} {REWARD} --probe_dir probe": "probe/probe.png",
     f"ppo {SMALL} {REWARD} --output_dir ppo": "ppo/final",
     "pairs run --output_file sampled.jsonl": "sampled.jsonl",
     f"preview {MODEL} --dataset_path chats.jsonl": "assistant",

@@ -76,6 +76,14 @@ def ppo(config: PpoRunConfig | None = None, *, on_iteration: OnIteration | None 
     return Run(_call("ppo", config, flags, on_iteration=on_iteration))
 
 
+def probe(config: AlignConfig | None = None, **flags: Any) -> dict[str, Any]:
+    """Find out whether ``align`` will help with these flags, like ``raft probe``; return the content of probe.json.
+
+    Its ``flags`` are the recommended ones: ``align(**own_flags | probe(**own_flags)["flags"])``.
+    """
+    return _call("probe", config, flags)
+
+
 def merge(config: MergeConfig | None = None, **flags: Any) -> Path:
     """Merge a LoRA adapter into its base model, like ``raft merge``, and return the new model's directory."""
     return Path(_call("merge", config, flags))

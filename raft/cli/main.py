@@ -73,6 +73,8 @@ _TABLE = (
      "raft.stages.dpo_config"),
     ("align", "raft.stages.align", "AlignConfig", "RAFT: sample, score, keep the best, fine-tune, repeat",
      "raft.onpolicy.config"),
+    ("probe", "raft.tools.probe", "ProbeConfig", "find out before a run whether RAFT will help, and how to run it",
+     "raft.tools.probe_config"),
     ("ppo", "raft.stages.ppo", "PpoRunConfig", "PPO with a critic, in the same run as align",
      "raft.algorithms.ppo_config"),
     ("pairs", "raft.tools.pairs", "PairsConfig", "preference pairs from a run or from raft score"),

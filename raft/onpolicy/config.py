@@ -109,6 +109,12 @@ class RaftConfig:
         "Default: on GPUs.",
         on_resume="free",
     )
+    skip_solved: str | None = argument(
+        None,
+        "Skip the training prompts that were always solved, according to this pass_rates.jsonl of raft probe.",
+        metavar="FILE",
+        reads="file",
+    )
 
     def __post_init__(self) -> None:
         num_kept(self.keep_per_prompt, self.collection_strategy)

@@ -25,6 +25,7 @@ from raft.models.auto import check_fits_context
 from raft.models.loading import check_context_length
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.held_out_config import MAX_HELD_OUT
+from raft.onpolicy.pass_rates import without_solved
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts
 from raft.runs.provenance import digest
 
@@ -47,6 +48,10 @@ def load_prompts(
 
     check_fits_context(config.model, data.rows, lengths, flags="--prompt_max_length and --output_max_length")
     prompts, counts = encode(data.rows, together=True, compact=True)
+    if config.raft.skip_solved:
+        num_encoded, prompts = len(prompts), without_solved(prompts, config.raft.skip_solved)
+        if distributed.is_main():
+            print(f"skipping {num_encoded - len(prompts)} of {num_encoded} prompts, which were always solved")
     flag = "--eval_dataset_path" if held_out.eval_dataset_path else "--dataset_path"
     held_out_prompts, held_out_counts = encode_prompts(
         data.held_out, template, max_length=limit, flag=flag, system=system, together=True

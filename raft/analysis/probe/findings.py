@@ -1,0 +1,278 @@
+"""The figures of a probe, computed from its trials. Their fields are the keys of probe.json (docs/probe.md)."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raft.analysis.probe.trials import Trial, Trials
+from raft.data.other_columns import choices_of
+from raft.functional import ranking, selection
+from raft.functional.best_of_n import Estimate, Floats, mean_estimate, predict_selection, share_estimate
+from raft.onpolicy.config import AlignConfig
+from raft.onpolicy.metrics import episode_metrics
+from raft.rollout.samples import Sample, rewards_of
+
+FEW_CUT_OFF = 0.05  # a length suffices if no more responses exceed it
+
+
+@dataclass(frozen=True)
+class Solving:
+    """The meaning of "solved": the verdict of checkers, else a reward of at least ``threshold``.
+
+    Attributes:
+        is_inferred: no flag states it; the reward gave only two values.
+    """
+
+    threshold: float | None = None
+    is_inferred: bool = False
+
+    def of(self, trial: Trial) -> Floats:
+        """Return 1 for each solved sample, 0 for each other, and NaN where that is unknown."""
+        if self.threshold is None:
+            return trial.values(lambda sample: math.nan if sample.correct is None else sample.correct)
+        rewards = np.asarray(trial.rewards)
+        return np.where(np.isnan(rewards), math.nan, rewards >= self.threshold)
+
+
+@dataclass(frozen=True)
+class Point:
+    """The response that is selected among k.
+
+    Attributes:
+        usable: the fraction of prompts for which the discard rules leave one.
+    """
+
+    k: int
+    reward: Estimate
+    solved: Estimate | None
+    usable: float
+    judges: dict[str, Estimate]
+
+
+@dataclass(frozen=True)
+class Setting:
+    """The figures of one trial.
+
+    Attributes:
+        curve: by ascending k, from 1.
+        prompts: the fractions that are never, sometimes and always solved.
+        ties: the fraction of prompts whose responses all have the same reward.
+        distinct, cut_off: fractions of the responses.
+        versus_main: its best of ``curve[-1].k`` minus that of the main trial, for the same prompts.
+    """
+
+    temperature: float
+    num_prompts: int
+    num_per_prompt: int
+    curve: list[Point]
+    prompts: dict[str, float] | None
+    ties: float
+    distinct: float
+    cut_off: float
+    versus_main: Estimate | None = None
+
+    def at(self, k: int) -> Point:
+        """Return the point with the largest k up to this one."""
+        return [point for point in self.curve if point.k <= k][-1]
+
+
+@dataclass(frozen=True)
+class Judged:
+    """A held-out judge's opinion on selection, with signs such that higher is better.
+
+    Attributes:
+        gain: of the best of the run's k over a random response.
+        exploited_above: the k above which its score falls measurably; None if there is none.
+    """
+
+    gain: Estimate
+    exploited_above: int | None
+    is_rate: bool
+
+
+@dataclass(frozen=True)
+class Lengths:
+    """The lengths of the responses.
+
+    Attributes:
+        correlation: of reward and length among the responses to a prompt.
+        tried: the limit with which ``num_tried`` cut-off responses were sampled again; ``num_ended`` of them ended.
+        sufficient: tokens within which nearly all responses end; None if even ``tried`` is too few.
+    """
+
+    limit: int
+    correlation: float
+    sufficient: int | None
+    tried: int | None = None
+    num_tried: int = 0
+    num_ended: int = 0
+
+
+@dataclass(frozen=True)
+class Findings:
+    """Everything that a probe measured.
+
+    Attributes:
+        is_binary: the reward only tells solved from unsolved.
+        selected_reward, num_selected: predicted for the first iteration; None unless it is plain RAFT.
+        discarded: the fraction of the responses by reason.
+        guessing: the accuracy of a random choice, for questions with choices.
+        calling: the fraction of episodes with a tool call.
+        seconds: of sampling and of scoring, per iteration.
+    """
+
+    solving: Solving | None
+    is_binary: bool
+    settings: dict[str, Setting]
+    judges: dict[str, Judged]
+    lengths: Lengths
+    selected_reward: Estimate | None
+    num_selected: float | None
+    discarded: dict[str, float]
+    guessing: float | None
+    calling: float | None
+    seconds: dict[str, float]
+
+    @property
+    def main(self) -> Setting:
+        """The figures for the settings of the run."""
+        return self.settings["main"]
+
+    def headline(self, point: Point) -> Estimate:
+        """Return the figure that matters most: the accuracy for a binary reward, else the reward."""
+        return point.solved if self.is_binary and point.solved else point.reward
+
+
+def find(trials: Trials, config: AlignConfig) -> Findings:
+    """Compute the figures of a probe."""
+    main, k = trials.main, config.raft.k
+    compared = {name: trial for name, trial in trials.by_name().items() if name != "longer"}
+    values = {reward for trial in compared.values() for reward in trial.rewards if not math.isnan(reward)}
+    solving = _solving(trials, config, values)
+    is_binary = solving is not None and len(values) <= 2
+    settings = {
+        name: _setting(trial, main, {k, *(one.num_per_prompt for one in compared.values())}, solving, is_binary)
+        for name, trial in compared.items()
+    }
+    ks, scale = [point.k for point in settings["main"].curve], config.raft.raft_batch_size * k / len(main.samples)
+    reasons = Counter(sample.discarded for sample in main.samples if sample.discarded)
+    num_choices = [len(choices_of(sample.prompt.extra)) for sample in main.samples]
+    return Findings(
+        solving,
+        is_binary,
+        settings,
+        {name: _judged(main, name, k, ks, is_rate=name in trials.rates) for name in _judge_names(main)},
+        _lengths(main, trials.longer),
+        *_first_iteration(main, config),
+        discarded={reason: count / len(main.samples) for reason, count in reasons.most_common()},
+        guessing=_mean(1 / count for count in num_choices) if all(num_choices) else None,
+        calling=episode_metrics(main.samples, "").get("calling_share") if config.acting.tools else None,
+        seconds={phase: seconds * scale for phase, seconds in main.seconds.items()},
+    )
+
+
+def _solving(trials: Trials, config: AlignConfig, values: set[float]) -> Solving | None:
+    if any(sample.correct is not None for sample in trials.main.samples):
+        return Solving()
+    if config.discard.discard_below is not None:
+        return Solving(config.discard.discard_below)
+    is_pass_or_fail = trials.may_be_checker and values in ({0.0, 1.0}, {-1.0, 1.0}, {-1.0, 0.0})
+    return Solving(max(values), is_inferred=True) if is_pass_or_fail else None
+
+
+def _setting(trial: Trial, main: Trial, wanted: set[int], solving: Solving | None, is_binary: bool) -> Setting:
+    n, rewards = trial.num_per_prompt, np.asarray(trial.rewards)
+    solved = solving.of(trial) if solving else None
+    usable = trial.values(lambda sample: sample.reward is not None)
+    curve = [
+        Point(
+            k,
+            mean_estimate(trial.best_of(k, rewards)),
+            None if solved is None else share_estimate(trial.best_of(k, solved), n / k),
+            float(trial.best_of(k, usable).mean()),
+            {name: mean_estimate(trial.best_of(k, _judge(trial, name))) for name in _judge_names(trial)},
+        )
+        for k in sorted({*(k for k in wanted if k <= n), *(2**power for power in range(n.bit_length()))})
+    ]
+    prompts = None
+    if solved is not None:
+        rates = [rate for rate in trial.best_of(1, solved).round(9).tolist() if not math.isnan(rate)]
+        kinds = ["never" if rate == 0 else "always" if rate == 1 else "sometimes" for rate in rates]
+        prompts = {kind: _mean(one == kind for one in kinds) for kind in ("never", "sometimes", "always")}
+    scored = [(reward, one.prompt_index) for reward, one in zip(trial.rewards, trial.samples, strict=True)]
+    scored = [pair for pair in scored if not math.isnan(pair[0])]
+    ties = 1 - ranking.differ_share([reward for reward, _ in scored], [prompt for _, prompt in scored])
+
+    def best(one: Trial) -> Floats:
+        found = one.best_of(n, solving.of(one) if solving and is_binary else np.asarray(one.rewards))
+        return found[np.isin([*one.groups], [*trial.groups.keys() & main.groups.keys()])]
+
+    versus = None if trial is main else mean_estimate(best(trial) - best(main))
+    cut_off = len(trial.cut_off) / len(trial.samples)
+    return Setting(trial.temperature, len(trial.groups), n, curve, prompts, ties, trial.distinct_share, cut_off, versus)
+
+
+def _judge_names(trial: Trial) -> list[str]:
+    return [*dict.fromkeys(name for sample in trial.samples for name in sample.judges)]
+
+
+def _judge(trial: Trial, name: str) -> Floats:
+    return trial.values(lambda sample: sample.judges.get(name, math.nan))
+
+
+def _judged(trial: Trial, name: str, k: int, ks: list[int], *, is_rate: bool) -> Judged:
+    scores = _judge(trial, name) * (-1 if is_rate else 1)
+    by_k = {one: trial.best_of(one, scores) for one in ks}
+    peak = max(ks, key=lambda one: mean_estimate(by_k[one]).mean)
+    falls = mean_estimate(by_k[ks[-1]] - by_k[peak]).high < 0
+    return Judged(mean_estimate(trial.best_of(max(k, 2), scores) - by_k[1]), peak if falls else None, is_rate)
+
+
+def _lengths(main: Trial, longer: Trial | None) -> Lengths:
+    def length(sample: Sample) -> int:
+        return len(sample.response_tokens) or len(sample.text)  # an endpoint returns no tokens
+
+    prompts, cut_off = [sample.prompt_index for sample in main.samples], len(main.cut_off) / len(main.samples)
+    correlation = ranking.correlation(main.rewards, main.values(length), prompts)
+    if longer is None:
+        return Lengths(main.max_tokens, correlation, main.max_tokens if cut_off <= FEW_CUT_OFF else None)
+    ended = [len(one.response_tokens) or longer.max_tokens for one in longer.samples if one.finish_reason != "length"]
+    num_needed = math.ceil(len(longer.samples) * (1 - FEW_CUT_OFF / cut_off))
+    enough = sorted(ended)[num_needed - 1] if num_needed <= len(ended) else None
+    sufficient = enough and min(longer.max_tokens, -(-max(enough, main.max_tokens + 1) // 8) * 8)
+    return Lengths(main.max_tokens, correlation, sufficient, longer.max_tokens, len(longer.samples), len(ended))
+
+
+def _first_iteration(main: Trial, config: AlignConfig) -> tuple[Estimate | None, float | None]:
+    """Predict the selected reward and the number of selected responses, with the selection of the run."""
+    flags, sizes = config.raft, [len(places) for places in main.groups.values()]
+    is_plain = config.needs.selects and config.rounds.sampling_strategy == "fixed" and not config.pool.candidates
+    if not is_plain or flags.deduplicate_responses or min(sizes) < flags.samples_per_prompt:
+        return None, None
+    rewards, generator = np.array(rewards_of(main.samples)), np.random.default_rng(0)
+    texts = [sample.text for sample in main.samples]
+
+    def select(numbers: NDArray[np.intp]) -> Floats:
+        prompts, drawn = np.indices(numbers.shape)[0].flatten().tolist(), numbers.flatten()
+        selected = selection.select(
+            flags.collection_strategy,
+            rewards[drawn],
+            prompts,
+            flags.raft_batch_size * flags.num_kept,
+            generator,
+            texts=[(prompt, texts[number]) for prompt, number in zip(prompts, drawn.tolist(), strict=True)],
+            per_prompt=flags.num_kept,
+        )
+        return rewards[drawn[selected]]
+
+    return predict_selection(sizes, flags.num_prompts, flags.samples_per_prompt, select)
+
+
+def _mean(values: Iterable[float]) -> float:
+    return mean_estimate([*values]).mean

@@ -1,0 +1,102 @@
+"""The measurements of a probe: scored responses under several settings."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import numpy as np
+
+from raft.functional.best_of_n import Floats, best_of
+from raft.rollout.samples import Sample
+
+
+@dataclass(frozen=True)
+class Trial:
+    """Responses that were sampled with one setting, and scored as a run would.
+
+    Attributes:
+        rewards: of each sample before penalties and discard rules; NaN if it has no score.
+        seconds: of sampling and of scoring.
+    """
+
+    temperature: float
+    max_tokens: int
+    samples: Sequence[Sample]
+    rewards: Sequence[float]
+    seconds: Mapping[str, float] = field(default_factory=dict)
+
+    @cached_property
+    def groups(self) -> dict[int, list[int]]:
+        """The places of each prompt's samples, by the number of the prompt."""
+        groups = defaultdict(list)
+        for place, sample in enumerate(self.samples):
+            groups[sample.prompt_index].append(place)
+        return dict(groups)
+
+    @property
+    def num_per_prompt(self) -> int:
+        """The most responses to a prompt."""
+        return max(map(len, self.groups.values()))
+
+    @cached_property
+    def ranks(self) -> Floats:
+        """The order of selection, (num_samples,): by reward, with discarded samples below all others."""
+        keys = [
+            (True, sample.reward) if sample.reward is not None else (False, -math.inf if math.isnan(raw) else raw)
+            for sample, raw in zip(self.samples, self.rewards, strict=True)
+        ]
+        rank = {key: number for number, key in enumerate(sorted(set(keys)))}
+        return np.array([rank[key] for key in keys], np.float64)
+
+    def values(self, read: Callable[[Sample], float]) -> Floats:
+        """Return one number for each sample."""
+        return np.array([read(sample) for sample in self.samples], np.float64)
+
+    def best_of(self, k: int, values: Floats) -> Floats:
+        """Return, for each prompt, the expected value of the response that is selected among k."""
+        return np.array([best_of(k, self.ranks[places], values[places]) for places in self.groups.values()])
+
+    @property
+    def cut_off(self) -> list[Sample]:
+        """The samples that reached the maximum length."""
+        return [sample for sample in self.samples if sample.finish_reason == "length"]
+
+    @property
+    def distinct_share(self) -> float:
+        """The fraction of the responses that do not repeat an earlier one to their prompt, the first ones excluded."""
+        texts = {(sample.prompt_index, sample.text) for sample in self.samples}
+        num_later = len(self.samples) - len(self.groups)
+        return (len(texts) - len(self.groups)) / num_later if num_later else 1.0
+
+
+@dataclass(frozen=True)
+class Trials:
+    """All trials of a probe. The others use the first prompts of ``main``.
+
+    Attributes:
+        main: with the settings of the run.
+        other_temperature: the same at another temperature.
+        unaided: without ``--sampling_system`` and ``--sampling_examples``, if the run has them.
+        longer: some of the responses that were cut off in ``main``, sampled again with a higher limit.
+        num_prompts: in the training data.
+        doubts: about reward models, from their contracts.
+        rates: names of the judges for which lower is better.
+        may_be_checker: whether the reward is one function or server that does not name a correct score.
+    """
+
+    main: Trial
+    other_temperature: Trial | None = None
+    unaided: Trial | None = None
+    longer: Trial | None = None
+    num_prompts: int = 0
+    doubts: Sequence[str] = ()
+    rates: Sequence[str] = ()
+    may_be_checker: bool = False
+
+    def by_name(self) -> dict[str, Trial]:
+        """Return the trials that were made."""
+        return {name: trial for name, trial in vars(self).items() if isinstance(trial, Trial)}

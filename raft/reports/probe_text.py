@@ -1,0 +1,193 @@
+"""The screen output of a probe. The verdict comes last, where the terminal stops."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from raft.analysis.probe.advice import Advice
+from raft.analysis.probe.findings import FEW_CUT_OFF, Findings, Point, Setting
+from raft.analysis.probe.trials import Trial, Trials
+from raft.analysis.probe.verdict import Verdict
+from raft.core.terminal import visible, without_passwords
+from raft.functional.best_of_n import Estimate
+from raft.functional.statistics import MIN_PAIRS
+from raft.onpolicy.config import AlignConfig
+from raft.rewards.rules import BELOW, WRONG
+from raft.rollout.kinds import names_model
+
+WIDTH, EXCERPT, NUM_EXAMPLES = 110, 300, 3
+FOLLOWS_LENGTH = 0.4  # a correlation that deserves a warning
+
+
+def describe(
+    found: Findings,
+    trials: Trials,
+    config: AlignConfig,
+    verdict: Verdict,
+    advice: Advice,
+    command: str | None,
+    directory: Path,
+) -> str:
+    """Return the whole output."""
+    remarks = [*_on_judges(found), *_on_length(found, config), *_on_the_run(found, config)]
+    last = [*_wrapped(f"Verdict: {verdict.sentence} {verdict.remedy}")]
+    if verdict.step == "align" and not names_model(config.model.model_name_or_path):
+        last += ["Only a local model can be trained. Put yours in place of YOUR_MODEL, and this one is its teacher."]
+    last += [
+        f"  --{flag} {advice.flags[flag]}: {reason}".replace(" True:", ":") for flag, reason in advice.reasons.items()
+    ]
+    if verdict.step:
+        flags = ", ".join(f"{flag}={value!r}" for flag, value in advice.flags.items())
+        last += ["Next:", "  " + without_passwords(command or f"raft.{verdict.step}(..., {flags})")]
+    parts = (
+        [*_examples(examples(trials.main))],
+        [*_curve(found)],
+        [*_settings(found)],
+        [line for remark in remarks for line in _wrapped(remark)],
+        [f"All responses and figures, and the picture probe.png: {directory}"],
+        last,
+    )
+    return visible("".join("\n" + "\n".join(lines) + "\n" for lines in parts if lines).rstrip())
+
+
+def examples(trial: Trial) -> list[dict[str, Any]]:
+    """Choose the prompts whose rewards differ most, each with its best and its worst response."""
+
+    def response(place: int) -> dict[str, Any]:
+        sample = trial.samples[place]
+        why = [*sample.failures.values(), *["cut off"] * (sample.finish_reason == "length")]
+        return {"text": sample.shown, "reward": trial.rewards[place], "remarks": why}
+
+    pairs = [(max(its, key=trial.ranks.item), min(its[::-1], key=trial.ranks.item)) for its in trial.groups.values()]
+    pairs.sort(key=lambda pair: -gap if (gap := trial.rewards[pair[0]] - trial.rewards[pair[1]]) > 0 else 0)
+    return [
+        {
+            "prompt": trial.samples[best].prompt.messages[-1]["content"],
+            "answer": trial.samples[best].prompt.extra.get("answer"),
+            "best": response(best),
+            "worst": response(worst),
+        }
+        for best, worst in pairs[:NUM_EXAMPLES]
+    ]
+
+
+def title_of(name: str, found: Findings) -> str:
+    """Name a trial."""
+    titles = {"main": "as in the run", "unaided": "without the help"}
+    return titles.get(name) or f"temperature {found.settings[name].temperature:g}"
+
+
+def solved_label(found: Findings) -> str:
+    """Name the fraction of solved responses."""
+    threshold = found.solving and found.solving.threshold
+    return "correct" if threshold is None else f"reward >= {threshold:g}"
+
+
+def _examples(shown: Sequence[dict[str, Any]]) -> Iterator[str]:
+    for example in shown:
+        yield f"prompt: {_excerpt(example['prompt'])}"
+        if example["answer"] is not None:
+            yield f"  expected: {_excerpt(str(example['answer']), EXCERPT // 2)}"
+        is_tie = example["best"]["reward"] == example["worst"]["reward"]
+        for name in ("best",) if example["best"] == example["worst"] else ("best", "worst"):
+            one = example[name]
+            facts = [_excerpt(fact, 60) for fact in (_number(one["reward"], ".3g", "no score"), *one["remarks"])]
+            yield f"  {'response' if is_tie else name} ({', '.join(facts)}): {_excerpt(one['text'])}"
+
+
+def _excerpt(text: str, length: int = EXCERPT) -> str:
+    """Shorten a text to one line with its start and its end, where the answer usually is."""
+    line = " ".join(text.split())
+    return line if len(line) <= length else f"{line[: length // 2]} [...] {line[-length // 2 :]}"
+
+
+def _curve(found: Findings) -> Iterator[str]:
+    main = found.main
+
+    def cells(point: Point) -> dict[str, str]:
+        row = {} if found.is_binary else {"reward": _estimate(point.reward, ".3f")}
+        row |= {solved_label(found): _estimate(point.solved, ".0%")} if point.solved else {}
+        return row | {f"judge {name}": _estimate(score, ".3f") for name, score in point.judges.items()}
+
+    intervals = "95% intervals" if main.num_prompts >= MIN_PAIRS else f"intervals need {MIN_PAIRS} prompts"
+    yield f"The response that is selected among k ({main.num_prompts} prompts x {main.num_per_prompt}; {intervals}):"
+    yield from _table([["k", *cells(main.curve[0])], *([str(one.k), *cells(one).values()] for one in main.curve)])
+
+
+def _settings(found: Findings) -> Iterator[str]:
+    form, k = ".0%" if found.is_binary else ".3f", min(one.num_per_prompt for one in found.settings.values())
+    what = solved_label(found) if found.is_binary else "reward"
+
+    def cells(setting: Setting) -> dict[str, str]:
+        shares = {f"prompts {kind} solved": share for kind, share in (setting.prompts or {}).items()}
+        shares |= {"prompts whose responses tie": setting.ties, "responses cut off": setting.cut_off}
+        return {
+            "responses per prompt": str(setting.num_per_prompt),
+            f"one response, {what}": _estimate(found.headline(setting.curve[0]), form),
+            **({f"best of {k}, {what}": _estimate(found.headline(setting.at(k)), form)} if k > 1 else {}),
+            **{f"one response, judge {name}": _number(x.mean, ".3f") for name, x in setting.curve[0].judges.items()},
+            **{name: _number(share, ".0%") for name, share in shares.items()},
+        }
+
+    columns = {title_of(name, found): cells(setting) for name, setting in found.settings.items()}
+    rows = ([label, *(column.get(label, "-") for column in columns.values())] for label in cells(found.main))
+    yield from _table([["", *columns], *rows])
+
+
+def _on_judges(found: Findings) -> Iterator[str]:
+    for name, judged in found.judges.items():
+        if judged.exploited_above:
+            change = "rises" if judged.is_rate else "falls"
+            yield f"The judge {name} {change} above k = {judged.exploited_above}: selection exploits the reward there."
+
+
+def _on_length(found: Findings, config: AlignConfig) -> Iterator[str]:
+    lengths, cut_off = found.lengths, found.main.cut_off
+    if lengths.tried and lengths.sufficient:
+        yield f"About {lengths.sufficient} tokens would suffice for {1 - FEW_CUT_OFF:.0%} of the responses."
+    elif lengths.tried:
+        turns = " An episode also counts as cut off after --max_turns." * config.acting.acts
+        left = cut_off * (1 - lengths.num_ended / lengths.num_tried)
+        yield f"With {lengths.tried} tokens, about {left:.0%} of the responses would still be cut off.{turns}"
+    elif cut_off > FEW_CUT_OFF:
+        yield "Longer responses were not tried: the model's context, --output_min_length or the data fix their length."
+    if not math.isnan(correlation := lengths.correlation):
+        kind = "longer" if correlation > 0 else "shorter"
+        warning = f": training will make the responses {kind}" * (abs(correlation) >= FOLLOWS_LENGTH)
+        yield f"Among the responses to a prompt, reward and length have a correlation of {correlation:+.2f}{warning}."
+
+
+def _on_the_run(found: Findings, config: AlignConfig) -> Iterator[str]:
+    if found.calling is not None:
+        yield f"{found.calling:.0%} of the episodes call a tool."
+    if others := {why: share for why, share in found.discarded.items() if not why.startswith((WRONG, BELOW))}:
+        yield "Discarded: " + ", ".join(f"{share:.0%} {why}" for why, share in [*others.items()][:4]) + "."
+    num_samples = config.raft.raft_batch_size * config.raft.k
+    seconds = " and ".join(f"{value:.1f} s of {phase}" for phase, value in found.seconds.items())
+    yield f"With the probed settings, an iteration of {num_samples} responses takes {seconds}, plus training."
+    if (reward := found.selected_reward) and found.num_selected:
+        is_certain = found.is_binary and math.isnan(reward.low)
+        mean = "" if is_certain else f", with a mean reward of {_estimate(reward, '.3f')}"
+        yield f"The first iteration will select about {found.num_selected:.0f} of them{mean}."
+
+
+def _number(value: float, form: str, unknown: str = "-") -> str:
+    return unknown if math.isnan(value) else format(value, form)
+
+
+def _estimate(estimate: Estimate, form: str) -> str:
+    interval = "" if math.isnan(estimate.low) else f" ({estimate.low:{form}} to {estimate.high:{form}})"
+    return _number(estimate.mean, form) + interval
+
+
+def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ("  " + "   ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+
+
+def _wrapped(text: str) -> list[str]:
+    return textwrap.wrap(text, WIDTH, break_on_hyphens=False)

@@ -1,0 +1,145 @@
+"""`raft probe`: sample and score like a run, train nothing, and say whether and how to run it."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, redirect_stdout
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from raft.analysis.probe.advice import Advice, advise, for_next_probe
+from raft.analysis.probe.findings import Findings, find
+from raft.analysis.probe.trials import Trials
+from raft.analysis.probe.verdict import conclude
+from raft.core import distributed
+from raft.core.argument import to_dict
+from raft.core.config import require
+from raft.core.folders import entries
+from raft.data.files import in_memory
+from raft.models.pretrained import model_in, silence_libraries
+from raft.onpolicy import pass_rates
+from raft.onpolicy.config import AlignConfig
+from raft.reports import probe_picture, probe_text
+from raft.rewards.registered import registered
+from raft.rollout.kinds import names_model
+from raft.rollout.prompts import Prompt
+from raft.runs.files import json_safe, refuse_unwritable, write_json, write_jsonl, write_text
+from raft.runs.run_directory import new_run_path
+from raft.tools.probe_config import ProbeConfig
+from raft.tools.probe_trials import run_trials
+
+RESULT, PICTURE, SAMPLES, RATES, SETTINGS = FILES = (
+    *("probe.json", "probe.png", "samples.jsonl", "pass_rates.jsonl", "align.yaml"),
+)
+WORTH_SKIPPING = 0.25  # the fraction of all training prompts that are known to be always solved
+
+
+def main(config: ProbeConfig) -> dict[str, Any]:
+    """Probe on all ranks; rank 0 writes and prints. Returns the content of probe.json."""
+    silence_libraries()
+    distributed.initialize()
+    directory = _directory(config)
+    with redirect_stdout(sys.stderr) if config.probe.json else nullcontext():
+        trials, prompts = run_trials(config)
+    found = find(trials, config)
+    advice, rates = advise(found, config), _pass_rates(found, trials, prompts)
+    verdict = conclude(found, trials, config, advice.flags["num_samples_per_prompt"])
+    num_solved = sum(row["pass_rate"] == 1 for row in rates) * (found.is_binary and not config.raft.skip_solved)
+    if WORTH_SKIPPING * trials.num_prompts <= num_solved < trials.num_prompts:
+        advice.change("skip_solved", str(directory / RATES), f"{num_solved} prompts are always solved")
+    if verdict.step != "align":
+        advice = for_next_probe(verdict, found, config) if verdict.step else Advice({})
+    command = _command(verdict.step, directory, _settings(config), advice)
+    result: dict[str, Any] = json_safe(
+        {"verdict": asdict(verdict), "command": command, **asdict(advice), **asdict(found)}
+        | {"examples": probe_text.examples(trials.main), "directory": str(directory)}
+    )
+    if distributed.is_main():
+        write_settings(directory / SETTINGS, config)
+        _write_rows(directory, trials, rates)
+        probe_picture.draw(found, directory / PICTURE)
+        write_json(directory / RESULT, result)
+        text = probe_text.describe(found, trials, config, verdict, advice, command, directory)
+        print(json.dumps(result, indent=2) if config.probe.json else text)
+    return result
+
+
+def _directory(config: ProbeConfig) -> Path:
+    """Choose the directory; raise UserError if it has other files than those of a probe, which are replaced."""
+    run = config.run.output_dir
+    beside = f"{os.path.abspath(run) if Path(run).name in ('', '..') else Path(run)}_probe" if run else None
+    directory = Path(distributed.broadcast(config.probe.probe_dir or beside or new_run_path("probe")))
+    refuse_unwritable(directory, "--probe_dir")
+    names = [path.name.removesuffix(".part") for path in entries(directory)] if directory.is_dir() else []
+    is_own = set(names) <= set(FILES) and (not names or SETTINGS in names)
+    require(is_own, f"--probe_dir: {directory} has other files, expected a new directory or that of an earlier probe.")
+    is_input = config.raft.skip_solved and Path(config.raft.skip_solved).resolve().parent == directory.resolve()
+    require(not is_input, f"--probe_dir: {directory} contains the file of --skip_solved. Choose another directory.")
+    return directory
+
+
+def _pass_rates(found: Findings, trials: Trials, prompts: Sequence[Prompt]) -> list[dict[str, Any]]:
+    """List the pass rates without help: a prompt that is solved only with it has something to teach."""
+    trial = trials.unaided or trials.main
+    if found.solving is None:
+        return []
+    solved = found.solving.of(trial)
+    known = {i: [x for x in solved[places].tolist() if not math.isnan(x)] for i, places in trial.groups.items()}
+    return [pass_rates.as_row(prompts[i], sum(its) / len(its), len(its)) for i, its in known.items() if its]
+
+
+def _settings(config: ProbeConfig) -> dict[str, Any]:
+    """Return the settings of ``raft align`` that the user gave, or that differ from its defaults."""
+    defaults = {flag: value for group in to_dict(AlignConfig()).values() for flag, value in group.items()}
+    values = {flag: value for group in to_dict(config).values() for flag, value in group.items() if flag in defaults}
+    values |= {"top_reward_percentage": None, "num_samples_per_prompt": config.raft.k}  # so that a flag can change k
+    if names_model(model := config.model.model_name_or_path):
+        values["model_name_or_path"] = model_in(model)
+    changed = {flag: value for flag, value in values.items() if value != defaults[flag] or flag == "dataset_path"}
+    implied = AlignConfig.defaults_for(changed)
+    return changed | {flag: values[flag] for flag, value in implied.items() if value != values[flag]}
+
+
+def _command(step: str | None, directory: Path, settings: Mapping[str, Any], advice: Advice) -> str | None:
+    """Return the next command; None if there is none, or if Python objects are among the settings."""
+    texts = [text for value in settings.values() for text in _texts(value)]
+    if step is None or any(text in in_memory or text.rpartition("=")[2] in registered for text in texts):
+        return None
+    flags, model = dict(advice.flags), settings.get("model_name_or_path")
+    if step == "align" and model and not names_model(model):  # it cannot be trained, but it can teach
+        flags = {"model_name_or_path": "YOUR_MODEL", "candidates": model} | flags
+    words = [word for flag, value in flags.items() for word in (f"--{flag}", *_texts(value))]
+    return shlex.join(["raft", step, "--config", str(directory / SETTINGS), *words])
+
+
+def _texts(value: Any) -> list[str]:
+    """Write a setting as the words after its flag."""
+    if isinstance(value, list):
+        return [*map(str, value)]
+    return [] if value is True else ["none" if value is None else str(value)]
+
+
+def write_settings(path: Path, config: ProbeConfig) -> None:
+    """Write the config file that gives ``raft align`` the probed settings."""
+    write_text(path, yaml.safe_dump(_settings(config), sort_keys=False))
+
+
+def _write_rows(directory: Path, trials: Trials, rates: Sequence[Mapping[str, Any]]) -> None:
+    rows = (
+        {"trial": name} | sample.as_json(standalone=True)
+        for name, trial in trials.by_name().items()
+        for sample in trial.samples
+    )
+    write_jsonl(directory / SAMPLES, rows)
+    if rates:
+        write_jsonl(directory / RATES, rates)
+    else:
+        (directory / RATES).unlink(missing_ok=True)
