@@ -34,13 +34,16 @@ class tqdm(_tqdm):
         """Ignore the wall clock that tqdm sets."""
 
     def display(self, *arguments: Any, **options: Any) -> Any:
-        """Draw the bar, or print a line if one is due."""
-        if self._is_live:
-            return super().display(*arguments, **options)
-        if time.monotonic() >= self._next_line:
+        """Draw the bar in a terminal."""
+        return self._is_live and super().display(*arguments, **options)
+
+    def update(self, n: float | None = 1) -> bool | None:
+        """Advance. Only this prints a line to a file: a redraw after other output would show an outdated count."""
+        is_drawn: bool | None = super().update(n)
+        if not self.disable and not self._is_live and self.n != self.total and time.monotonic() >= self._next_line:
             self._next_line = time.monotonic() + SECONDS_PER_LINE
             print(self, file=self.fp, flush=True)
-        return False
+        return is_drawn
 
     def clear(self, *arguments: Any, **options: Any) -> None:
         """Remove the bar from a terminal."""

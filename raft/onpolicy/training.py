@@ -79,9 +79,11 @@ class Trainer:
             steps_per_epoch=steps_per_epoch,
             partners={name: (self.engines[name], loss) for name, loss in losses.items() if name != "policy"},
         )
+        done, hidden = progress.steps_taken, not distributed.is_main()
+        total = min(num_steps, done + policy.total_steps - policy.num_steps)
         with progress.timed("training"):
             set_rates()
-            for reported in tqdm(steps, "training", unit="step", leave=False, disable=not distributed.is_main()):
+            for reported in tqdm(steps, "training", total, initial=done, unit="step", leave=False, disable=hidden):
                 metrics = complete(dict(reported))
                 if policy.num_steps % training.logging_steps == 0:
                     self.directory.log({"step": policy.num_steps} | with_group(metrics))

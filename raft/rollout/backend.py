@@ -72,6 +72,7 @@ class Streaming(Protocol):
         sampling: SamplingParams,
         known: Mapping[int, GeneratedResponse],
         num_slots: int,
+        on_tokens: Callable[[int], None] = lambda num_tokens: None,
     ) -> Iterator[dict[int, GeneratedResponse]]:
         """Sample one response to each prompt, and yield those that are not ``known`` by number, as they end."""
 
@@ -146,13 +147,16 @@ class NativeBackend:
         sampling: SamplingParams,
         known: Mapping[int, GeneratedResponse],
         num_slots: int,
+        on_tokens: Callable[[int], None] = lambda num_tokens: None,
     ) -> Iterator[dict[int, GeneratedResponse]]:
         """See :class:`Streaming`. Halves the slots on OOM, for later calls too."""
         known = dict(known)
         while len(known) < len(prompts):
             size = min(num_slots, self._max_rows, len(prompts))
             try:
-                for ended in Stream(self._model, self._tokenizer, prompts, random_keys, sampling, known, size):
+                stream = Stream(self._model, self._tokenizer, prompts, random_keys, sampling, known, size)
+                for ended in stream:
+                    on_tokens(len(ended) + stream.num_sampling)
                     known |= ended
                     yield ended
                 return

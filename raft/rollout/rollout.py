@@ -128,17 +128,17 @@ def rollout(
     streaming = backend if may_stream and total > rollout_batch_size and isinstance(backend, Streaming) else None
     streaming = streaming if streaming and all(distributed.all_gather(streaming.streams())) else None
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streaming else rollout_batch_size)
-    with shared_chunks(chunks, prompts, sampling, draw, backend.identity) as (units, speed):
+    with shared_chunks(chunks, prompts, sampling, draw, backend.identity) as (units, on_tokens):
         if streaming:
             mine = _share(total, num_samples)
             texts = [prompts[chunks[number].prompt_indices[0]] for number in mine]
             keys = [draw.key(chunks[number].sample_ids[0]) for number in mine]
             known = {i: GeneratedResponse.from_json(units.known[n][0]) for i, n in enumerate(mine) if n in units.known}
-            _record(streaming.stream(texts, keys, sampling, known, rollout_batch_size), mine, units, speed)
+            _record(streaming.stream(texts, keys, sampling, known, rollout_batch_size, on_tokens), mine, units)
         for number in () if streaming else units:
             chunk = chunks[number]
             keys = [*map(draw.key, chunk.sample_ids)]
-            generated = backend.generate(prompts, chunk.prompt_indices, keys, sampling, speed)
+            generated = backend.generate(prompts, chunk.prompt_indices, keys, sampling, on_tokens)
             units.finish(number, [one.as_json() for one in generated])
     return [*map(GeneratedResponse.from_json, in_order(chunks, units.results))]
 
@@ -159,11 +159,13 @@ def shared_chunks(
         return [[*map(draw.key, chunk.sample_ids)], tokens, asdict(sampling), *identity]
 
     sizes, hidden = [len(chunk.sample_ids) for chunk in chunks], not distributed.is_main()
-    with (
-        tqdm(total=sum(sizes), desc=draw.purpose, unit="response", leave=False, disable=hidden) as bar,
-        journal.share_units(draw.name, len(chunks), key=key, on_done=lambda n: bar.update(sizes[n])) as units,
-    ):
-        yield units, _SpeedDisplay(bar)
+    label = f"{draw.purpose.replace('_', '-')}, {sum(sizes)} responses"
+    shape = "{l_bar}{bar}| [{elapsed}{postfix}]"  # without the time left, which depends on when the responses end
+    total = sum(sizes) * sampling.max_tokens
+    with tqdm(total=total, desc=label, bar_format=shape, miniters=0, leave=False, disable=hidden) as bar:
+        progress = _SamplingBar(bar, sampling.max_tokens)
+        with journal.share_units(draw.name, len(chunks), key=key, on_done=lambda n: progress.finish(sizes[n])) as units:
+            yield units, progress.add_tokens
 
 
 def in_order(chunks: Sequence[Chunk], results: Sequence[Sequence[Any]]) -> list[Any]:
@@ -178,28 +180,33 @@ def _share(total: int, num_samples: int) -> list[int]:
     return dealt[total * rank // size : total * (rank + 1) // size]
 
 
-def _record(
-    steps: Iterable[dict[int, GeneratedResponse]],
-    numbers: Sequence[int],
-    units: journal.Units,
-    speed: Callable[[int], None],
-) -> None:
+def _record(steps: Iterable[dict[int, GeneratedResponse]], numbers: Sequence[int], units: journal.Units) -> None:
     for ended in steps:
         for i, response in ended.items():
             units.finish(numbers[i], [response.as_json()])
-            speed(len(response.tokens))
         if signals.requested():
             return
 
 
-class _SpeedDisplay:
-    """Shows tokens per second next to the progress bar."""
+class _SamplingBar:
+    """Progress in tokens, as the responses of a batch may all end together. Each counts as ``max_tokens`` long."""
 
-    def __init__(self, progress: Any) -> None:
-        self._progress, self._tokens = progress, 0
+    def __init__(self, bar: Any, max_tokens: int) -> None:
+        self._bar, self._max_tokens = bar, max_tokens
+        self._num_tokens, self._num_unfinished = 0, 0  # all sampled tokens, and those of running responses
 
-    def __call__(self, num_tokens: int) -> None:
-        self._tokens += num_tokens
-        if seconds := self._progress.format_dict["elapsed"]:
-            self._progress.set_postfix_str(f"{self._tokens / seconds:,.0f} tokens/s", refresh=False)
-            self._progress.update(0)
+    def add_tokens(self, num_tokens: int) -> None:
+        self._num_tokens += num_tokens
+        self._num_unfinished += num_tokens
+        if not self._bar.disable and (seconds := self._bar.format_dict["elapsed"]):
+            speed = f"{self._num_tokens:,} tokens, {self._num_tokens / seconds:,.0f} tokens/s"
+            self._bar.set_postfix_str(speed, refresh=False)
+        self._advance(num_tokens)
+
+    def finish(self, num_responses: int) -> None:
+        counted = min(self._num_unfinished, num_responses * self._max_tokens)
+        self._num_unfinished -= counted
+        self._advance(num_responses * self._max_tokens - counted)
+
+    def _advance(self, num_tokens: int) -> None:
+        self._bar.update(min(num_tokens, self._bar.total - self._bar.n))  # a batch is repeated after OOM

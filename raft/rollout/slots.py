@@ -166,6 +166,11 @@ class Stream:
                 self.logits = self.slots.advance(tokens, positions)
 
     @property
+    def num_sampling(self) -> int:
+        """Responses in the slots that are sampled, not replayed."""
+        return sum(bool(one and not one.known) for one in self.running)
+
+    @property
     def _needs_model(self) -> bool:
         return any(one and not one.known for one in self.running)
 

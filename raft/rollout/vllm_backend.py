@@ -154,13 +154,14 @@ class VllmBackend:
         sampling: SamplingParams,
         known: Mapping[int, GeneratedResponse],
         num_slots: int,
+        on_tokens: Callable[[int], None] = lambda num_tokens: None,
     ) -> Iterator[dict[int, GeneratedResponse]]:
         """Queue many requests per slot for vLLM's scheduler; a call that was not journaled in full is repeated."""
         size = REQUESTS_PER_SLOT * num_slots
         for start in range(0, len(prompts), size):
             numbers = range(len(prompts))[start : start + size]
             if any(i not in known for i in numbers):
-                responses = self.generate(prompts, numbers, random_keys[start : start + size], sampling)
+                responses = self.generate(prompts, numbers, random_keys[start : start + size], sampling, on_tokens)
                 yield {i: one for i, one in zip(numbers, responses, strict=True) if i not in known}
 
     def _help(self) -> None:
