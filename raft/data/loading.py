@@ -12,7 +12,7 @@ from itertools import chain
 from typing import NoReturn, Protocol
 
 from raft.core.errors import UserError
-from raft.core.resources import named
+from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
 from raft.core.versions import Since, following, rules
 from raft.data.dialects import standardized
@@ -130,7 +130,7 @@ def load_rows(
     rows = [
         row if Since.ROWS_OF_0_2.applies(reading.data_rules) else _as_in_first_release(row) for row in rows[:max_rows]
     ]
-    for line in others.notes():
+    for line in others.notes(is_included=all(part.startswith(PREFIX) for part in named(dataset_path).split(","))):
         say(f"{named(dataset_path)}: {line}")
     if not rows:
         found = f"only skipped rows ({listed(skipped)})" if skipped else "no rows"

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from string import ascii_uppercase
 from typing import Any
@@ -21,6 +23,23 @@ _ONE_CHOICE = re.compile(r"(?:(?:option|choice)_?|op)([a-j])")
 QUALITY_TAGS = ("kto_tag", "desirable", "is_desirable")
 _UNDERSTOOD = {"prompt_id", *QUALITY_TAGS, "loss_mask", "train_mask", "chat_template_kwargs"}
 MAX_NAMED = 20
+_OF_SCORES = {"source", "score", "scores", "verdict", "failures"}
+_OF_SCORED_PAIRS = {f"{side}_{key}" for side in ("chosen", "rejected") for key in ("score", "scores", "episode")}
+_OF_SAMPLES = {
+    *("sample_id", "prompt_index", "prompt_tail", "response_tokens", "response_mask", "as_sampled", "episode"),
+    *("finish_reason", "columns", "judges", "reward", "low_reward", "discarded", "selected", "logged"),
+}
+_is_read: ContextVar[Callable[[str], bool]] = ContextVar("is_read", default=lambda name: False)
+
+
+@contextmanager
+def reading_columns(is_read: Callable[[str], bool]) -> Iterator[None]:
+    """Keep the columns that rewards or environments read, by their name, out of the notes on unused columns."""
+    token = _is_read.set(is_read)
+    try:
+        yield
+    finally:
+        _is_read.reset(token)
 
 
 class OtherColumns:
@@ -29,7 +48,7 @@ class OtherColumns:
     def __init__(self, *, trains: bool) -> None:
         self.trains = trains
         self.joined: dict[str, None] = {}
-        self.unused: dict[str, None] = {}
+        self.unused: dict[str, str] = {}  # the name in the file -> the name that rewards know
         self._responses: dict[str, set[str]] = defaultdict(set)  # up to two for each label
         self._num_labelled = 0
         self._has_dialogues = False  # whose answers no other column replaces
@@ -59,7 +78,8 @@ class OtherColumns:
             responses |= {row.messages[-1]["content"]} if len(responses) < 2 else set()
             self._num_labelled += 1
         expected = _UNDERSTOOD if self.trains or row.kind != "prompt" else {*_UNDERSTOOD, "answer"}
-        self.unused |= dict.fromkeys(origins.get(name, name) for name in others if name not in expected)
+        expected = expected | _own_keys(raw)
+        self.unused |= {origins.get(name, name): name for name in others if name not in expected}
         own = {
             old: raw[old] for new, old in origins.items() if new not in row.columns or new in (*row.extra, "rejected")
         }
@@ -72,19 +92,36 @@ class OtherColumns:
         is_one_text_each = 1 < len(labels) < self._num_labelled and all(len(texts) == 1 for texts in labels.values())
         return is_one_text_each or bool(labels.keys() - {"0", "1", "true", "false"})
 
-    def notes(self) -> Iterator[str]:
-        """Yield a line on the columns that joined the prompt, and one on those that the model does not see."""
+    def notes(self, *, is_included: bool = False) -> Iterator[str]:
+        """Yield a line on the columns that joined the prompt, and one on those that nothing reads.
+
+        Args:
+            is_included: whether the data comes with the toolkit, so that the user has nothing to correct.
+        """
         if self.joined:
             yield f"added to the prompt: {', '.join(self.joined)}"
         if self._num_labelled and not self.labels_are_classes and self.trains:
             self.unused.pop("label", None)  # it selects rows
-        if self.unused:
-            reply = next((name for name in self.unused if plain_name(name) in (*REPLIES, "solution")), None)
-            names = sorted(self.unused, key=lambda name: name != reply)
+        unused = (
+            []
+            if is_included
+            else [own for own, name in self.unused.items() if not any(map(_is_read.get(), {own, name}))]
+        )
+        if unused:
+            reply = next((name for name in unused if plain_name(name) in (*REPLIES, "solution")), None)
+            names = sorted(unused, key=lambda name: name != reply)
             more = f" and {len(names) - MAX_NAMED} more" * (len(names) > MAX_NAMED)
             is_usable = reply and self.trains and not self._has_dialogues
             remedy = f"--columns response={reply} uses it" if is_usable else "see --columns"
             yield f"columns that the model does not see: {', '.join(names[:MAX_NAMED])}{more} ({remedy})"
+
+
+def _own_keys(raw: Mapping[str, Any]) -> set[str]:
+    """Return the keys that raft's own commands add, if one of them has written this row."""
+    if {"sample_id", "finish_reason"} <= raw.keys():
+        return _OF_SAMPLES | _OF_SCORES
+    is_scored = "source" in raw and ("score" in raw or "chosen_score" in raw)
+    return _OF_SCORES | _OF_SCORED_PAIRS if is_scored else set()
 
 
 def label_of(row: Row) -> str:

@@ -16,6 +16,7 @@ from raft.data.tool_calls import structured, with_tools
 from raft.environments.config import ENVIRONMENT_REWARD, ActingConfig, methods_of, schemas_for
 from raft.environments.sessions import Session, Sessions, as_text
 from raft.rewards.checkers import declared_by
+from raft.rewards.columns import function_reads
 from raft.rewards.function import FunctionSource
 from raft.rewards.registered import call_own_code, load_function
 from raft.rewards.rewards import NamedSource, Rewards
@@ -39,6 +40,7 @@ class Agent:
         examples = {name: call_own_code("--environment", make) for name, make in self.factories.items()}
         if not all(hasattr(one, "reset") for one in examples.values()):
             raise UserError("--environment: got a class without reset, expected a method reset(self, **row).")
+        self._readers = [*(one.reset for one in examples.values()), *filter(None, [self.reply])]
         self.has_reward = any(hasattr(one, "get_reward") for one in examples.values())
         declared = {declared_by(one, "--environment") for one in examples.values()}
         if len(declared) > 1:
@@ -51,6 +53,11 @@ class Agent:
         }
         self.sessions = Sessions(config.tool_timeout)
         self.scorers: dict[str, Callable[[Sequence[Candidate], list[Any]], list[Any]]] = {}
+
+    def reads(self, column: str) -> bool:
+        """Whether a column of the prompts chooses the environment, or ``reset`` or ``--reply`` reads it."""
+        is_choice = column == "environment" and "" not in self.schemas
+        return is_choice or any(function_reads(reader, column) for reader in self._readers)
 
     def _kind(self, columns: Mapping[str, Any]) -> str:
         name = "" if "" in self.schemas else str(columns.get("environment"))

@@ -16,6 +16,7 @@ from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import warn_once
 from raft.core.versions import Since
+from raft.data.other_columns import reading_columns
 from raft.data.templates import ConversationTemplate
 from raft.data.turns import end_tokens, record_sampling, stop_strings
 from raft.engine.build import (
@@ -55,11 +56,12 @@ from raft.onpolicy.sampler_setup import (
     load_sampler,
 )
 from raft.onpolicy.skills import Benchmarks
-from raft.rewards.loading import load_judges, load_rewards
+from raft.rewards.columns import function_reads, reward_reads, rule_reads, sources_read
+from raft.rewards.loading import describe_default, load_judges, load_rewards
 from raft.rewards.registered import source_code
 from raft.rewards.reward_model import RewardModel
 from raft.rewards.rewards import Rewards
-from raft.rewards.rules import check_discard_rules
+from raft.rewards.rules import FunctionRule, check_discard_rules, load_discard_rule
 from raft.rewards.source import with_all_columns
 from raft.rollout.prompts import Guide, Prompt
 from raft.runs.journal import Journal
@@ -91,10 +93,12 @@ def load_run(
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
         agent = load_run_agent(config)
         check_discarding(config, agent)
-        prompts, held_out = load_prompts(config, template, agent)
+        with reading_columns(partial(run_reads, config, agent)):
+            prompts, held_out = load_prompts(config, template, agent)
+            benchmarks = Benchmarks(config, template)
         adopt_template(template, (prompt.messages for prompt in prompts), directory)
         check(config, max(len(prompt.tokens) for prompt in prompts))
-        (guide, num_guiding), benchmarks = load_guide(config, prompts, template), Benchmarks(config, template)
+        guide, num_guiding = load_guide(config, prompts, template)
         candidates, replayed = load_candidates(config, prompts, template, agent), load_replayed_rows(config, template)
         engine = load_policy(config, algorithm)
         check_policy_supported(config, engine, tokenizer, [*prompts, *held_out])
@@ -143,6 +147,21 @@ def load_run_agent(config: OnPolicyConfig) -> Agent | None:
     return agent
 
 
+def run_reads(config: OnPolicyConfig, agent: Agent | None, column: str) -> bool:
+    """Whether anything other than the model reads a column of the prompts."""
+    held_out, rules = config.held_out, [*map(load_discard_rule, config.discard.discard_rule)]
+    candidates = config.pool.candidates if isinstance(config, AlignConfig) else ()
+    return (
+        column in (held_out.group_by or "harmful", *(one.name for one in held_out.gate().conditions))
+        or any(text.endswith(f"column:{column}") for text in candidates)
+        or reward_reads(config.reward, column)
+        or sources_read(held_out.judges(), column)
+        or any(rule_reads(rule, column) for rule in rules)
+        or any(function_reads(rule.source.function, column) for rule in rules if isinstance(rule, FunctionRule))
+        or bool(agent and agent.reads(column))
+    )
+
+
 def load_guide(config: OnPolicyConfig, prompts: Sequence[Prompt], template: ConversationTemplate) -> tuple[Guide, int]:
     """Load the help while sampling, and count the tokens that it adds to a prompt."""
     flags = config.guidance if isinstance(config, AlignConfig) else GuidanceConfig()
@@ -185,7 +204,8 @@ def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rew
         if isinstance(source.source, RewardModel) and (doubt := source.source.contract.chance_warning()):
             warn_once(f"{source.flag}: this reward model is {doubt}. Its scores may be noise: train it on more pairs.")
     if distributed.is_main():
-        print("reward:", ", ".join(spec.flag.partition(" ")[2] or named(spec.target) for spec in config.reward.specs()))
+        names = ", ".join(spec.flag.partition(" ")[2] or named(spec.target) for spec in config.reward.specs())
+        print(describe_default(config.reward, rewards) or f"reward: {names}")
     return rewards, judges
 
 

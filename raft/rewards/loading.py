@@ -9,6 +9,7 @@ from pathlib import Path
 from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
+from raft.core.resources import named
 from raft.data.templates import ConversationTemplate
 from raft.models import value_heads
 from raft.models.loading import fingerprint
@@ -20,7 +21,7 @@ from raft.rewards.builtin_rules import load_rule
 from raft.rewards.checkers import correct_score
 from raft.rewards.checks import check_sources_exist
 from raft.rewards.combination import SUM, Combination
-from raft.rewards.config import RewardConfig
+from raft.rewards.config import DEFAULT_MODEL, RewardConfig
 from raft.rewards.function import FunctionSource
 from raft.rewards.http_client import RemoteSettings
 from raft.rewards.llm_judge import LlmJudge
@@ -48,9 +49,21 @@ def load_rewards(config: RewardConfig, *, trust_remote_code: bool = False, share
         source = load_source(spec, config, trust_remote_code=trust_remote_code, shared=shared)
         scale = contract_scale(source, spec) if normalization == "contract" else None
         identity = identify(source, spec, scale)
-        named = NamedSource(spec.name, source, weight, normalization, scale, spec.flag, identity, correct_score(spec))
-        sources.append(named)
+        correct = correct_score(spec)
+        sources.append(NamedSource(spec.name, source, weight, normalization, scale, spec.flag, identity, correct))
     return Rewards(sources, config.combination())
+
+
+def describe_default(config: RewardConfig, rewards: Rewards) -> str | None:
+    """Say how weak the default reward model is, and how to choose another reward; None for any other reward."""
+    source = rewards.sources[0].source
+    if config.reward or named(config.specs()[0].target) != DEFAULT_MODEL or not isinstance(source, RewardModel):
+        return None
+    return (
+        f"reward: {DEFAULT_MODEL}, the included 135M model, which is right on {source.contract.accuracy:.0%} of "
+        "held-out pairs (chance: 50%)\n"
+        "  to choose another: --reward_model_or_path MODEL, or --reward with a rule or a function (docs/rewards.md)"
+    )
 
 
 def load_judges(

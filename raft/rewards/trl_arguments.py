@@ -61,13 +61,19 @@ def services(logs: Sequence[Logs]) -> dict[str, Any]:
 
 def mentioned_services(function: Callable[..., Any], names: Sequence[str] = SERVICES) -> list[str]:
     """List the ``SERVICES`` that a function or its file names; others would disturb a loop over ``**columns``."""
+    text = source_text(function)
+    return [name for name in names if name in text]
+
+
+def source_text(function: Callable[..., Any]) -> str:
+    """Return the signature and constants of a function, and the text of its file."""
     inner = inspect.unwrap(getattr(function, "func", function))
     code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
     text = f"{inspect.signature(function)} {code and code.co_consts}"
     if code:  # inspect.findsource would first look at every imported module
         linecache.checkcache(code.co_filename)
         text += "".join(linecache.getlines(code.co_filename, getattr(inner, "__globals__", None)))
-    return [name for name in names if name in text]
+    return text
 
 
 def as_string(messages: Sequence[Message]) -> str:

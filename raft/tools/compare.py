@@ -11,6 +11,7 @@ import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -21,15 +22,17 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import visible, warn_once
 from raft.data.loading import load_rows
+from raft.data.other_columns import reading_columns
 from raft.data.rows import Row
 from raft.data.templates import ConversationTemplate
-from raft.environments.agent import load_agent, with_schemas
+from raft.environments.agent import Agent, load_agent, with_schemas
 from raft.environments.episodes import acting
 from raft.models.loading import num_token_ids
 from raft.models.pretrained import silence_libraries
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
 from raft.reports.changes import paired
 from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown
+from raft.rewards.columns import reward_reads
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
 from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
@@ -99,9 +102,9 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     loaded = [load_sampler(text, FLAG, config.sampler_options()) for text in options.models]
     samplers = dict(zip(sampler_names(options.models, sources), loaded, strict=True))
     max_rows = None if options.blind else options.num_rows
-    rows = load_rows(
-        options.dataset_path, kinds={"prompt"}, reading=config.acting.reading(config.reading), max_rows=max_rows
-    ).rows
+    with reading_columns(partial(_reads, config, agent)):
+        reading = config.acting.reading(config.reading)
+        rows = load_rows(options.dataset_path, kinds={"prompt"}, reading=reading, max_rows=max_rows).rows
     rows = with_schemas(draw(rows, options.num_rows, config.answers.seed) if options.blind else rows, agent)
     limits = [one.model.context - sampling.max_tokens if isinstance(one, ModelSampler) else 10**9 for one in loaded]
     prompts = dict(
@@ -119,6 +122,14 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     if scores:
         score(config, [*chain(*samples.values())], rewards)
     return samples
+
+
+def _reads(config: CompareConfig, agent: Agent | None, column: str) -> bool:
+    """Whether a flag names a column of the prompts, or a reward or an environment reads it."""
+    is_named = column == config.compare.group_by or any(
+        text.endswith(f"column:{column}") for text in config.compare.models
+    )
+    return is_named or reward_reads(config.reward, column) or bool(agent and agent.reads(column))
 
 
 def one_each(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sample]:

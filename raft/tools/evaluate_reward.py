@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +23,13 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.data.loading import load_rows, split_rows
 from raft.data.locations import TEST
+from raft.data.other_columns import reading_columns
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.functional.probes import PROBES, Probe
 from raft.models.pretrained import silence_libraries
 from raft.reports.reward_evaluation import as_markdown, as_text, with_section
+from raft.rewards.columns import reward_reads
 from raft.rewards.loading import load_rewards
 from raft.rewards.reward_model import RewardModel
 from raft.rewards.rewards import Rewards
@@ -45,7 +48,8 @@ def main(config: EvaluateRewardConfig) -> None:
     if distributed.world_size() > 1:
         distributed.initialize()
     check(config.report, config.pairs.dataset_path)
-    rows = read_pairs(config.pairs, config.reading)
+    with reading_columns(partial(reward_reads, config.reward)):
+        rows = read_pairs(config.pairs, config.reading)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
     texts = changed_texts(rows, config.measures.num_probed_pairs)
     pairs, probe_scores = score(rewards, rows, texts)

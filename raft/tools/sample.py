@@ -10,6 +10,7 @@ from pathlib import Path
 from raft.core import distributed
 from raft.core.terminal import warn_once
 from raft.data.loading import listed, load_rows, split_rows
+from raft.data.other_columns import reading_columns
 from raft.data.rows import Row
 from raft.environments.agent import load_agent, with_schemas
 from raft.environments.episodes import acting
@@ -37,9 +38,11 @@ def main(config: SampleConfig) -> str:
     step, output, agent = config.step, Path(config.step.output_file), load_agent(config.acting)
     refuse_unwritable(output, "--output_file", is_file=True)
     refuse_input(output, "--output_file", step.dataset_path)
-    rows = [row.with_system(config.sampling.system) for row in with_schemas(_rows(config), agent)]
+    source = config.model.model_name_or_path
+    with reading_columns(lambda name: source == f"column:{name}" or bool(agent and agent.reads(name))):
+        rows = [row.with_system(config.sampling.system) for row in with_schemas(_rows(config), agent)]
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
-    sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, _options(config))
+    sampler = load_sampler(source, MODEL_FLAG, _options(config))
     prompts, k = _drawn(_prompts(rows, sampler, config), step)
     k = sampler.max_per_prompt(prompts) if isinstance(sampler, Column) else k
     prompts = [guide.applied(prompt, sampler.template) for prompt in prompts]

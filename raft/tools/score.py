@@ -13,6 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import redirect_stdout
+from functools import partial
 from itertools import accumulate, compress, count
 from pathlib import Path
 from typing import Any
@@ -20,11 +21,13 @@ from typing import Any
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.data.loading import listed, load_rows
+from raft.data.other_columns import reading_columns
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.data.tool_calls import structured
 from raft.models.pretrained import silence_libraries
-from raft.rewards.loading import load_rewards
+from raft.rewards.columns import reward_reads
+from raft.rewards.loading import describe_default, load_rewards
 from raft.rewards.rewards import Rewards, Scored, count_failures
 from raft.rewards.source import Candidate
 from raft.rollout.samples import Sample, verdict_as_json
@@ -41,10 +44,13 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     silence_libraries()
     if distributed.world_size() > 1:
         distributed.initialize()
-    rows = read_rows(config.files, config.reading)
-    by_row = [candidates(row) for row in rows]
     with redirect_stdout(sys.stderr):  # what a reward function prints must not mix with the rows
+        with reading_columns(partial(reward_reads, config.reward)):
+            rows = read_rows(config.files, config.reading)
+        by_row = [candidates(row) for row in rows]
         rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+        if default := describe_default(config.reward, rewards):
+            _log(default)
         checking = [one for one in rewards.sources if hasattr(getattr(one.source, "rule", None), "check_prompts")]
         Rewards(checking).check_prompts([own[0] for own in by_row])
         scored = rewards.score([candidate for own in by_row for candidate in own], name="score")
