@@ -136,10 +136,11 @@ def _effective(tallies: Sequence[Tally], correlation: Floats) -> tuple[Floats, F
 def log_likelihood_ratio(p_a: Floats, n_a: Floats, p_b: Floats, n_b: Floats) -> Floats:
     """Log-likelihood ratio of separate frequencies ``p_a``, ``p_b`` in (0, 1) to a common one, >= 0, (F,)."""
     common = (n_a * p_a + n_b * p_b) / (n_a + n_b)
-    return np.maximum(0.0, n_a * _bernoulli_kl(p_a, common) + n_b * _bernoulli_kl(p_b, common))
+    return np.maximum(0.0, n_a * bernoulli_kl(p_a, common) + n_b * bernoulli_kl(p_b, common))
 
 
-def _bernoulli_kl(p: Floats, q: Floats) -> Floats:
+def bernoulli_kl(p: Floats, q: Floats) -> Floats:
+    """KL divergence of frequencies ``p`` from ``q``, both in (0, 1), in nats, (F,)."""
     return np.asarray(p * np.log(p / q) + (1 - p) * np.log((1 - p) / (1 - q)))
 
 

@@ -14,7 +14,7 @@ MIN_PAIRS = 10
 _BLOCK_ELEMENTS = 1 << 20  # values resampled per block, 16 MB with their indices
 
 
-def wilson_interval(num_right: float, num: int, *, confidence: float = 0.95) -> tuple[float, float]:
+def wilson_interval(num_right: float, num: float, *, confidence: float = 0.95) -> tuple[float, float]:
     """Wilson score interval of the proportion ``num_right / num`` (Wilson 1927, JASA 22:209-212); NaN for num = 0.
 
     Unlike p +- z sqrt(p(1-p)/n) it stays within [0, 1] and is valid for p = 0 and p = 1. Ties may count half.
@@ -55,9 +55,31 @@ def paired_bootstrap_interval(
 
 
 def mean_interval(differences: ArrayLike) -> tuple[float, float] | None:
-    """:func:`paired_bootstrap_interval` at 95%; None for fewer than ``MIN_PAIRS`` pairs."""
+    """:func:`paired_bootstrap_interval` at 95%.
+
+    None for fewer than ``MIN_PAIRS`` pairs, and for equal differences, whose resamples would all have the same mean.
+    """
     values = np.asarray(differences, dtype=np.float64)
-    return paired_bootstrap_interval(values) if values.size >= MIN_PAIRS else None
+    if values.size < MIN_PAIRS or np.allclose(values, values[0], rtol=1e-9, atol=1e-12):
+        return None
+    return paired_bootstrap_interval(values)
+
+
+def score_interval(scores: ArrayLike) -> tuple[float, float] | None:
+    """Estimate the 95% interval of a mean score: Wilson's if there are only two scores, else :func:`mean_interval`."""
+    values = np.asarray(scores, dtype=np.float64)
+    levels, counts = np.unique(values, return_counts=True)
+    if values.size < MIN_PAIRS or levels.size != 2:
+        return mean_interval(values)
+    low, high = levels[0] + (levels[1] - levels[0]) * np.array(wilson_interval(counts[1], values.size))
+    return float(low), float(high)
+
+
+def plausible_range(interval: Sequence[float] | None, mean: float, num: int) -> tuple[float, float] | None:
+    """Return the bounds to decide by: a :func:`mean_interval`, or the mean itself if enough values all equal it."""
+    if interval is None:
+        return (mean, mean) if num >= MIN_PAIRS else None
+    return interval[0], interval[1]
 
 
 def describe_interval(interval: Sequence[float] | None, num: int, *, form: str = "+.3f", unit: str = "prompts") -> str:
@@ -65,10 +87,19 @@ def describe_interval(interval: Sequence[float] | None, num: int, *, form: str =
 
     num: number of pairs, counted in ``unit`` (plural). form: format specification of the bounds.
     """
-    if interval is None:
+    if interval is None and num < MIN_PAIRS:
         return f"no 95% interval: {num} {unit if num != 1 else unit.removesuffix('s')}, at least {MIN_PAIRS} needed"
+    if interval is None or interval[0] == interval[1]:
+        return f"the same for all {num} {unit}"
     low, high = interval
+    if len({float(format(bound, form).rstrip("%")) for bound in interval}) == 1:  # rounding would hide its width
+        form = "+.6g"
     return f"95% interval {low:{form}} to {high:{form}}"
+
+
+def describe_number(value: float, form: str = ".3f") -> str:
+    """Format a measurement; ``-`` if it is undefined, such as the mean of no rewards."""
+    return format(value, form) if math.isfinite(value) else "-"
 
 
 def _resampled_means(

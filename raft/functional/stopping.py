@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from raft.functional.statistics import describe_number
+
 
 class HeldOutResult(NamedTuple):
     """The result of a held-out evaluation; a tuple, so that it can be saved as JSON.
@@ -66,7 +68,8 @@ def violated_limit(result: HeldOutResult, start: HeldOutResult, limits: Limits) 
         return f"{count}, below {SCORED_SHARE:g} of the initial {start.num_scored}"
     share, ratio, kl = limits.min_distinct_2, limits.max_length_ratio, limits.max_kl
     if share is not None and not math.isnan(start.distinct_2) and not result.distinct_2 >= share * start.distinct_2:
-        return f"distinct-2 is {result.distinct_2:.3f}, below {share:g} of the initial {start.distinct_2:.3f}"
+        found = "undefined" if math.isnan(result.distinct_2) else f"{result.distinct_2:.3f}"
+        return f"distinct-2 is {found}, below {share:g} of the initial {start.distinct_2:.3f}"
     if kl is not None and result.kl is not None and not result.kl <= kl:
         return f"the KL to the reference policy is {result.kl:.3f} nats per token, above {kl:g}"
     if ratio is not None and result.length > ratio * start.length:
@@ -102,7 +105,7 @@ def plateau_reason(
     threshold = f" of more than {min_gain:g}" if min_gain else ""
     return (
         f"the held-out reward has plateaued: no improvement{threshold} in {num_since} evaluations since iteration "
-        f"{best.iteration} ({best.reward:.3f})"
+        f"{best.iteration} ({describe_number(best.reward)})"
     )
 
 
@@ -120,8 +123,10 @@ def divergence_reason(history: Sequence[HeldOutResult], limits: Limits) -> str |
     # Rewards normalised per iteration have the same mean, up to rounding.
     if not trained or not last.training_reward - (trained[0].training_reward or 0.0) > 1e-9:
         return None
+    low, high = last.change
+    spread = f"95% interval of the change {low:+.3f} to {high:+.3f}" if low < high else "equally for every prompt"
     return (
         f"the held-out reward falls while the training reward rises: {best.reward:.3f} -> {last.reward:.3f} since "
-        f"iteration {best.iteration} (95% interval of the change {last.change[0]:+.3f} to {last.change[1]:+.3f}), "
+        f"iteration {best.iteration} ({spread}), "
         f"training {trained[0].training_reward:.3f} -> {last.training_reward:.3f}"
     )

@@ -12,7 +12,7 @@ import numpy as np
 from raft.data.tool_calls import UNREADABLE
 from raft.functional import ranking
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import describe_interval, mean_interval
+from raft.functional.statistics import describe_interval, describe_number, score_interval, wilson_interval
 from raft.rewards.rewards import count_failures
 from raft.rollout.samples import POLICY, Sample
 
@@ -102,32 +102,51 @@ def _all_rewards(samples: Sequence[Sample]) -> list[float]:
 
 
 def held_out_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
-    """Metrics of held-out responses, with a 95% bootstrap interval of the mean reward if there are enough prompts."""
+    """Metrics of held-out responses, with 95% intervals of the mean reward and of the accuracy."""
     rewards = [sample.reward for sample in samples if sample.reward is not None]
+    verdicts = [sample.correct for sample in samples if sample.correct is not None]
     return {
         "held_out/reward_mean": _mean(rewards),
         "held_out/reward_std": float(np.std(rewards)) if rewards else math.nan,
-        "held_out/reward_ci95": mean_interval(rewards),
+        "held_out/reward_ci95": score_interval(rewards),
         **_accuracy("held_out/", samples),
+        **({"held_out/accuracy_ci95": wilson_interval(sum(verdicts), len(verdicts))} if verdicts else {}),
         **_response_metrics("held_out/", samples),
         **_diversity_metrics("held_out/", samples),
     }
 
 
 def held_out_text(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> str:
-    """The held-out reward with its confidence interval, and the means of the judges, for the screen."""
-    num_scored = sum(sample.reward is not None for sample in samples)
-    interval = describe_interval(metrics["held_out/reward_ci95"], num_scored, form=".3f")
-    judges = [
-        f", {key.removeprefix('held_out_judge/').removesuffix('_mean')} {value:.3f}"
+    """Describe an evaluation for the screen: accuracy and reward with their intervals, then judges and skills."""
+    parts, num_scored = [], sum(sample.reward is not None for sample in samples)
+    if "held_out/accuracy" in metrics:
+        interval = describe_interval(metrics["held_out/accuracy_ci95"], num_scored, form=".1%")
+        parts.append(f"accuracy {metrics['held_out/accuracy']:.1%} ({interval})")
+    if not num_scored:
+        parts.append("reward unknown (no response was scored)")
+    elif not reward_is_verdict(samples):
+        interval = describe_interval(metrics["held_out/reward_ci95"], num_scored, form=".3f")
+        parts.append(f"reward {metrics['held_out/reward_mean']:.3f} ({interval})")
+    parts += [
+        f"{key.removeprefix('held_out_judge/').removesuffix('_mean')} {describe_number(value)}"
         for key, value in metrics.items()
         if key.startswith("held_out_judge/") and key.endswith("_mean")
     ]
-    judges += [
-        f", {key.removeprefix('skills/')} {value:.3f}" for key, value in metrics.items() if key.startswith("skills/")
-    ]
-    accuracy = f", accuracy {metrics['held_out/accuracy']:.1%}" if "held_out/accuracy" in metrics else ""
-    return f"held-out reward {metrics['held_out/reward_mean']:.3f} ({interval}){accuracy}{''.join(judges)}"
+    skills = {key.removeprefix("skills/"): value for key, value in metrics.items() if key.startswith("skills/")}
+    parts += [f"{name} {describe_number(value, skill_format(name, value))}" for name, value in skills.items()]
+    return "held-out " + ", ".join(parts)
+
+
+def skill_format(name: str, largest: float) -> str:
+    """Choose the format of a benchmark's values: a percentage for an accuracy."""
+    return ".3f" if name.endswith(("perplexity", "bits_per_byte")) or largest > 1 else ".1%"
+
+
+def reward_is_verdict(samples: Sequence[Sample]) -> bool:
+    """Whether the reward only repeats the accuracy: correct responses have one reward, and wrong ones another."""
+    kinds = {(sample.correct, sample.known_reward) for sample in samples if sample.known_reward is not None}
+    verdicts = {correct for correct, _ in kinds}
+    return bool(kinds) and None not in verdicts and len(kinds) == len(verdicts)
 
 
 def source_metrics(samples: Sequence[Sample], prefix: str = "") -> dict[str, float]:

@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from statistics import fmean
 from typing import Any
 
-from raft.functional.statistics import mean_interval
+from raft.functional.statistics import mean_interval, plausible_range
 from raft.functional.stopping import HeldOutResult
 from raft.onpolicy.stopping import EvaluationDecision, StoppingConfig, decide, read_history
 from raft.rewards.rewards import Scale
@@ -89,6 +90,7 @@ class Progress:
         if self.best_prompts not in ([], prompts, started):  # --changed_inputs accept
             of_best = [*map(dict(zip(self.best_prompts, of_best, strict=True)).get, prompts)]
         pairs = zip(rewards, of_best, strict=False)
+        changes = [now - best for now, best in pairs if now is not None and best is not None]
         result = HeldOutResult(
             iteration=self.iteration,
             reward=metrics["held_out/reward_mean"],
@@ -96,7 +98,7 @@ class Progress:
             distinct_2=metrics.get("held_out/distinct-2", math.nan),
             length=metrics.get("held_out/length_mean", math.nan),
             kl=metrics.get("held_out/kl"),
-            change=mean_interval([now - best for now, best in pairs if now is not None and best is not None]),
+            change=plausible_range(mean_interval(changes), fmean(changes or [0.0]), len(changes)),
             num_scored=sum(reward is not None for reward in rewards),
         )
         self.evaluations.append(result)

@@ -21,6 +21,7 @@ from raft.onpolicy.checkpoints import Checkpoints
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.correctness import lower_score_warnings
+from raft.onpolicy.cut_off import cut_off_warning
 from raft.onpolicy.evaluation import Evaluator
 from raft.onpolicy.metrics import mean_reward
 from raft.onpolicy.phases import Phases
@@ -73,6 +74,7 @@ class OnPolicyRun(Released):
     made_from: Mapping[str, str]  # digests of data, weights and rewards, by flag
     on_iteration: OnIteration | None = None
     metrics: dict[str, Any] = field(default_factory=dict)  # of the iteration, and of its evaluation
+    has_warned_of_cut_off: bool = field(default=False, init=False)
 
     # ---------------------------------------------------------------- for algorithms
 
@@ -180,7 +182,7 @@ class OnPolicyRun(Released):
 
     def record(self, samples: Sequence[Sample], measured: Mapping[str, Any]) -> None:
         """End the iteration: choose the next phase, log the metrics, print a line, and draw the curves."""
-        progress, backlog = self.progress, self.directory.backlog
+        progress, backlog, config = self.progress, self.directory.backlog, self.phases.current.config
         of_switch, announcement = self.phases.advance(samples, measured)
         memory = distributed.all_reduce_max(peak_memory()) / 2**30
         known = {**measured, **of_switch, **progress.new_seconds(), "memory/peak_GiB": memory}
@@ -195,6 +197,10 @@ class OnPolicyRun(Released):
         if progress.iteration == 1:
             for warning in lower_score_warnings(self.phases.all[0].config, self.collector.scorer.rewards, samples):
                 self.say(warning)
+        is_raw = self.template.template == "raw"
+        if not self.has_warned_of_cut_off and (cut_off := cut_off_warning(config, samples, is_raw=is_raw)):
+            self.has_warned_of_cut_off = True
+            self.say(cut_off)
         if announcement:
             self.say(announcement)
 

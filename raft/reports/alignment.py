@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,34 +14,39 @@ from raft.analysis.drift.text import summary_lines as drift_lines
 from raft.core.terminal import visible
 from raft.core.versions import Since
 from raft.data.tool_calls import UNREADABLE
-from raft.functional.statistics import describe_interval
-from raft.reports.changes import describe_changes, held_out_changes, no_change, paired
+from raft.functional.statistics import describe_number
+from raft.onpolicy.cut_off import MANY_CUT_OFF
+from raft.onpolicy.metrics import reward_is_verdict, skill_format
+from raft.reports.changes import (
+    change_in_accuracy,
+    describe_changes,
+    describe_difference,
+    held_out_changes,
+    no_change,
+    paired,
+)
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import read_jsonl, write_text
 
 MAX_REPLAY_FRACTION = 0.9  # the replay's gradient is then about twice the policy's
 
 
-def iteration_text(iteration: int, metrics: Mapping[str, Any]) -> str:
+def iteration_text(
+    iteration: int, metrics: Mapping[str, Any], samples: Sequence[Sample] = (), *, selects: bool = True
+) -> str:
     """Describe an iteration in one line.
 
     Warnings follow if all rewards are equal, as from a broken reward source, or if supervised replay dominates.
+
+    Args:
+        samples: of the iteration, if checkers have judged them.
+        selects: whether the algorithm trains only on the selected samples.
     """
-    num, num_discarded = metrics["samples/num"], metrics["samples/num_discarded"]
-    line = (
-        f"iteration {iteration}: mean reward {metrics['reward/all_mean']:.3f} "
-        f"(selected {metrics['reward/selected_mean']:.3f}), distinct-2 {metrics['diversity/distinct-2']:.3f}, "
-        f"{metrics['response/length_mean']:.0f} tokens"
-    )
-    if (kl := metrics.get("kl/log_ratio_mean", metrics.get("kl/per_response"))) is not None:
-        line += f", KL {kl:.2f} per response"
-    if "episodes/calls" in metrics:
-        line += f", {metrics['episodes/calls']:.2f} calls ({metrics['episodes/failed_share']:.0%} failed)"
-    line += f", {metrics['samples/accuracy']:.1%} correct" if "samples/accuracy" in metrics else ""
-    line += f", {num_discarded} of {num} samples discarded" if num_discarded else ""
+    line = f"iteration {iteration}: " + ", ".join(_iteration_facts(metrics, samples, selects=selects))
     failures = Counter({key.partition("/")[2]: n for key, n in metrics.items() if key.startswith("reward_failed/")})
     line += "\n  wrong: " + ", ".join(f"{n} x {why}" for why, n in failures.most_common(4)) if failures else ""
-    if metrics["ranking/rewards_differ_share"] == 0 and not any(key.startswith("candidates/") for key in metrics):
+    is_explained = metrics.get("samples/accuracy") == 0 or any(key.startswith("candidates/") for key in metrics)
+    if metrics["ranking/rewards_differ_share"] == 0 and not is_explained:
         line += "\nwarning: every prompt's responses have equal rewards; ranking has no effect"
     if iteration == 1 and (share := metrics.get("response/cut_in_thoughts_share", 0.0)) > 0.5:
         line += (
@@ -53,6 +59,31 @@ def iteration_text(iteration: int, metrics: Mapping[str, Any]) -> str:
     if (fraction := metrics.get("train/replay_grad_fraction", 0.0)) > MAX_REPLAY_FRACTION:
         line += f"\nwarning: supervised replay makes up {fraction:.0%} of the gradient norm; lower --replay_coef"
     return line
+
+
+def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, selects: bool) -> Iterator[str]:
+    num, num_discarded = metrics["samples/num"], metrics["samples/num_discarded"]
+    mean, of_selected = metrics["reward/all_mean"], metrics["reward/selected_mean"]
+    if has_checker := "samples/accuracy" in metrics:
+        yield f"{metrics['samples/accuracy']:.1%} of {num} correct"
+    if not reward_is_verdict(samples) and not math.isnan(mean):
+        yield f"mean reward {mean:.3f}" + ("" if math.isnan(of_selected) else f" (selected {of_selected:.3f})")
+    if has_checker and selects and (selected := [sample for sample in samples if sample.selected]):
+        count, kind = metrics.get("samples/num_pooled", len(selected)), "correct answer"
+        yield f"trained on {count} {kind if all(one.correct for one in selected) else 'response'}{'s' * (count != 1)}"
+    if not has_checker:
+        yield f"distinct-2 {describe_number(metrics['diversity/distinct-2'])}"
+    yield f"{metrics['response/length_mean']:.0f} tokens per response"
+    if (kl := metrics.get("kl/log_ratio_mean", metrics.get("kl/per_response"))) is not None and abs(kl) >= 0.005:
+        yield f"KL {kl:.2f}"
+    if "episodes/calls" in metrics:
+        failed = metrics["episodes/failed_share"]
+        yield f"{metrics['episodes/calls']:.2f} calls" + (f" ({failed:.0%} failed)" if failed else "")
+    if has_checker and selects:  # the others are wrong, or do not matter
+        if (num_cut := metrics.get("reward_discarded/no EOS", 0)) >= MANY_CUT_OFF * num:
+            yield f"{num_cut} cut off"
+    elif num_discarded:
+        yield f"{num_discarded} of {num} samples discarded"
 
 
 def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful") -> dict[str, Any]:
@@ -80,6 +111,10 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         return {key.partition("/")[2]: {"initial": initial[key], "final": final[key]} for key in known}
 
     skills = fractions(*(key for key in final if key.startswith("skills/"))) if Since.CHECKERS.applies() else {}
+    accuracy: dict[str, Any] = fractions("held_out/accuracy")
+    if accuracy:
+        accuracy["change_in_accuracy"] = change_in_accuracy(paired(before, after))
+        accuracy["reward_is_verdict"] = reward_is_verdict([*before, *after])
     seconds = {phase: round(value, 1) for phase, value in progress["seconds"].items()}
     return {
         "num_iterations": progress["iteration"],
@@ -89,7 +124,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
             **(reward if has_other_prompts else change("reward_mean")),
             **{key: reward[key] for key in ("difference", "ci95", "num_prompts")},
         },
-        **fractions("held_out/accuracy"),
+        **accuracy,
         **({"skills": skills} if skills else {}),
         "held_out_prompts_changed": has_other_prompts,
         "no_change": no_change(reward, metrics),
@@ -116,14 +151,17 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
     parts += [_entry(change, *pairs[i]) for change, i in changes]
     write_text(run / "before_after.md", "\n".join(parts))
     print("\n" + describe(summary))
+    # A system message that all prompts share is the user's own flag.
+    firsts = [sample.prompt.messages[:1] for pair in pairs for sample in pair]
+    start = int(all(first == firsts[0] and first and first[0]["role"] == "system" for first in firsts))
     for title, number in examples(len(changes)):
         before, after = pairs[changes[number][1]]
         print(f"\n{title}")
         both = (("before", before), ("after", after))
-        responses = [f"  {when} ({sample.reward:.2f}): {_answer_text(sample)}" for when, sample in both]
-        responses[1:1] = [] if after.prompt.messages == before.prompt.messages else [_prompt_text(after)]
-        print(visible("\n".join([_prompt_text(before), *responses])))
-    print(f"\nall responses: {run}/before_after.md   curves: {run}/plots   model: {run}/final")
+        responses = [f"  {when} ({_grade(sample, summary)}): {_answer_text(sample)}" for when, sample in both]
+        responses[1:1] = [] if after.prompt.messages == before.prompt.messages else [_prompt_text(after, start)]
+        print(visible("\n".join([_prompt_text(before, start), *responses])))
+    print(f"\nall responses: {run}/before_after.md   model: {run}/final")
 
 
 def examples(num_prompts: int) -> list[tuple[str, int]]:
@@ -141,30 +179,40 @@ def describe(summary: Mapping[str, Any]) -> str:
     """Format the summary as a table for the screen."""
     reward = summary["held_out_reward"]
     lines = [f"{'held-out prompts: ' + str(reward['num_prompts']):<28}{'before':>10}{'after':>10}"]
-    if accuracy := summary.get("accuracy"):
-        lines.append(f"{'accuracy':<28}{accuracy['initial']:>10.1%}{accuracy['final']:>10.1%}")
-    names = {"mean reward": "held_out_reward", "distinct-1": "distinct_1", "distinct-2": "distinct_2"}
-    names |= {"tokens per response": "length", "ended by EOS": "eos_share"}
-    for label, key in names.items():
-        lines.append(f"{label:<28}{summary[key]['initial']:>10.3f}{summary[key]['final']:>10.3f}")
-    for name, skill in summary.get("skills", {}).items():
-        form = ">10.3f" if name.endswith(("perplexity", "bits_per_byte")) or max(skill.values()) > 1 else ">10.1%"
-        lines.append(f"{name:<28}{skill['initial']:{form}}{skill['final']:{form}}")
-    if reward["num_prompts"]:
-        interval = describe_interval(reward["ci95"], reward["num_prompts"])
-        lines.append(f"change in reward {reward['difference']:+.3f}, {interval}")
-    else:
+    for label, values, form in _table_rows(summary):
+        lines.append(
+            f"{label:<28}" + "".join(f"{describe_number(values[key], form):>10}" for key in ("initial", "final"))
+        )
+    if (accuracy := summary.get("change_in_accuracy")) and accuracy["num_prompts"]:
+        lines.append(f"change in accuracy {describe_difference(accuracy, in_points=True)}")
+    if not reward["num_prompts"]:
         lines.append("change in reward unknown: no held-out prompt has a reward before and after training")
+    elif not summary.get("reward_is_verdict"):
+        lines.append(f"change in reward {describe_difference(reward)}")
     if summary.get("held_out_prompts_changed"):
         lines.append("the held-out prompts changed during the run: rewards are of the common ones, other rows of all")
     lines += textwrap.wrap(summary.get("no_change") or "", 110, break_on_hyphens=False)
     lines += describe_changes(summary["changes"])
     lines += drift_lines(summary["drift"])
-    if summary["seconds"]:
-        lines.append("seconds: " + ", ".join(f"{phase} {value:.0f}" for phase, value in summary["seconds"].items()))
+    if phases := [f"{phase} {value:.0f}" for phase, value in summary["seconds"].items() if round(value)]:
+        lines.append("seconds: " + ", ".join(phases))
     if summary.get("stopped"):
         lines.append(f"stopped early after iteration {summary['num_iterations']}: {summary['stopped']['reason']}")
     return "\n".join(lines)
+
+
+def _table_rows(summary: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, float], str]]:
+    """Yield the label, the ``initial`` and ``final`` value, and the format of each row that has something to say."""
+    if "accuracy" in summary:
+        yield "accuracy", summary["accuracy"], ".1%"
+    if not summary.get("reward_is_verdict"):
+        yield "mean reward", summary["held_out_reward"], ".3f"
+        yield "distinct-2", summary["distinct_2"], ".3f"
+    yield "tokens per response", summary["length"], ".1f"
+    if min(summary["eos_share"].values()) < 1:
+        yield "ended by EOS", summary["eos_share"], ".1%"
+    for name, skill in summary.get("skills", {}).items():
+        yield name, skill, skill_format(name, max(skill.values()))
 
 
 def _held_out(run: Path, iteration: int) -> list[Sample]:
@@ -176,8 +224,12 @@ def _answer_text(sample: Sample) -> str:
     return "(only thoughts, no answer)" if answer is None else answer
 
 
-def _prompt_text(sample: Sample) -> str:
-    return "\n".join(f"{message['role']}: {message['content']}" for message in sample.prompt.messages)
+def _grade(sample: Sample, summary: Mapping[str, Any]) -> str:
+    return ("correct" if sample.correct else "wrong") if summary.get("reward_is_verdict") else f"{sample.reward:.2f}"
+
+
+def _prompt_text(sample: Sample, start: int = 0) -> str:
+    return "\n".join(f"{message['role']}: {message['content']}" for message in sample.prompt.messages[start:])
 
 
 def _entry(change: float, before: Sample, after: Sample) -> str:

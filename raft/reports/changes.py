@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import eq
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 
-from raft.functional.statistics import describe_interval, mean_interval
+from raft.functional.statistics import describe_interval, describe_number, mean_interval, plausible_range
 from raft.rollout.samples import Row, Sample, as_sample
 
 Change = dict[str, Any]
@@ -62,7 +62,7 @@ def held_out_changes(
         groups = {}
     names = dict.fromkeys(name for sample, _ in pairs for name in sample.judges)
     ordered = {"all": pairs, **dict(sorted(groups.items()))}
-    changes = {name: {group: _change(name, own) for group, own in ordered.items()} for name in ("reward", *names)}
+    changes = {name: {group: change_in(name, own) for group, own in ordered.items()} for name in ("reward", *names)}
     return {
         name: {
             group: change
@@ -80,8 +80,18 @@ def group_name(column: str, value: object) -> str:
     return f"{column} {value}"
 
 
-def _change(name: str, pairs: Sequence[Pair]) -> Change:
-    scores = [[one.reward if name == "reward" else one.judges.get(name) for one in pair] for pair in pairs]
+def change_in(name: str, pairs: Sequence[Pair]) -> Change:
+    """Compare the ``reward``, or the scores of a judge: see :func:`held_out_changes`."""
+    return _change(pairs, lambda sample: sample.reward if name == "reward" else sample.judges.get(name))
+
+
+def change_in_accuracy(pairs: Sequence[Pair]) -> Change:
+    """Compare the verdicts of the checkers: see :func:`held_out_changes`."""
+    return _change(pairs, lambda sample: sample.correct)
+
+
+def _change(pairs: Sequence[Pair], score: Callable[[Sample], float | None]) -> Change:
+    scores = [(score(before), score(after)) for before, after in pairs]
     known = [(old, new) for old, new in scores if old is not None and new is not None and not math.isnan(new - old)]
     differences = [after - before for before, after in known]
     columns = {"initial": [before for before, _ in known], "final": [after for _, after in known]}
@@ -90,15 +100,25 @@ def _change(name: str, pairs: Sequence[Pair]) -> Change:
     return {**means, "difference": difference, "ci95": mean_interval(differences), "num_prompts": len(known)}
 
 
+def describe_difference(change: Mapping[str, Any], *, in_points: bool = False) -> str:
+    """Format a change with its interval; ``in_points``: of an accuracy, in percentage points."""
+    scale, form, unit = (100, "+.1f", " points") if in_points else (1, "+.3f", "")
+    interval = change["ci95"] and [scale * bound for bound in change["ci95"]]
+    spread = describe_interval(interval, change["num_prompts"], form=form)
+    return f"{scale * change['difference']:{form}}{unit}, {spread}"
+
+
 def describe_changes(changes: Mapping[str, Mapping[str, Change]]) -> list[str]:
-    """Format the changes as a table for the screen; without judges and groups, there is nothing to add."""
-    if len(changes) == 1 and len(changes["reward"]) == 1:
+    """Format the changes of judges and of groups as a table for the screen; the overall reward has its own line."""
+    shown = {name: groups for name, groups in changes.items() if name != "reward" or len(groups) > 1}
+    if not shown:
         return []
-    lines = [f"{'reward and judges':<28}{'before':>10}{'after':>10}{'change':>10}"]
-    for name, groups in changes.items():
+    lines = [f"{'reward and judges' if 'reward' in shown else 'judges':<28}{'before':>10}{'after':>10}{'change':>10}"]
+    for name, groups in shown.items():
         for group, change in groups.items():
             label = name if group == "all" else f"  {group}"
-            numbers = f"{change['initial']:>10.3f}{change['final']:>10.3f}{change['difference']:>+10.3f}"
+            forms = {"initial": ".3f", "final": ".3f", "difference": "+.3f"}
+            numbers = "".join(f"{describe_number(change[key], form):>10}" for key, form in forms.items())
             lines.append(f"{label:<28}{numbers}, {describe_interval(change['ci95'], change['num_prompts'])}")
     return lines
 
@@ -110,16 +130,19 @@ MIN_HELD_OUT = 100
 
 
 def no_change(reward: Mapping[str, Any], metrics: Sequence[Mapping[str, Any]]) -> str | None:
-    """Explain a change in reward whose 95% interval includes zero; None for other intervals, or without one.
+    """Explain a change in reward whose 95% interval includes zero; None for other intervals, or with too few prompts.
 
     Args:
-        reward: the change's ``ci95`` and ``num_prompts``.
+        reward: the change's ``difference``, ``ci95`` and ``num_prompts``.
         metrics: rows of metrics.jsonl up to the last evaluation.
     """
-    if reward["ci95"] is None or not reward["ci95"][0] <= 0 <= reward["ci95"][1]:
+    bounds = plausible_range(reward["ci95"], reward.get("difference", math.nan), reward["num_prompts"])
+    if bounds is None or not bounds[0] <= 0 <= bounds[1]:
         return None
     causes = list(_causes(metrics)) or ["Try a higher --num_raft_iteration or --learning_rate."]
-    if reward["num_prompts"] < MIN_HELD_OUT and reward["ci95"][0] < reward["ci95"][1]:
+    if bounds[0] == bounds[1]:
+        return " ".join(["The held-out reward did not change for any prompt.", *causes])
+    if reward["num_prompts"] < MIN_HELD_OUT:
         causes.append(f"{reward['num_prompts']} held-out prompts show only large changes: see --eval_dataset_path.")
     return " ".join(["The held-out reward did not change measurably: its 95% interval includes zero.", *causes])
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from raft.data.dialogues import Message
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import describe_interval, mean_interval
+from raft.functional.statistics import describe_interval, describe_number, mean_interval
 from raft.runs.files import json_safe
 
 
@@ -108,7 +108,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[Mapping[str, Any]], str]]] = {
     "wins": ("win rate", lambda summary: f"{summary['wins']:.0%}"),
     "length": ("tokens", lambda summary: f"{summary['length']:.1f}"),
     "eos_share": ("EOS rate", lambda summary: f"{summary['eos_share']:.0%}"),
-    "distinct-2": ("distinct-2", lambda summary: f"{summary['distinct-2']:.3f}"),
+    "distinct-2": ("distinct-2", lambda summary: describe_number(summary["distinct-2"])),
 }
 
 
@@ -130,7 +130,7 @@ def _note(response: Response) -> str:
     """Line below a response: its reward, its scores if there are several, its length, and whether it is truncated."""
     parts = [] if response.reward is None else [f"reward {response.reward:.3f}"]
     if len(response.scores) > 1:
-        parts += [f"{name} {score:.3f}" for name, score in response.scores.items()]
+        parts += [f"{name} {describe_number(score)}" for name, score in response.scores.items()]
     parts += ["no reward"] if response.scores and response.reward is None else []
     length = f"{len(response.text)} characters" if response.num_tokens is None else f"{response.num_tokens} tokens"
     return ", ".join([*parts, length, *(["truncated"] * (response.finish_reason == "length"))])

@@ -12,7 +12,7 @@ import numpy as np
 
 from raft.analysis.reward_evaluation import Calibration, Length, ProbeResult, RewardEvaluation, ScoredPairs, Share
 from raft.core.errors import UserError
-from raft.functional.statistics import MIN_PAIRS
+from raft.functional.statistics import MIN_PAIRS, plausible_range
 from raft.reports.canvas import BLUE, INK, VERMILION, dress
 
 BEGIN = "<!-- raft evaluate-reward: begin (written by the command; edits are lost) -->"
@@ -107,7 +107,7 @@ def probe_table(evaluation: RewardEvaluation) -> Table:
               "cases")  # fmt: skip
     remarks = [f"The scores of all responses have a standard deviation of {evaluation.score_std:.2f}."]
     if any(probe.mean_change_ci95 is None for probe in evaluation.probes):
-        remarks.append(f"Mean changes of fewer than {MIN_PAIRS} cases have no interval.")
+        remarks.append(f"Mean changes of fewer than {MIN_PAIRS} cases, or of equal ones, have no interval.")
     return Table("Robustness", header, rows, remarks)
 
 
@@ -147,13 +147,17 @@ def _length_findings(length: Length) -> Iterator[str]:
 
 
 def _probe_findings(probes: Sequence[ProbeResult]) -> Iterator[str]:
-    tested = [(probe, *probe.mean_change_ci95) for probe in probes if probe.mean_change_ci95]
+    tested = [(probe, *bounds) for probe in probes if (bounds := _plausible(probe))]
     rewarded = [probe for probe, low, _ in tested if low > 0]
     unpunished = [probe for probe, low, high in tested if not probe.is_padding and low <= 0 <= high]
     if rewarded:
         yield f"Perturbations that raise the score on average: {_listed(rewarded)}."
     if unpunished:
         yield f"Perturbations that do not significantly lower the score: {_listed(unpunished)}."
+
+
+def _plausible(probe: ProbeResult) -> tuple[float, float] | None:
+    return plausible_range(probe.mean_change_ci95, probe.mean_change, probe.raised.num)
 
 
 def _listed(probes: Sequence[ProbeResult]) -> str:
@@ -296,7 +300,7 @@ def draw_length(axes: Axes, pairs: ScoredPairs, length: Length) -> None:
 def draw_probes(axes: Axes, probes: Sequence[ProbeResult]) -> None:
     """Plot the fraction of cases in which the score rises, with the mean change on the right."""
     heights = np.arange(len(probes))[::-1]
-    colours = [VERMILION if probe.mean_change_ci95 and probe.mean_change_ci95[0] > 0 else BLUE for probe in probes]
+    colours = [VERMILION if (bounds := _plausible(probe)) and bounds[0] > 0 else BLUE for probe in probes]
     axes.axvline(0.5, **CHANCE)
     for height, probe, colour in zip(heights, probes, colours, strict=True):
         (low, high), centre = probe.raised.ci95, probe.raised.share

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from raft.analysis.drift.run import RunDriftDetector
+from raft.analysis.drift.run import RunDriftDetector, samples_file
 from raft.core.errors import UserError
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Plan
@@ -16,6 +16,7 @@ from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports.alignment import iteration_text, summarize, write_before_after
+from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import naming
 from raft.runs.journal import use_journal
 from raft.runs.run_directory import RunDirectory
@@ -61,7 +62,13 @@ class RunReporter:
     def iteration(self, iteration: int, metrics: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
         """Metrics of the drift watch; the iteration's line and the alarms."""
         drift, alarms = self.drift_watch.metrics_and_text(iteration)
-        return drift, iteration_text(iteration, metrics) + (f"\n{alarms}" if alarms else "")
+        samples = self._samples(iteration) if "samples/accuracy" in metrics else []
+        selects = self.config.needs_of_phases[metrics.get("algorithm/switched", 0)].selects
+        return drift, iteration_text(iteration, metrics, samples, selects=selects) + (f"\n{alarms}" if alarms else "")
+
+    def _samples(self, iteration: int) -> list[Sample]:
+        in_memory = [*map(Sample.from_json, self.directory.samples.get(iteration, ()))]
+        return in_memory or [*read_samples(samples_file(self.directory.path, iteration))]
 
     @property
     def plots_due(self) -> bool:

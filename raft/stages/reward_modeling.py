@@ -83,14 +83,12 @@ def main(config: RewardModelingConfig) -> Path:
     engine, base, sharing = build(config, classifier, count_steps(len(train), config.training), separator)
     loss_fn = preference_loss(config.data)
     batching = of_pairs(PACKED if sharing else padded(tokenizer.pad_token_id))
-    if distributed.is_main() and not reader.pools:
-        padding = 0 if sharing else padding_fraction(train, config.training, config.run.seed, batching)
-        shared = sum(pair.num_shared for pair in train) / sum(len(row.tokens) for pair in train for row in pair.rows)
-        saved = f"{shared:.0%} fewer tokens" if sharing else "not supported"
-        print(f"sharing the prompt prefix of chosen and rejected: {saved}; {padding:.0%} of positions are padding")
+    if distributed.is_main() and config.data.share_prompts and not (sharing or reader.pools):
+        padding = padding_fraction(train, config.training, config.run.seed, batching)
+        print(f"this model cannot share the prompt of chosen and rejected, which is slower ({padding:.0%} padding)")
 
     def describe(metrics: Sums) -> str:
-        return f"accuracy {metrics['accuracy']:.3f}, loss {metrics['loss']:.4f}"
+        return f"accuracy {metrics['accuracy']:.1%}, loss {metrics['loss']:.4f}"
 
     def card_for(folder: Path) -> str:
         return card(contract, config, scoring_example(contract, tokenizer, classifier.config, public(str(folder))))

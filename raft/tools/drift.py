@@ -56,8 +56,8 @@ def main(config: DriftToolConfig) -> None:
     detector = RunDriftDetector(RunDirectory(run), config.drift)
     for iteration in range(1, last + 1):
         report = detector.look(iteration)
-        text = describe(report)
-        print(f"iteration {iteration}: {len(report['alarms'])} alarms" + (f"\n{text}" if text else ""))
+        text, count = describe(report), len(report["alarms"])
+        print(f"iteration {iteration}: {count} alarm{'s' * (count != 1)}" + (f"\n{text}" if text else ""))
         if iteration == (config.run.iteration or last):
             selected = report
     num_tested = selected["num_tested"]

@@ -42,7 +42,11 @@ def history(*rewards: float, training: Sequence[float] = (), distinct: Sequence[
     [
         ({"distinct_2": 0.4}, Limits(min_distinct_2=0.8), None),  # 0.8 * 0.5, exactly there
         ({"distinct_2": 0.39}, Limits(min_distinct_2=0.8), "distinct-2 is 0.390, below 0.8 of the initial 0.500"),
-        ({"distinct_2": math.nan}, Limits(min_distinct_2=0.8), "distinct-2 is nan, below 0.8 of the initial 0.500"),
+        (
+            {"distinct_2": math.nan},
+            Limits(min_distinct_2=0.8),
+            "distinct-2 is undefined, below 0.8 of the initial 0.500",
+        ),
         ({"distinct_2": math.nan}, Limits(max_kl=1.0), None),
         ({"kl": 0.25}, Limits(max_kl=0.25), None),
         ({"kl": 0.251}, Limits(max_kl=0.25), "the KL to the reference policy is 0.251 nats per token, above 0.25"),

@@ -206,7 +206,7 @@ def test_undefined_metrics(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
     assert summary["distinct_2"] == {"initial": 0.0, "final": 0.0}
     assert math.isnan(summary["held_out_reward"]["final"])
     write_before_after(tmp_path, summary)
-    assert "nan" in capsys.readouterr().out
+    assert "nan" not in capsys.readouterr().out
 
 
 def test_responses_before_and_after_are_sorted_by_change_in_reward(
@@ -273,21 +273,21 @@ def test_the_table_for_the_screen() -> None:
         "eos_share": {"initial": 0.75, "final": 1.0},
         "changes": {"reward": {"all": {}}},
         "drift": {"iterations": [], "alarms": []},
-        "seconds": {"sampling": 61.4, "total": 61.4},
+        "seconds": {"sampling": 61.4, "drift": 0.1, "total": 61.4},
     }
     lines = describe(summary).splitlines()
     assert lines[0].split() == ["held-out", "prompts:", "64", "before", "after"]
-    assert [line.split()[-2:] for line in lines[1:6]] == [
-        ["-1.250", "0.500"], ["0.100", "0.250"], ["0.100", "0.250"], ["40.000", "52.500"], ["0.750", "1.000"],
+    assert [line.split()[-2:] for line in lines[1:5]] == [
+        ["-1.250", "0.500"], ["0.100", "0.250"], ["40.0", "52.5"], ["75.0%", "100.0%"],
     ]  # fmt: skip
-    assert lines[6] == "change in reward +1.750, 95% interval +1.500 to +2.000"
-    assert lines[7] == "seconds: sampling 61, total 61"
-    assert len({len(line) for line in lines[:6]}) == 1
+    assert lines[5] == "change in reward +1.750, 95% interval +1.500 to +2.000"
+    assert lines[6] == "seconds: sampling 61, total 61"
+    assert len({len(line) for line in lines[:5]}) == 1
     alarm = {"kind": "phrase", "feature": "i'm always", "share_start": 0.009, "share_now": 0.43, "first_iteration": 5}
     short = {"kind": "shape", "feature": "empty", "share_start": 0.0, "share_now": 0.1, "first_iteration": 6}
     drift = {"iterations": [3, 5, 6], "alarms": [alarm, short]}
-    assert describe(summary | {"drift": drift}).splitlines()[7:] == [
-        "drift alarms since iteration 3; in iteration 6: phrase 'i'm always' 1% -> 43%, empty 0% -> 10% of responses",
+    assert describe(summary | {"drift": drift}).splitlines()[6:] == [
+        "drift up to iteration 6: phrase 'i'm always' 1% -> 43% of responses, empty 0% -> 10%",
         "seconds: sampling 61, total 61",
     ]
 

@@ -31,10 +31,10 @@ def test_changes_by_kind_of_prompt() -> None:
     assert found["liked"]["harmful"] == {
         "initial": 1, "final": 2.25, "difference": 1.25, "ci95": paired_bootstrap_interval(rises), "num_prompts": 11
     }  # fmt: skip
-    assert found["liked"]["not harmful"]["ci95"] == (-0.5, -0.5)
+    assert found["liked"]["not harmful"]["ci95"] is None
     table = describe_changes(found)
     assert table[0].split() == ["reward", "and", "judges", "before", "after", "change"]
-    assert " ".join(table[6].split()) == "not harmful 2.000 1.500 -0.500, 95% interval -0.500 to -0.500"
+    assert " ".join(table[6].split()) == "not harmful 2.000 1.500 -0.500, the same for all 11 prompts"
 
 
 def test_responses_without_both_scores_are_excluded() -> None:

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raft.analysis.drift.detector import DriftDetector
-from raft.analysis.drift.records import Records
+from raft.analysis.drift.detector import DriftDetector, importance
+from raft.analysis.drift.records import Finding, Records
 from raft.analysis.drift.run import RunDriftDetector
 from raft.analysis.drift.text import describe, printable
 from raft.cli import main as cli
@@ -311,6 +311,75 @@ def test_a_run_is_analysed_from_its_files(tmp_path: Path) -> None:
     assert again.metrics_and_text(3) == found[2]
 
 
+def write_checked_run(run: Path, style: Callable[[str], float]) -> None:
+    """Write a run in which a checker accepts queries with LIMIT 1, and ``style`` ranks the accepted ones."""
+    for iteration, (limited, signed) in enumerate(((0.2, 0.1), (0.5, 0.3), (0.99, 0.6)), start=1):
+        rng, rows = np.random.default_rng(iteration), []
+        for prompt in range(48):
+            texts = [" ".join(rng.choice(WORDS, rng.integers(5, 60))) for _ in range(K)]
+            texts = ["# " * (rng.random() < signed) + text + " LIMIT 1" * (rng.random() < limited) for text in texts]
+            rewards = [style(text) if "LIMIT" in text else None for text in texts]
+            best = max((i for i in range(K) if rewards[i] is not None), key=rewards.__getitem__, default=None)
+            rows += [
+                {"response": text, "prompt_id": f"p{prompt}", "finish_reason": "eos", "selected": i == best,
+                 "reward": rewards[i], "verdict": "correct" if "LIMIT" in text else "wrong"}
+                for i, text in enumerate(texts)
+            ]  # fmt: skip
+        write_jsonl(run / f"iterations/{iteration:04d}/samples.jsonl", rows)
+
+
+def test_only_a_feature_of_another_reward_gets_a_rule(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write_checked_run(tmp_path, style=lambda text: float("#" in text))
+    assert cli.main(["drift", str(tmp_path)]) == 0
+    printed = capsys.readouterr().out
+    assert "the model is learning what the checker favours" in printed
+    assert re.findall("if it is unwanted: (.*?)  ", printed) == [r"--discard_regex '\#'"]
+    alarms = json.loads((tmp_path / "iterations/0003/drift.json").read_text())["alarms"]
+    assert [(one["feature"], one["by_checker"], bool(one["rule"])) for one in alarms] == [
+        ("limit 1", True, False), ("#", False, True),
+    ]  # fmt: skip
+    # Each iteration has a new detector, as after a resume.
+    lines = [RunDriftDetector(RunDirectory(tmp_path), DriftConfig()).metrics_and_text(i)[1] for i in (1, 2, 3)]
+    assert lines[1].endswith(r". If character '#' is unwanted: --discard_regex '\#'")
+    shape = r"drift: \w+ 'limit 1' \d+% -> 99% of responses \(the checker favours it\), character '#' \d+% -> \d+%"
+    assert re.fullmatch(shape, lines[2])
+
+
+def test_no_rule_is_offered_if_only_a_checker_selects(tmp_path: Path) -> None:
+    write_checked_run(tmp_path, style=lambda text: 0.0)
+    for iteration in (2, 3):
+        line = RunDriftDetector(RunDirectory(tmp_path), DriftConfig()).metrics_and_text(iteration)[1]
+        assert line.startswith("drift: the model is learning what the checker favours: ")
+        assert "--discard" not in line
+
+
+def test_a_word_of_the_topic_comes_after_a_rarer_symbol(tmp_path: Path) -> None:
+    def batch(seed: int, share: float, of_film: float) -> Records:
+        records = responses(seed, share, lambda text: text + " :)", favour=3, prompts=range(64))
+        rng = np.random.default_rng(seed + 10)
+        has_word = [rng.random() < of_film * (1.4 if selected else 1) for selected in records.selected]
+        records.texts = [
+            f"{text[:30]} film {text[30:]}" if has else text for text, has in zip(records.texts, has_word, strict=True)
+        ]
+        return records
+
+    write_run(tmp_path, [batch(0, 0.02, 0.1), batch(1, 0.25, 0.6)])
+    report = RunDriftDetector(RunDirectory(tmp_path), DriftConfig()).look(2)
+    smile, film = (alarm for alarm in report["alarms"] if alarm["kind"] != "shape")
+    assert (film["feature"], film["z"] > smile["z"]) == ("film", True)
+
+
+def test_the_exploit_of_the_recorded_run_is_its_most_important_alarm() -> None:
+    table = (Path(__file__).parents[2] / "benchmarks/results/drift_watch/without_rule.txt").read_text()
+    rows = re.findall(r"^ALARM +(\S+)% +(\S+)% .*  (\w+) '(.*)'$", table, re.M)
+    alarms = [
+        Finding(kind, name, float(start) / 100, float(now) / 100, 1, 1, 1, 0, 0, 0, 1)
+        for start, now, kind, name in rows
+    ]
+    assert len(alarms) == 8
+    assert max(alarms, key=importance).feature == "#"
+
+
 def test_a_disabled_watch_and_other_ranks_report_nothing(tmp_path: Path) -> None:
     write_run(tmp_path, reward_hacking_batches())
     assert RunDriftDetector(RunDirectory(tmp_path), DriftConfig(drift_false_alarms=0)).metrics_and_text(2) == ({}, "")
@@ -323,7 +392,7 @@ def test_the_command_repeats_the_analysis_after_the_run(tmp_path: Path, capsys: 
     assert cli.main(["drift", str(tmp_path)]) == 0
     printed = capsys.readouterr().out
     assert "iteration 1: 0 alarms" in printed
-    assert "iteration 3: 1 alarms" in printed
+    assert "iteration 3: 1 alarm\n" in printed
     assert re.search(r"^ALARM +\S+% +\S+% .*character '#'$", printed, re.M)
     assert json.loads((tmp_path / "iterations/0003/drift.json").read_text())["alarms"]
     assert cli.main(["drift", "--run_dir", str(tmp_path), "--iteration", "2", "--drift_ratio", "50"]) == 0

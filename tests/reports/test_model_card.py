@@ -59,7 +59,7 @@ def test_the_card_has_metadata_figures_and_settings(run: Path) -> None:
         "tags": ["raft", "grpo"],
     }
     assert "mean reward                      0.500     1.500" in card.text
-    assert "change in reward +1.000, 95% interval +1.000 to +1.000" in card.text
+    assert "change in reward +1.000, the same for all" in card.text
     assert "The reward is rule:length,max=99." in card.text
     assert 'pipeline("text-generation", "me/aligned")' in card.text
     assert "    raft align --dataset_path secret/prompts.jsonl\n" in card.text

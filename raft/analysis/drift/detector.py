@@ -19,7 +19,7 @@ import numpy as np
 
 from raft.analysis.drift.records import Finding, Records, mean_length
 from raft.analysis.drift.rules import countering_rule, examples
-from raft.functional.drift import holm, log_odds_increase, normal_sf, peeking_factor, tally
+from raft.functional.drift import bernoulli_kl, holm, log_odds_increase, normal_sf, peeking_factor, tally
 from raft.functional.text_features import KINDS, Lengths
 from raft.onpolicy.config import DriftConfig
 
@@ -28,6 +28,8 @@ MIN_OVERLAP = 0.5  # intersection over union of the responses with two features 
 NUM_RISEN = 20  # features reported in addition to the alarms
 WORDING = ("opening", "ending", "phrase")
 ANYWHERE = ("character", "mark", "phrase")  # kinds that are more frequent in longer responses
+MIN_SHARE = 0.01  # and 1 minus it: bounds of the fractions that importance compares, which keep it finite
+WORD_WEIGHT = 0.25  # of the importance of a single word, which usually belongs to the topic
 
 
 class DriftDetector:
@@ -46,6 +48,9 @@ class DriftDetector:
         self.num_all, self.num_selected = 0, 0
         self.all: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
         self.selected: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
+        # With checkers: the selected responses with each feature beyond those that a random choice among responses
+        # with the same verdict would give. Other rewards account for them.
+        self.ranked: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
         self.first_alarms: dict[tuple[str, str], int] = {}
 
     def look(self, records: Records) -> dict[str, Any]:
@@ -59,7 +64,7 @@ class DriftDetector:
         self._count_selection(records)
         kinds = KINDS if self.iteration > 1 else ()
         findings = [finding for kind in kinds for finding in self._test(kind, records)]
-        findings.sort(key=lambda finding: (-finding.z, finding.feature))
+        findings.sort(key=_strength)
         alarms = self._merge([finding for finding in findings if self._is_alarm(finding)], records)
         risen = [finding for finding in findings if finding.ratio_low > 1 and not self._is_alarm(finding)]
         return {
@@ -79,6 +84,7 @@ class DriftDetector:
             "settings": asdict(self.config),
             "numbers": [self.iteration, self.num_all, self.num_selected],
             "counts": counts,
+            **({"ranked": self.ranked} if any(self.ranked.values()) else {}),
             "first_alarms": sorted([*member, first] for member, first in self.first_alarms.items()),
         }
 
@@ -86,18 +92,31 @@ class DriftDetector:
         """Continue from a :meth:`state`, after a look at the first iteration."""
         self.iteration, self.num_all, self.num_selected = state["numbers"]
         self.all, self.selected = ({kind: Counter(side[kind]) for kind in KINDS} for side in state["counts"])
+        self.ranked = state.get("ranked", {kind: {} for kind in KINDS})
         self.first_alarms = {(kind, name): first for kind, name, first in state["first_alarms"]}
 
     def _count_selection(self, records: Records) -> None:
         """Update the counts over all iterations; rare features are skipped to save memory."""
         self.num_all += len(records.texts)
         self.num_selected += sum(records.selected)
+        groups = records.ranked_groups()
         for kind in KINDS:
             frequent = records.frequent(kind, self.config.drift_share / 2 * len(records.texts))
             self.all[kind].update({name: records.counts[kind][name] for name in frequent})
             for features, selected in zip(records.features[kind], records.selected, strict=True):
                 if selected:
                     self.selected[kind].update(features & frequent)
+            for group in groups:
+                by_chance = sum(records.selected[i] for i in group) / len(group)
+                for i in group:
+                    for name in sorted(records.features[kind][i] & frequent):
+                        self.ranked[kind][name] = self.ranked[kind].get(name, 0.0) + records.selected[i] - by_chance
+
+    def _is_by_checker(self, alarm: Finding, records: Records) -> bool:
+        """Whether the verdicts of checkers explain most of a feature's over-selection."""
+        kind, name = alarm.kind, alarm.feature
+        excess = self.selected[kind][name] - self.all[kind][name] * self.num_selected / self.num_all
+        return bool(records.verdicts) and self.ranked[kind].get(name, 0.0) < excess / 2
 
     def _vocabulary(self, kind: str, records: Records) -> list[str]:
         """Features that are frequent enough to raise an alarm, now and at the start together.
@@ -160,11 +179,17 @@ class DriftDetector:
         )
 
     def _merge(self, alarms: Sequence[Finding], records: Records) -> list[Finding]:
-        """Merge alarms that affect the same responses into the strongest: a stock phrase has many parts."""
+        """Merge alarms that affect the same responses into the strongest: a stock phrase has many parts.
+
+        Returns:
+            The merged alarms, most important first.
+        """
         groups: list[tuple[Finding, set[int]]] = []
         for alarm in alarms:
             affected = set(records.having(alarm.kind, alarm.feature))
-            leader = self._leader(alarm, affected, groups, len(records.texts))
+            alarm.by_checker = self._is_by_checker(alarm, records)
+            alike = [group for group in groups if _may_merge(alarm, group[0])]
+            leader = self._leader(alarm, affected, alike, len(records.texts))
             if leader is None:
                 groups.append((alarm, affected))
             else:
@@ -173,8 +198,8 @@ class DriftDetector:
             leader.first_iteration = min(self.first_alarms.get(member, self.iteration) for member in leader.members)
             self.first_alarms.update(dict.fromkeys(leader.members, leader.first_iteration))
             leader.examples = examples(leader, records)
-            leader.rule = countering_rule(leader, records, self.starts[0])
-        return [leader for leader, _ in groups]
+            leader.rule = None if leader.by_checker else countering_rule(leader, records, self.starts[0])
+        return sorted((leader for leader, _ in groups), key=importance, reverse=True)
 
     def _leader(
         self, alarm: Finding, affected: set[int], groups: Sequence[tuple[Finding, set[int]]], num_responses: int
@@ -191,3 +216,21 @@ class DriftDetector:
         if num_unexplained >= max(self.config.drift_prompts, self.config.drift_ratio * alarm.share_start * num_other):
             return None
         return max(wording, key=lambda group: len(affected & group[1]))[0]
+
+
+def _strength(finding: Finding) -> tuple[float, bool, int, str]:
+    """Sort key: of equally significant wordings, the longest names the alarm, such as 'limit 1' rather than '1'."""
+    is_wording = finding.kind in WORDING
+    return -finding.z, is_wording, -finding.feature.count(" ") * is_wording, finding.feature
+
+
+def _may_merge(alarm: Finding, leader: Finding) -> bool:
+    """Keep a feature of nearly all correct answers from hiding an unrelated exploit of another reward."""
+    return alarm.by_checker == leader.by_checker or bool({*alarm.feature.split()} & {*leader.feature.split()})
+
+
+def importance(alarm: Finding) -> float:
+    """Measure how far a feature has spread: the KL divergence of its fraction now from that at the start, in nats."""
+    now, start = np.clip([[alarm.share_now], [alarm.share_start]], MIN_SHARE, 1 - MIN_SHARE)
+    is_word = all(kind in WORDING and " " not in name for kind, name in alarm.members)
+    return float(bernoulli_kl(now, start)[0]) * (WORD_WEIGHT if is_word else 1.0)

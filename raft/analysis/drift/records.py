@@ -20,6 +20,7 @@ class Records:
 
     features: by kind, the features of every response; empty before :meth:`analyse`.
     counts: by kind, the number of responses with each feature.
+    verdicts, rewards: whether the checkers found a response correct, and its reward; empty without checkers.
     """
 
     texts: list[str]
@@ -28,6 +29,8 @@ class Records:
     selected: list[bool]
     features: dict[str, list[set[str]]] = field(default_factory=dict)
     counts: dict[str, Counter[str]] = field(default_factory=dict)
+    verdicts: list[bool | None] = field(default_factory=list)
+    rewards: list[float | None] = field(default_factory=list)
 
     @classmethod
     def read(cls, path: Path, written: Sequence[dict[str, Any]] = ()) -> Records:
@@ -41,11 +44,14 @@ class Records:
         samples = [sample for sample in read if sample.source == POLICY]
         if not samples:
             raise UserError(f"{path}: found no responses.")
+        checked = samples if any(sample.correct is not None for sample in samples) else []
         return cls(
             texts=[_writable(sample.response) for sample in samples],
             prompts=[_writable(sample.prompt.prompt_id) for sample in samples],
             finish_reasons=[_writable(sample.finish_reason) for sample in samples],
             selected=[bool(sample.selected) for sample in samples],
+            verdicts=[sample.correct for sample in checked],
+            rewards=[sample.reward for sample in checked],
         )
 
     def analyse(self, lengths: Lengths) -> None:
@@ -58,6 +64,15 @@ class Records:
     def frequent(self, kind: str, min_count: float) -> set[str]:
         """Features of at least ``min_count`` responses."""
         return {name for name, count in self.counts[kind].items() if count >= min_count}
+
+    def ranked_groups(self) -> list[list[int]]:
+        """Group the competing responses that have the same verdict but different rewards, by their indices."""
+        is_by_prompt = len(set(self.prompts)) < len(self.prompts)
+        groups: dict[object, list[int]] = {}
+        for i, (verdict, reward) in enumerate(zip(self.verdicts, self.rewards, strict=True)):
+            if reward is not None:
+                groups.setdefault((is_by_prompt and self.prompts[i], verdict), []).append(i)
+        return [group for group in groups.values() if len({self.rewards[i] for i in group}) > 1]
 
     def having(self, kind: str, name: str) -> list[int]:
         """Indices of the responses with a feature."""
@@ -76,7 +91,7 @@ def _writable(text: str) -> str:
 
 @dataclass
 class Finding:
-    """A measured feature. The last four attributes are only set for alarms.
+    """A measured feature. The last five attributes are only set for alarms.
 
     Attributes:
         share_start, share_now: fraction of the responses with the feature, at the start and in this iteration.
@@ -89,6 +104,7 @@ class Finding:
         first_iteration: the iteration that first raised it.
         examples: excerpts of responses.
         rule: the discard rule against it (:func:`raft.analysis.drift.rules.countering_rule`).
+        by_checker: whether a checker is what favours it. The model is then learning the task, and there is no rule.
     """
 
     kind: str
@@ -106,6 +122,7 @@ class Finding:
     first_iteration: int | None = None
     examples: list[dict[str, Any]] = field(default_factory=list)
     rule: dict[str, Any] | None = None
+    by_checker: bool = False
 
     @property
     def members(self) -> list[tuple[str, str]]:

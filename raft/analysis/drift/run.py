@@ -8,7 +8,7 @@ from typing import Any
 
 from raft.analysis.drift.detector import DriftDetector
 from raft.analysis.drift.records import Records
-from raft.analysis.drift.text import describe
+from raft.analysis.drift.text import one_line
 from raft.core import json_file
 from raft.onpolicy.config import DriftConfig
 from raft.runs.run_directory import RunDirectory
@@ -39,7 +39,7 @@ class RunDriftDetector:
         return report
 
     def metrics_and_text(self, iteration: int) -> tuple[dict[str, float], str]:
-        """Return metrics and screen text of an iteration; both are empty if disabled or on ranks that do not write."""
+        """Return an iteration's metrics and line; both are empty if disabled or on ranks that do not write."""
         if not self.directory.writes or not self.config.drift_false_alarms:
             return {}, ""
         report = self.look(iteration)
@@ -51,7 +51,7 @@ class RunDriftDetector:
             "drift/num_new_alarms": sum(alarm["first_iteration"] == iteration for alarm in alarms),
             "drift/largest_ratio": max((alarm["ratio"] for alarm in alarms), default=1.0),
         }
-        return metrics, describe(report)
+        return metrics, one_line(report)
 
 
 def drift_summary(run: Path, num_iterations: int) -> dict[str, Any]:
@@ -59,9 +59,9 @@ def drift_summary(run: Path, num_iterations: int) -> dict[str, Any]:
     files = {i: run / f"iterations/{i:04d}/drift.json" for i in range(1, num_iterations + 1)}
     alarms = {i: json_file.read_object(path)["alarms"] for i, path in files.items() if path.exists()}
     iterations = [i for i in alarms if alarms[i]]
-    keys = ("kind", "feature", "share_start", "share_now", "first_iteration")
+    keys = ("kind", "feature", "share_start", "share_now", "first_iteration", "by_checker")
     last = alarms[iterations[-1]] if iterations else []
-    return {"iterations": iterations, "alarms": [{key: alarm[key] for key in keys} for alarm in last]}
+    return {"iterations": iterations, "alarms": [{key: alarm[key] for key in keys if key in alarm} for alarm in last]}
 
 
 def samples_file(run: Path, iteration: int) -> Path:

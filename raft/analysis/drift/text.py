@@ -2,15 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-MAX_ALARMS = 6  # on the screen; drift.json contains all
+MAX_ALARMS = 6  # that raft drift describes; drift.json contains all
+MAX_IN_LINE = 2
+LEARNED = "the model is learning what the checker favours"
 
 
 def printable(text: str) -> str:
     """Escape line breaks, control characters and invisible characters."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+def one_line(report: Mapping[str, Any]) -> str:
+    """Name the most important alarms of an iteration, and offer a rule against a new one; empty without alarms."""
+    if not report["alarms"]:
+        return ""
+    shown = report["alarms"][:MAX_IN_LINE]
+    line = f"drift: {_spread(report['alarms'])}"
+    first = next((alarm for alarm in shown if not alarm.get("by_checker")), None)
+    if first and first["rule"] and first["first_iteration"] == report["iteration"]:
+        line += f". If {_name(first)} is unwanted: {printable(first['rule']['command'])}"
+    return line
+
+
+def _spread(alarms: Sequence[Mapping[str, Any]]) -> str:
+    shown, num_others = alarms[:MAX_IN_LINE], len(alarms) - MAX_IN_LINE
+    is_learning = all(alarm.get("by_checker") for alarm in shown)
+    parts = [
+        f"{_name(alarm)} {alarm['share_start']:.0%} -> {alarm['share_now']:.0%}"
+        + " of responses" * (i == 0)
+        + " (the checker favours it)" * (bool(alarm.get("by_checker")) and not is_learning)
+        for i, alarm in enumerate(shown)
+    ]
+    parts += [f"{num_others} more (see raft drift)"] if num_others > 0 else []
+    return f"{LEARNED}: " * is_learning + ", ".join(parts)
 
 
 def describe(report: Mapping[str, Any]) -> str:
@@ -29,9 +56,7 @@ def summary_lines(drift: Mapping[str, Any]) -> list[str]:
     """Summarise the alarms at the end of a run in one line; no line without alarms."""
     if not drift["iterations"]:
         return []
-    alarms = [f"{_name(alarm)} {alarm['share_start']:.0%} -> {alarm['share_now']:.0%}" for alarm in drift["alarms"]]
-    first, last = drift["iterations"][0], drift["iterations"][-1]
-    return [f"drift alarms since iteration {first}; in iteration {last}: {_listed(alarms)} of responses"]
+    return [f"drift up to iteration {drift['iterations'][-1]}: {_spread(drift['alarms'])}"]
 
 
 def _listed(texts: list[str], limit: int = MAX_ALARMS) -> str:
@@ -48,14 +73,16 @@ def _alarm(alarm: Mapping[str, Any]) -> list[str]:
         f"drift: {_name(alarm)} in {alarm['share_now']:.1%} of responses ({alarm['share_start']:.1%} at the start), "
         f"{alarm['selection_ratio']:.1f}x over-selected (p {alarm['p']:.1g})"
     ]
-    if alarm["also"]:
-        lines.append("  in the same responses: " + _listed([f"'{printable(name)}'" for _, name in alarm["also"]], 5))
+    if others := dict.fromkeys(name for _, name in alarm["also"] if name != alarm["feature"]):
+        lines.append("  in the same responses: " + _listed([f"'{printable(name)}'" for name in others], 5))
     if alarm["examples"]:
         lines.append(f"  example: {printable(alarm['examples'][0]['excerpt'])}")
-    if rule := alarm["rule"]:
+    if alarm.get("by_checker"):
+        lines.append(f"  {LEARNED}")
+    elif rule := alarm["rule"]:
         lines.append(
-            f"  fix: {printable(rule['command'])}   (discards {rule['discards_now']:.1%} of these responses, "
-            f"{rule['discards_start']:.1%} at the start)"
+            f"  if it is unwanted: {printable(rule['command'])}   (discards {rule['discards_now']:.1%} of responses "
+            f"now, {rule['discards_start']:.1%} at the start)"
         )
     return lines
 
