@@ -141,6 +141,21 @@ def test_the_content_security_policy_is_a_second_barrier(screen: Screen, page: C
 # ---------------------------------------------------------------- summary and curves
 
 
+@pytest.mark.parametrize(("names", "width"), [("first", 1280), ("first", 390), ("first second sft", 1280)])
+def test_the_first_screen_has_the_result(screen: Screen, page: Callable[..., Path], names: str, width: int) -> None:
+    screen.open(page(*names.split()), width=width, height=900)
+
+    def edge(selector: str, side: str) -> float:
+        return float(screen.js(f"return arguments[0].getBoundingClientRect().{side}", screen.all(selector)[-1]))
+
+    assert len(screen.texts(".sentence")) == len(names.split())
+    assert "The held-out reward went from " in screen.text(".sentence")
+    assert screen.text("#result figcaption").startswith("Mean reward")
+    assert [text.split()[0] for text in screen.texts("#result .response")] == ["Before", "After"]
+    assert all(edge(selector, "bottom") < 900 for selector in (".sentence", "#result .plot svg", "#result .response"))
+    assert all(edge(selector, "top") > 900 for selector in ("#settings", "#alarms"))
+
+
 def test_the_summary_of_one_run(screen: Screen, page: Callable[..., Path], runs: Path) -> None:
     screen.open(page("first"))
     assert screen.text("h1") == "first"
@@ -160,6 +175,7 @@ def test_the_summary_of_one_run(screen: Screen, page: Callable[..., Path], runs:
 def test_an_unfinished_run_is_labelled(screen: Screen, tmp_path: Path) -> None:
     screen.open(write_page([write_align_run(tmp_path / "going", num_iterations=2, finished=False)]))
     assert screen.text("#subtitle") == "raft align · not finished"
+    assert screen.text(".sentence").startswith("So far, the held-out reward ")
 
 
 def legend(screen: Screen, chart: str) -> str:
@@ -189,7 +205,7 @@ def test_curves_follow_the_pointer(screen: Screen, page: Callable[..., Path], ru
     assert legend(screen, "Tokens per response").startswith("iteration 1 all samples 51")
     assert legend(screen, "Loss").startswith("step 27")
     assert screen.js("return document.querySelectorAll('.spot').length") >= 3
-    ActionChains(screen.driver).move_to_element(screen.one("h2")).perform()
+    ActionChains(screen.driver).move_to_element(screen.one("h1")).perform()
     assert legend(screen, "Mean reward").startswith("iteration 6 ")
 
 
@@ -197,7 +213,7 @@ def test_curves_follow_the_keyboard(screen: Screen, page: Callable[..., Path]) -
     from selenium.webdriver.common.keys import Keys
 
     screen.open(page("first"))
-    plot = screen.all(".plot")[1]
+    plot = screen.all("#curves .plot")[1]
     plot.send_keys(Keys.ARROW_LEFT)
     title = "distinct-2"
     assert legend(screen, title) == "iteration 5 all samples 0.560 selected 0.600 held-out 0.540"
@@ -226,7 +242,7 @@ def test_an_alarm_links_to_its_samples(screen: Screen, page: Callable[..., Path]
     alarm = screen.text(".alarm")
     assert alarm.startswith(f"phrase {PHRASE}\n")
     assert "In 42% of responses in iteration 5 (3.1% at the start); 13× as frequent; 1.4× over-selected" in alarm
-    assert "Fix: --discard_regex 'any confusion' discards 95% of these responses," in alarm
+    assert "If it is unwanted: --discard_regex 'any confusion' discards 95% of these responses," in alarm
     screen.click(".alarm button", "Find in samples")
     assert screen.one("#sample-search").get_property("value") == PHRASE
     marked = screen.texts("#samples .response mark")
@@ -234,9 +250,20 @@ def test_an_alarm_links_to_its_samples(screen: Screen, page: Callable[..., Path]
     assert screen.text("#samples [role=status]") == "6 responses to 3 prompts"
 
 
+def test_alarms_keep_their_order_and_a_checkers_has_no_rule(screen: Screen, tmp_path: Path) -> None:
+    run = write_align_run(tmp_path / "run", num_iterations=2)
+    minor, major = ({"kind": "ending", "feature": name, "by_checker": True} for name in ("name", "limit 1"))
+    write_json(run / "iterations/0001/drift.json", {"alarms": [minor]})
+    write_json(run / "iterations/0002/drift.json", {"alarms": [major, minor]})
+    screen.open(write_page([run]))
+    assert screen.texts(".alarm h4") == ["ending limit 1", "ending name"]
+    assert "it is what the model is learning" in screen.text(".alarm")
+
+
 def test_without_drift_files_there_is_no_section_of_alarms(screen: Screen, page: Callable[..., Path]) -> None:
     screen.open(page("short"))
-    assert screen.texts("nav a") == ["Summary", "Curves", "Before and after", "Samples", "Metrics by iteration"]
+    sections = ["Result", "Summary", "Curves", "Before and after", "Samples", "Settings", "Metrics by iteration"]
+    assert screen.texts("nav a") == sections
 
 
 # ---------------------------------------------------------------- before and after
@@ -396,9 +423,11 @@ def test_runs_side_by_side(screen: Screen, page: Callable[..., Path]) -> None:
 
 def test_a_run_without_responses(screen: Screen, page: Callable[..., Path]) -> None:
     screen.open(page("sft"))
-    assert screen.texts("nav a") == ["Summary", "Curves"]
+    assert screen.texts("nav a") == ["Result", "Summary", "Curves", "Settings"]
     assert "Held-out loss\n2.500 → 1.500\nstep 0 to 300" in screen.texts(".tile")
-    assert screen.texts("figcaption") == ["Loss", "Learning rate"]
+    assert screen.text(".sentence") == "The held-out loss went from 2.500 to 1.500 in 300 steps."
+    assert screen.texts("#result figcaption") == ["Loss"]
+    assert screen.texts("#curves figcaption") == ["Loss", "Learning rate"]
     assert screen.complaints() == []
 
 
@@ -437,10 +466,12 @@ def test_all_controls_are_reachable_by_keyboard(screen: Screen, page: Callable[.
         reached.append(screen.js("const one = document.activeElement; return one.className || one.id || one.tagName"))
         if reached[-1] == "row-toggle":
             break
-    assert {"plot", "sort", "row-toggle", "link"} <= set(reached)
+    assert {"plot", "sort", "row-toggle"} <= set(reached)
     ActionChains(screen.driver).send_keys(Keys.ENTER).perform()
     assert len(screen.all("#before-after .detail")) == 1
     assert screen.js("return document.activeElement.className") == "row-toggle"
+    ActionChains(screen.driver).send_keys(Keys.TAB * 8).perform()  # past the other prompts
+    assert screen.js("return document.activeElement.textContent") == "Find in samples"
 
 
 # ---------------------------------------------------------------- raft watch

@@ -50,9 +50,11 @@ function num(value) {
   return text.replace("-", "−");
 }
 
-// A result of the summary: accuracies in percent.
+// A result of the summary: accuracies in percent, rounded as Python rounds them in the run's sentence.
+const TENTHS = new Intl.NumberFormat("en-US", { minimumFractionDigits: 1, maximumFractionDigits: 1, roundingMode: "halfEven" });
+
 function outcome(result, value) {
-  return result.key.endsWith("/accuracy") && Number.isFinite(value) ? `${(100 * value).toFixed(1)}%` : num(value);
+  return result.key.endsWith("/accuracy") && Number.isFinite(value) ? `${TENTHS.format(100 * value)}%` : num(value);
 }
 
 function signed(value) {
@@ -72,7 +74,7 @@ function times(value) {
 }
 
 function interval(pair) {
-  return pair && pair[0] !== null && pair[1] !== null ? `${signed(pair[0])} to ${signed(pair[1])}` : "";
+  return pair && pair[0] !== null && pair[1] !== null && pair[0] !== pair[1] ? `${signed(pair[0])} to ${signed(pair[1])}` : "";
 }
 
 function isNumber(value) {

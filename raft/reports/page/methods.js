@@ -24,7 +24,7 @@ function methodsSection({ methods, same_rewards: sameRewards, min_pairs: minPair
     measured.map(([name]) => el("td", { class: "number" }, num(method.measures[name])))));
   const few = methods.some((method) => method.finals.some((final) => !final.ci95));
   return section("algorithms", "Algorithms", incomparable(sameRewards), table("Final held-out scores by algorithm", head, rows),
-    few ? el("p", { class: "soft" }, `An interval needs at least ${minPairs} prompts.`) : null,
+    few ? el("p", { class: "soft" }, `An interval needs at least ${minPairs} prompts, whose scores are not all equal.`) : null,
     measured.length ? table("Responses and cost by algorithm",
       [th("Algorithm"), ...measured.map(([, title]) => th(title, { class: "number" }))], measures) : null,
     el("div", { class: "grid" }, methodCharts(methods)));

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from statistics import mean
 from typing import Any
 
-from raft.functional.statistics import mean_interval
+from raft.functional.statistics import score_interval
 from raft.reports.metrics_log import learning_curve
 from raft.reports.page.records import Records
 from raft.reports.page.texts import number
@@ -115,6 +115,6 @@ def finals(runs: Sequence[Records]) -> list[dict[str, Any]]:
         if complete:
             prompts = [mean(values) for values in complete]
             seeds = [mean(values) for values in zip(*complete, strict=True)]
-            rows.append({"score": name, "mean": mean(prompts), "ci95": mean_interval(prompts), "low": min(seeds),
+            rows.append({"score": name, "mean": mean(prompts), "ci95": score_interval(prompts), "low": min(seeds),
                          "high": max(seeds), "num_prompts": len(prompts)})  # fmt: skip
     return rows

@@ -85,8 +85,8 @@ function lineOf(run, axis, key, look) {
 
 function show(data) {
   const find = (text) => Browser.current?.find(text);
-  const sections = [methodsSection(data), summarySection(data), alarmSection(data, data.runs.some((run) => run.samples.length) ? find : null), curvesSection(data),
-    beforeAfterSection(data), samplesSection(data), numbersSection(data)].filter(Boolean);
+  const sections = [resultSection(data), methodsSection(data), summarySection(data), curvesSection(data), beforeAfterSection(data),
+    alarmSection(data, data.runs.some((run) => run.samples.length) ? find : null), samplesSection(data), settingsSection(data), numbersSection(data)].filter(Boolean);
   const few = data.runs.length <= 4;  // else the template's title, their number
   if (few) document.getElementById("title").replaceChildren(...data.runs.flatMap((run, i) => [i ? " · " : "", ...visible(run.name)]));
   document.getElementById("subtitle").textContent = subtitle(data);

@@ -22,6 +22,7 @@ from typing import Any
 from raft import __version__
 from raft.functional.statistics import MIN_PAIRS
 from raft.reports.page.charts import charts
+from raft.reports.page.headline import headline
 from raft.reports.page.methods import methods
 from raft.reports.page.records import (
     Records,
@@ -36,7 +37,7 @@ from raft.reports.page.texts import Choice, Group, Prompts, choose, columns, num
 from raft.rollout.samples import read_samples
 from raft.runs.files import json_safe, write_text
 
-PARTS = ("format.js", "charts.js", "tables.js", "samples.js", "methods.js", "page.js")  # concatenated in this order
+PARTS = ("format.js", "charts.js", "tables.js", "samples.js", "methods.js", "headline.js", "page.js")  # in this order
 
 MEGABYTE = 1_000_000
 CHARACTERS_PER_BYTE = 3.5  # upper bound of the compression of model responses, after base64
@@ -136,6 +137,7 @@ def describe(run: Records) -> dict[str, Any]:
         "exported": sorted(int(path.name) for path in run.path.glob("exports/*") if path.name.isdecimal()),
         "command": run.command,
         "finished": bool(run.summary),
+        "headline": headline(run),
         "no_change": str(run.summary.get("no_change") or ""),
         "best_iteration": run.summary.get("best_iteration"),
         "facts": facts(run),

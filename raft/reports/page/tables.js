@@ -14,12 +14,16 @@ function th(text, attributes = {}) {
 // ---------------------------------------------------------------- summary
 
 function summarySection(data) {
-  const parts = data.runs.length === 1 ? [tiles(data.runs[0], data.min_pairs), factList(data.runs[0])]
-    : [runTable(data), comparisonTable(data)];
-  parts.push(...data.runs.map((run) => changesTable(run, data.runs.length > 1)));
-  const unchanged = data.runs.filter((run) => run.no_change).map((run) =>
-    el("p", { class: "alarming" }, visible(data.runs.length > 1 ? `${run.name}: ${run.no_change}` : run.no_change)));
-  return section("summary", "Summary", ...unchanged, ...parts, el("div", { class: "files" }, data.runs.map((run) => fileDetails(run, data.runs.length > 1))));
+  const several = data.runs.length > 1;
+  const unchanged = data.runs.filter((run) => several && run.no_change).map((run) => el("p", { class: "alarming" }, visible(`${run.name}: ${run.no_change}`)));
+  return section("summary", "Summary", unchanged, several ? [comparisonTable(data), runTable(data)] : tiles(data.runs[0], data.min_pairs),
+    data.runs.map((run) => changesTable(run, several)));
+}
+
+// Several runs have their settings in the summary, side by side.
+function settingsSection({ runs }) {
+  return section("settings", "Settings", runs.length === 1 ? factList(runs[0]) : null,
+    el("div", { class: "files" }, runs.map((run) => fileDetails(run, runs.length > 1))));
 }
 
 function tiles(run, minPairs) {
@@ -38,6 +42,7 @@ function tiles(run, minPairs) {
 // The interval of a change, or the reason why there is none.
 function intervalNote(result, minPairs) {
   if (interval(result.ci95)) return `95% interval ${interval(result.ci95)}`;
+  if (result.num_prompts >= minPairs) return `the same for all ${count(result.num_prompts, "prompt")}`;
   return `no 95% interval${isNumber(result.num_prompts) ? `: ${count(result.num_prompts, "prompt")}, at least ${minPairs} needed` : ""}`;
 }
 
@@ -135,21 +140,23 @@ function alarmSection(data, search) {
   return section("alarms", "Drift alarms", ...parts);
 }
 
-// The last alarm of each feature, latest first.
+// The last alarm of each feature: the latest iteration first, and within an iteration the most important.
 function latestAlarms(alarms) {
   const latest = new Map();
   for (const alarm of alarms) latest.set(`${alarm.kind} ${alarm.feature}`, alarm);
-  return [...latest.values()].sort((a, b) => b.iteration - a.iteration);
+  const last = new Set(latest.values());
+  return alarms.filter((alarm) => last.has(alarm)).sort((a, b) => b.iteration - a.iteration);
 }
 
 function alarmCard(alarm, search) {
   const { kind, feature, also, rule, examples } = alarm;
-  return el("article", { class: "alarm" },
+  return el("article", { class: alarm.by_checker ? "alarm learned" : "alarm" },
     el("h4", {}, el("span", { class: "kind" }, visible(String(kind ?? ""))), " ", el("code", {}, visible(String(feature ?? "")))),
     el("p", {}, sentence(alarm)),
     Array.isArray(also) && also.length ? el("p", { class: "note" }, "In the same responses: ",
       also.slice(0, 8).map((one) => [el("code", {}, visible(String(Array.isArray(one) ? one[one.length - 1] : one))), " "])) : null,
-    rule?.command ? el("p", {}, "Fix: ", el("code", { class: "command" }, visible(String(rule.command))), ruleEffect(rule)) : null,
+    alarm.by_checker ? el("p", {}, "The checker favours this, so it is what the model is learning.") : null,
+    rule?.command ? el("p", {}, "If it is unwanted: ", el("code", { class: "command" }, visible(String(rule.command))), ruleEffect(rule)) : null,
     (Array.isArray(examples) ? examples : []).filter((one) => one?.excerpt)
       .map((one) => el("blockquote", { dir: "auto" }, visible(String(one.excerpt).slice(0, 400)))),
     search && TEXTUAL.has(kind) ? button("Find in samples", () => search(String(feature)), { class: "link" }) : null);
@@ -207,7 +214,7 @@ function numbersTable({ iterations: { places, values } }) {
   const rows = [...groups].flatMap(([group, keys]) => [
     el("tr", { class: "group" }, el("th", { scope: "rowgroup" }, visible(group)), el("td", { colspan: places.length })),
     ...keys.map((key) => el("tr", {}, el("th", { scope: "row" }, visible(key.slice(group.length + 1))),
-      values[key].map((value) => el("td", { class: "number" }, Array.isArray(value) ? value.map(num).join(" to ") : value === null ? "" : num(value))))),
+      values[key].map((value) => el("td", { class: "number" }, Array.isArray(value) ? (value[0] === value[1] ? DASH : value.map(num).join(" to ")) : value === null ? "" : num(value))))),
   ]);
   return table("Metrics by iteration", [th("iteration"), places.map((place) => th(String(place), { class: "number" }))], rows, { class: "numbers" });
 }

@@ -171,11 +171,11 @@ def text_of(row: Sample | Row) -> str:
     return sample.shown if sample.source == POLICY else f"[from {sample.source}] {sample.shown}"
 
 
-def clipped(text: str) -> tuple[str, int]:
-    """Omit the middle of a text beyond ``MAX_CHARACTERS``; returns the text and the number of omitted characters."""
-    if len(text) <= MAX_CHARACTERS:
+def clipped(text: str, limit: int = MAX_CHARACTERS) -> tuple[str, int]:
+    """Omit the middle of a text beyond ``limit`` characters; returns the text and the number of omitted ones."""
+    if len(text) <= limit:
         return text, 0
-    half = MAX_CHARACTERS // 2
+    half = limit // 2
     return text[:half] + "\n\N{HORIZONTAL ELLIPSIS}\n" + text[-half:], len(text) - 2 * half
 
 

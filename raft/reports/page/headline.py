@@ -1,0 +1,128 @@
+"""The first screen of the HTML report: a run's result in a sentence, and one response before and after training."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from raft.functional.statistics import describe_interval, plausible_range, wilson_interval
+from raft.onpolicy.metrics import reward_is_verdict
+from raft.reports.changes import Change, Pair, change_in, change_in_accuracy, describe_difference, paired
+from raft.reports.page.records import Records
+from raft.reports.page.texts import clipped, number
+from raft.rollout.samples import Sample, read_samples
+
+MAX_CHARACTERS = 320  # of each text of the example
+# The metrics that can state a run's result, most telling first.
+_SUBJECTS = {
+    "held_out/accuracy": "held-out accuracy",
+    "held_out/reward_mean": "held-out reward",
+    "eval/accuracy": "accuracy on held-out pairs",
+    "eval/loss": "held-out loss",
+    "train/loss": "training loss",
+}
+_OF_SAMPLES = {"held_out/accuracy": "samples/accuracy", "held_out/reward_mean": "reward/all_mean"}
+
+
+def headline(run: Records) -> dict[str, Any]:
+    """Return the ``sentence``, its ``details``, the ``key`` of the metric that it is about, and an ``example``."""
+    files = run.held_out_files()
+    pairs = paired(read_samples(files[min(files)]), read_samples(files[max(files)])) if len(files) > 1 else []
+    accuracy, reward = change_in_accuracy(pairs), change_in("reward", pairs)
+    if not reward["num_prompts"]:
+        return _of_metrics(run) | {"example": None}
+    key, change = ("held_out/accuracy", accuracy) if accuracy["num_prompts"] else ("held_out/reward_mean", reward)
+    difference = describe_difference(change, in_points=change is accuracy)
+    details = [f"Change on {_count(change['num_prompts'], 'prompt')}: {difference}."]
+    is_verdict = reward_is_verdict([sample for pair in pairs for sample in pair])
+    others = {"The reward": reward} if change is accuracy and not is_verdict else {}
+    others |= {f"The judge {name}": change_in(name, pairs) for name in pairs[0][0].judges}
+    details += [f"{name} {_course(other, '.3f')}." for name, other in others.items() if other["num_prompts"]]
+    text = f"{_SUBJECTS[key]} {_course(change, _form(key))} in {_count(max(files) - min(files), 'iteration')}"
+    example = _example(pairs, has_fallen=reward["difference"] < 0, is_verdict=is_verdict)
+    return {"sentence": _sentence(run, text), "details": " ".join(details), "key": key, "example": example}
+
+
+def _course(change: Change, form: str) -> str:
+    """Say how a score went: it only ``rose`` or ``fell`` if its 95% interval excludes zero."""
+    before, after = (format(change[when], form) for when in ("initial", "final"))
+    bounds = plausible_range(change["ci95"], change["difference"], change["num_prompts"])
+    if before == after:
+        return f"stayed at {before}"
+    if bounds and bounds[0] <= 0 <= bounds[1]:
+        return f"did not change measurably ({before} to {after})"
+    return f"{'went' if bounds is None else 'rose' if bounds[0] > 0 else 'fell'} from {before} to {after}"
+
+
+def _of_metrics(run: Records) -> dict[str, Any]:
+    """State the result of a run without two sets of held-out responses."""
+    key = next((key for key in _SUBJECTS if _points(run, key)), None)
+    if key is None:
+        return {"sentence": "The run has no measurements yet.", "details": "", "key": None}
+    points, unit = _points(run, key), "iteration" if key.startswith("held_out/") else "step"
+    last, value = points[-1]
+    if len(points) == 1:
+        when = f"at {unit} {last}" if last else "before training"
+        sentence, details = f"The {_SUBJECTS[key]} was {value:{_form(key)}} {when}.", "There is no later evaluation."
+        if key in _OF_SAMPLES and len(_points(run, _OF_SAMPLES[key])) > 1:
+            details += f" On the training samples, it {_went(run, _OF_SAMPLES[key])}."
+    else:
+        sentence, details = _sentence(run, f"{_SUBJECTS[key]} {_went(run, key)} in {_count(last, unit)}"), ""
+    if key == "train/loss":
+        details = "Nothing was held out, so this does not show how well the model generalises."
+    num_pairs = int(number(run.summary.get("num_held_out_pairs")) or 0)
+    if key == "eval/accuracy" and num_pairs > 0 and 0 <= value <= 1:
+        interval = wilson_interval(value * num_pairs, num_pairs)
+        level = "above chance" if interval[0] > 0.5 else "not measurably above chance"
+        details = (
+            f"That is {level}: {describe_interval(interval, num_pairs, form='.1%')} on {_count(num_pairs, 'pair')}."
+        )
+    return {"sentence": sentence, "details": details, "key": key}
+
+
+def _points(run: Records, key: str) -> list[tuple[int, float]]:
+    places, values = run.metrics.series("steps" if key.startswith(("eval/", "train/")) else "iterations", key)
+    return [(place, value) for place, value in zip(places, values, strict=True) if math.isfinite(value)]
+
+
+def _went(run: Records, key: str) -> str:
+    values = [value for _, value in _points(run, key)]
+    return f"went from {values[0]:{_form(key)}} to {values[-1]:{_form(key)}}"
+
+
+def _example(pairs: Sequence[Pair], *, has_fallen: bool, is_verdict: bool) -> dict[str, Any]:
+    """Choose the median of the prompts whose reward went the way of the mean, and say how many did."""
+    scored = [
+        (new.reward - old.reward, old, new) for old, new in pairs if old.reward is not None and new.reward is not None
+    ]
+    scored.sort(key=lambda entry: entry[0])
+    risen, fallen = [entry for entry in scored if entry[0] > 0], [entry for entry in scored if entry[0] < 0]
+    typical = (fallen if has_fallen else risen) or scored
+    _, before, after = typical[len(typical) // 2]
+    note = f"Of {_count(len(scored), 'response')}, {len(risen)} "
+    if is_verdict:
+        note += f"became correct and {len(fallen)} wrong."
+    else:
+        note += f"got a higher reward and {len(fallen)} a lower one."
+        note += f" This is the median of the {'lower' if has_fallen else 'higher'} ones." * (typical is not scored)
+
+    def shown(sample: Sample) -> dict[str, str]:
+        grade = ("correct" if sample.correct else "wrong") if is_verdict else f"reward {sample.reward:.3f}"
+        asked = sample.prompt.messages[-1]["content"] if sample.prompt.messages else ""
+        texts = {"prompt": asked, "response": sample.shown}
+        return {"grade": grade} | {name: clipped(text, MAX_CHARACTERS)[0] for name, text in texts.items()}
+
+    return {"note": note, "before": shown(before), "after": shown(after)}
+
+
+def _sentence(run: Records, text: str) -> str:
+    return f"The {text}." if run.summary else f"So far, the {text}."
+
+
+def _form(key: str) -> str:
+    return ".1%" if key.endswith("accuracy") else ".3f"
+
+
+def _count(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'s' * (count != 1)}"
