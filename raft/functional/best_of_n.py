@@ -59,6 +59,13 @@ def mean_estimate(per_prompt: ArrayLike) -> Estimate:
     return Estimate(mean, mean - margin, mean + margin)
 
 
+def difference_estimate(per_prompt: ArrayLike) -> Estimate:
+    """Like :func:`mean_estimate`, but if enough prompts all have the same difference, that is both bounds."""
+    estimate = mean_estimate(per_prompt)
+    is_constant = math.isnan(estimate.low) and len(_known(per_prompt)) >= MIN_PAIRS
+    return Estimate(estimate.mean, estimate.mean, estimate.mean) if is_constant else estimate
+
+
 def share_estimate(per_prompt: ArrayLike, most_per_prompt: float = 1) -> Estimate:
     """Estimate the mean of one fraction per prompt, (P,), with an interval inside [0, 1] that is never empty.
 
@@ -67,7 +74,7 @@ def share_estimate(per_prompt: ArrayLike, most_per_prompt: float = 1) -> Estimat
     Args:
         most_per_prompt: the most independent trials that a prompt's fraction can stand for.
     """
-    values = _known(per_prompt).clip(0, 1)
+    values = _known(per_prompt).clip(0, 1).round(12)
     if len(values) < MIN_PAIRS:
         return mean_estimate(values)
     mean, variance = float(values.mean()), float(values.var(ddof=1))

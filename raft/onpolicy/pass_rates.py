@@ -12,6 +12,7 @@ from raft.rollout.prompts import Prompt
 from raft.runs.provenance import digest
 
 FLAG = "--skip_solved"
+FEWEST_SAMPLES = 4  # from which a prompt counts as always solved
 
 
 def key_of(prompt: Prompt) -> str:
@@ -41,7 +42,10 @@ def without_solved(prompts: Sequence[Prompt], path: str) -> list[Prompt]:
         ):
             expected = "a text and a number in [0, 1], as in the pass_rates.jsonl of raft probe"
             raise UserError(f"{FLAG}: {where}: found key {key!r:.40} and pass_rate {rate!r:.40}, expected {expected}.")
-        rates[key] = min(rate, rates.get(key, 1.0))
+        is_unsure = isinstance(count := row.get("num_samples"), int) and count < FEWEST_SAMPLES
+        rates[key] = min(0 if is_unsure else rate, rates.get(key, 1.0))
+    if not rates:
+        raise UserError(f"{FLAG}: {path} is empty, expected the pass_rates.jsonl of raft probe.")
     keys = [*map(key_of, prompts)]
     if rates.keys().isdisjoint(keys):
         raise UserError(

@@ -8,7 +8,7 @@ from pathlib import Path
 from raft.analysis.probe.findings import Findings, Point
 from raft.functional.best_of_n import Estimate
 from raft.reports import canvas
-from raft.reports.probe_text import solved_label, title_of
+from raft.reports.probe_text import judge_label, solved_label, title_of
 
 COLOURS = {"main": canvas.BLUE, "other_temperature": canvas.ORANGE, "unaided": canvas.ALL}
 HEIGHT = 2.6
@@ -22,7 +22,9 @@ def draw(found: Findings, path: Path) -> None:
     panels: dict[str, Callable[[Point], Estimate | None]] = {}
     panels |= {} if found.is_binary else {"Reward of the selected response": lambda point: point.reward}
     panels |= {solved: lambda point: point.solved} if found.solving else {}
-    panels |= {f"Held-out judge: {name}".replace("$", r"\$"): _judge(name) for name in found.judges}
+    panels |= {
+        f"Selected responses: {judge_label(name, found)}".replace("$", r"\$"): _judge(name) for name in found.judges
+    }
     figure, all_axes = canvas.new_figure([HEIGHT] * len(panels))
     for axes, (title, read) in zip(all_axes, panels.items(), strict=True):
         for name, setting in found.settings.items():

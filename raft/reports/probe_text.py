@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +17,9 @@ from raft.functional.best_of_n import Estimate
 from raft.functional.statistics import MIN_PAIRS
 from raft.onpolicy.config import AlignConfig
 from raft.rewards.rules import BELOW, WRONG
-from raft.rollout.kinds import names_model
 
 WIDTH, EXCERPT, NUM_EXAMPLES = 110, 300, 3
-FOLLOWS_LENGTH = 0.4  # a correlation that deserves a warning
+EXPECTED = ("answer", "solution", "ground_truth")  # columns
 
 
 def describe(
@@ -33,13 +32,14 @@ def describe(
     directory: Path,
 ) -> str:
     """Return the whole output."""
-    remarks = [*_on_judges(found), *_on_length(found, config), *_on_the_run(found, config)]
-    last = [*_wrapped(f"Verdict: {verdict.sentence} {verdict.remedy}")]
-    if verdict.step == "align" and not names_model(config.model.model_name_or_path):
-        last += ["Only a local model can be trained. Put yours in place of YOUR_MODEL, and this one is its teacher."]
-    last += [
-        f"  --{flag} {advice.flags[flag]}: {reason}".replace(" True:", ":") for flag, reason in advice.reasons.items()
-    ]
+    remarks = [*_on_judges(found), *_on_length(found), *_on_the_run(found, config, will_train=verdict.step == "align")]
+    last = _wrapped(f"Verdict: {verdict.sentence} {verdict.remedy}")
+    last += [line for caution in verdict.cautions for line in _wrapped(f"Note: {caution}")]
+    last += ["Changed in the next command:"] * bool(advice.reasons)
+    last += [f"  --{flag}: {reason}" for flag, reason in advice.reasons.items()]
+    if "model_name_or_path" in advice.flags:
+        teacher = " The probed one is its teacher; if they are the same, drop --candidates."
+        last += _wrapped("Replace YOUR_MODEL by the model to train." + teacher * ("candidates" in advice.flags))
     if verdict.step:
         flags = ", ".join(f"{flag}={value!r}" for flag, value in advice.flags.items())
         last += ["Next:", "  " + without_passwords(command or f"raft.{verdict.step}(..., {flags})")]
@@ -47,6 +47,7 @@ def describe(
         [*_examples(examples(trials.main))],
         [*_curve(found)],
         [*_settings(found)],
+        [*_sources(found)],
         [line for remark in remarks for line in _wrapped(remark)],
         [f"All responses and figures, and the picture probe.png: {directory}"],
         last,
@@ -67,12 +68,24 @@ def examples(trial: Trial) -> list[dict[str, Any]]:
     return [
         {
             "prompt": trial.samples[best].prompt.messages[-1]["content"],
-            "answer": trial.samples[best].prompt.extra.get("answer"),
+            "answer": _expected(trial.samples[best].prompt.extra),
             "best": response(best),
             "worst": response(worst),
         }
         for best, worst in pairs[:NUM_EXAMPLES]
     ]
+
+
+def _expected(columns: Mapping[str, Any]) -> Any:
+    """Find the right answer in a prompt's columns, also in verl's ``reward_model``."""
+    nested = columns.get("reward_model")
+    known = {**(nested if isinstance(nested, Mapping) else {}), **columns}
+    return next((known[name] for name in EXPECTED if known.get(name) is not None), None)
+
+
+def judge_label(name: str, found: Findings) -> str:
+    """Name a judge; that of a rule counts faults."""
+    return f"fails {name}" if name in found.judges and found.judges[name].is_rate else f"judge {name}"
 
 
 def title_of(name: str, found: Findings) -> str:
@@ -111,7 +124,7 @@ def _curve(found: Findings) -> Iterator[str]:
     def cells(point: Point) -> dict[str, str]:
         row = {} if found.is_binary else {"reward": _estimate(point.reward, ".3f")}
         row |= {solved_label(found): _estimate(point.solved, ".0%")} if point.solved else {}
-        return row | {f"judge {name}": _estimate(score, ".3f") for name, score in point.judges.items()}
+        return row | {judge_label(name, found): _estimate(score, ".3f") for name, score in point.judges.items()}
 
     intervals = "95% intervals" if main.num_prompts >= MIN_PAIRS else f"intervals need {MIN_PAIRS} prompts"
     yield f"The response that is selected among k ({main.num_prompts} prompts x {main.num_per_prompt}; {intervals}):"
@@ -129,7 +142,10 @@ def _settings(found: Findings) -> Iterator[str]:
             "responses per prompt": str(setting.num_per_prompt),
             f"one response, {what}": _estimate(found.headline(setting.curve[0]), form),
             **({f"best of {k}, {what}": _estimate(found.headline(setting.at(k)), form)} if k > 1 else {}),
-            **{f"one response, judge {name}": _number(x.mean, ".3f") for name, x in setting.curve[0].judges.items()},
+            **{
+                f"one response, {judge_label(name, found)}": _number(x.mean, ".3f")
+                for name, x in setting.curve[0].judges.items()
+            },
             **{name: _number(share, ".0%") for name, share in shares.items()},
         }
 
@@ -145,34 +161,36 @@ def _on_judges(found: Findings) -> Iterator[str]:
             yield f"The judge {name} {change} above k = {judged.exploited_above}: selection exploits the reward there."
 
 
-def _on_length(found: Findings, config: AlignConfig) -> Iterator[str]:
-    lengths, cut_off = found.lengths, found.main.cut_off
+def _sources(found: Findings) -> Iterator[str]:
+    rows = [[name, _number(one.mean, ".3f"), _number(one.ties, ".0%")] for name, one in found.sources.items()]
+    yield from _table([["reward source", "mean score", "prompts whose responses tie"], *rows]) if rows[1:] else ()
+
+
+def _on_length(found: Findings) -> Iterator[str]:
+    lengths = found.lengths
+    basis = f"Judging by {lengths.num_tried} longer attempts"
     if lengths.tried and lengths.sufficient:
-        yield f"About {lengths.sufficient} tokens would suffice for {1 - FEW_CUT_OFF:.0%} of the responses."
+        yield f"{basis}, a limit of {lengths.sufficient} tokens suffices for nearly all responses."
     elif lengths.tried:
-        turns = " An episode also counts as cut off after --max_turns." * config.acting.acts
-        left = cut_off * (1 - lengths.num_ended / lengths.num_tried)
-        yield f"With {lengths.tried} tokens, about {left:.0%} of the responses would still be cut off.{turns}"
-    elif cut_off > FEW_CUT_OFF:
-        yield "Longer responses were not tried: the model's context, --output_min_length or the data fix their length."
-    if not math.isnan(correlation := lengths.correlation):
-        kind = "longer" if correlation > 0 else "shorter"
-        warning = f": training will make the responses {kind}" * (abs(correlation) >= FOLLOWS_LENGTH)
-        yield f"Among the responses to a prompt, reward and length have a correlation of {correlation:+.2f}{warning}."
+        yield f"{basis}, {lengths.still_cut_off:.0%} of the responses would still be cut off at {lengths.tried} tokens."
+    elif found.main.cut_off > FEW_CUT_OFF:
+        yield "Longer responses were not tried: the model's context, your flags or the data fix their length."
+    if not math.isnan(lengths.correlation):
+        yield f"Among the responses to a prompt, reward and length have a correlation of {lengths.correlation:+.2f}."
 
 
-def _on_the_run(found: Findings, config: AlignConfig) -> Iterator[str]:
+def _on_the_run(found: Findings, config: AlignConfig, *, will_train: bool) -> Iterator[str]:
     if found.calling is not None:
         yield f"{found.calling:.0%} of the episodes call a tool."
     if others := {why: share for why, share in found.discarded.items() if not why.startswith((WRONG, BELOW))}:
         yield "Discarded: " + ", ".join(f"{share:.0%} {why}" for why, share in [*others.items()][:4]) + "."
     num_samples = config.raft.raft_batch_size * config.raft.k
     seconds = " and ".join(f"{value:.1f} s of {phase}" for phase, value in found.seconds.items())
-    yield f"With the probed settings, an iteration of {num_samples} responses takes {seconds}, plus training."
-    if (reward := found.selected_reward) and found.num_selected:
+    yield f"As probed, an iteration of {num_samples} responses takes {seconds}, plus training."
+    if will_train and (reward := found.selected_reward) and found.num_selected:
         is_certain = found.is_binary and math.isnan(reward.low)
         mean = "" if is_certain else f", with a mean reward of {_estimate(reward, '.3f')}"
-        yield f"The first iteration will select about {found.num_selected:.0f} of them{mean}."
+        yield f"The first iteration will select about {found.num_selected:.0f} responses{mean}."
 
 
 def _number(value: float, form: str, unknown: str = "-") -> str:

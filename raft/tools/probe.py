@@ -39,7 +39,6 @@ from raft.tools.probe_trials import run_trials
 RESULT, PICTURE, SAMPLES, RATES, SETTINGS = FILES = (
     *("probe.json", "probe.png", "samples.jsonl", "pass_rates.jsonl", "align.yaml"),
 )
-WORTH_SKIPPING = 0.25  # the fraction of all training prompts that are known to be always solved
 
 
 def main(config: ProbeConfig) -> dict[str, Any]:
@@ -50,23 +49,21 @@ def main(config: ProbeConfig) -> dict[str, Any]:
     with redirect_stdout(sys.stderr) if config.probe.json else nullcontext():
         trials, prompts = run_trials(config)
     found = find(trials, config)
-    advice, rates = advise(found, config), _pass_rates(found, trials, prompts)
-    verdict = conclude(found, trials, config, advice.flags["num_samples_per_prompt"])
-    num_solved = sum(row["pass_rate"] == 1 for row in rates) * (found.is_binary and not config.raft.skip_solved)
-    if WORTH_SKIPPING * trials.num_prompts <= num_solved < trials.num_prompts:
-        advice.change("skip_solved", str(directory / RATES), f"{num_solved} prompts are always solved")
+    advice = advise(found, trials, config, str(directory / RATES))
+    verdict = conclude(found, trials, config, advice)
     if verdict.step != "align":
-        advice = for_next_probe(verdict, found, config) if verdict.step else Advice({})
+        advice = for_next_probe(verdict.kind, found, trials, config) if verdict.step else Advice({})
+    elif not names_model(teacher := config.model.model_name_or_path):  # it cannot be trained, but it can teach
+        advice.flags["model_name_or_path"] = "YOUR_MODEL"
+        advice.flags |= {"candidates": [*config.pool.candidates, teacher]} if config.needs.pool else {}
     command = _command(verdict.step, directory, _settings(config), advice)
-    result: dict[str, Any] = json_safe(
-        {"verdict": asdict(verdict), "command": command, **asdict(advice), **asdict(found)}
-        | {"examples": probe_text.examples(trials.main), "directory": str(directory)}
-    )
+    conclusion = {"verdict": asdict(verdict), "command": command, **asdict(advice), "directory": str(directory)}
+    result: dict[str, Any] = json_safe(conclusion | asdict(found) | {"examples": probe_text.examples(trials.main)})
     if distributed.is_main():
-        write_settings(directory / SETTINGS, config)
-        _write_rows(directory, trials, rates)
-        probe_picture.draw(found, directory / PICTURE)
         write_json(directory / RESULT, result)
+        write_settings(directory / SETTINGS, config)
+        _write_rows(directory, trials, _pass_rates(found, trials, prompts))
+        probe_picture.draw(found, directory / PICTURE)
         text = probe_text.describe(found, trials, config, verdict, advice, command, directory)
         print(json.dumps(result, indent=2) if config.probe.json else text)
     return result
@@ -79,7 +76,7 @@ def _directory(config: ProbeConfig) -> Path:
     directory = Path(distributed.broadcast(config.probe.probe_dir or beside or new_run_path("probe")))
     refuse_unwritable(directory, "--probe_dir")
     names = [path.name.removesuffix(".part") for path in entries(directory)] if directory.is_dir() else []
-    is_own = set(names) <= set(FILES) and (not names or SETTINGS in names)
+    is_own = set(names) <= set(FILES) and (not names or RESULT in names)
     require(is_own, f"--probe_dir: {directory} has other files, expected a new directory or that of an earlier probe.")
     is_input = config.raft.skip_solved and Path(config.raft.skip_solved).resolve().parent == directory.resolve()
     require(not is_input, f"--probe_dir: {directory} contains the file of --skip_solved. Choose another directory.")
@@ -101,6 +98,9 @@ def _settings(config: ProbeConfig) -> dict[str, Any]:
     defaults = {flag: value for group in to_dict(AlignConfig()).values() for flag, value in group.items()}
     values = {flag: value for group in to_dict(config).values() for flag, value in group.items() if flag in defaults}
     values |= {"top_reward_percentage": None, "num_samples_per_prompt": config.raft.k}  # so that a flag can change k
+    values |= {"overwrite_output_dir": False, "resume": "false"}  # the printed command must not replace a run
+    if config.run.output_dir and entries(Path(config.run.output_dir)):
+        values["output_dir"] = None
     if names_model(model := config.model.model_name_or_path):
         values["model_name_or_path"] = model_in(model)
     changed = {flag: value for flag, value in values.items() if value != defaults[flag] or flag == "dataset_path"}
@@ -113,10 +113,7 @@ def _command(step: str | None, directory: Path, settings: Mapping[str, Any], adv
     texts = [text for value in settings.values() for text in _texts(value)]
     if step is None or any(text in in_memory or text.rpartition("=")[2] in registered for text in texts):
         return None
-    flags, model = dict(advice.flags), settings.get("model_name_or_path")
-    if step == "align" and model and not names_model(model):  # it cannot be trained, but it can teach
-        flags = {"model_name_or_path": "YOUR_MODEL", "candidates": model} | flags
-    words = [word for flag, value in flags.items() for word in (f"--{flag}", *_texts(value))]
+    words = [word for flag, value in advice.flags.items() for word in (f"--{flag}", *_texts(value))]
     return shlex.join(["raft", step, "--config", str(directory / SETTINGS), *words])
 
 

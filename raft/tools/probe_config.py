@@ -26,7 +26,9 @@ class ProbeOptions:
         "comparisons cost at most one more.",
         metavar="N|all",
     )
-    probe_samples: int | None = argument(None, "Responses to each of them. Default: k or more, usually 8 or 16.")
+    probe_samples: int | None = argument(
+        None, "Responses to each of them. Default: k, or up to 16 if that is more and enough prompts remain."
+    )
     probe_temperature: float | None = argument(
         None,
         "Temperature to compare with --temperature; 0: greedy. Default: a higher one if the responses repeat each "
@@ -50,7 +52,8 @@ class ProbeOptions:
     def sizes(self, b: int, k: int, num_available: int) -> tuple[int, int]:
         """Return the number of prompts and of responses to each; by default no more than an iteration's b * k."""
         budget = b * k
-        n = self.probe_samples or max(k, min(8, budget // FEWEST_PROMPTS), min(max(16, 2 * k), budget // 32))
+        fewest = 8 if self.probe_prompts else min(8, budget // FEWEST_PROMPTS)
+        n = self.probe_samples or max(k, fewest, min(max(16, 2 * k), budget // 32))
         if self.probe_prompts is None:
             return min(max(1, budget // n, FEWEST_PROMPTS * bool(self.probe_samples)), MOST_PROMPTS, num_available), n
         return num_available if self.probe_prompts == "all" else min(int(self.probe_prompts), num_available), n

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from typing import cast
+from functools import partial
+from typing import Any, cast
 
 import numpy as np
 
+from raft.algorithms.registry import algorithm_of
 from raft.analysis.probe.findings import FEW_CUT_OFF
 from raft.analysis.probe.trials import Trial, Trials
 from raft.core import distributed
 from raft.core.argument import with_settings
+from raft.core.config import require
 from raft.core.progress import tqdm
 from raft.core.terminal import note
 from raft.data.loading import load_split
+from raft.data.other_columns import reading_columns
 from raft.environments.agent import Agent, with_schemas
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
@@ -26,10 +30,9 @@ from raft.onpolicy.algorithm_config import RoundsConfig
 from raft.onpolicy.correctness import undeclared
 from raft.onpolicy.data import check_columns, load_prompts
 from raft.onpolicy.pass_rates import without_solved
-from raft.onpolicy.refusals import check_discarding
+from raft.onpolicy.refusals import check_discarding, check_first_rewards, check_signal
 from raft.onpolicy.scoring import apply_discard_rules, apply_judges, assign_rewards
-from raft.onpolicy.setup import load_run_agent, load_scorers
-from raft.rewards.http_client import RemoteSettings
+from raft.onpolicy.setup import load_run_agent, load_scorers, run_reads
 from raft.rewards.reward_model import RewardModel
 from raft.rewards.rewards import Rewards, Scale
 from raft.rewards.rules import check_discard_rules
@@ -49,6 +52,7 @@ from raft.tools.probe_config import MOST_PROMPTS, ProbeConfig
 
 LONGER = 4  # times the maximum length, for responses that were cut off
 MOST_LONGER = 32
+OF_ANSWERS = ("math", "exact", "code", "sql")  # rules
 
 
 @dataclass
@@ -70,7 +74,7 @@ class Prober:
 
     def trial(self, what: str, prompts: Sequence[Prompt], n: int, temperature: float) -> Trial:
         """Sample n responses to each prompt."""
-        note(f"sampling {n} x {len(prompts)} responses {what}")
+        note(f"sampling {len(prompts)} prompts x {n} responses {what}")
         params = replace(self.config.sampling.for_training(), temperature=temperature)
         draw = Draw(self.config.run.seed, first_id=self.num_sampled)  # iteration 0, which no run samples
         return self._measure(lambda: self.sampler.sample(prompts, n, params, draw), params, draw)
@@ -96,6 +100,7 @@ class Prober:
         samples = [replace(one, source=POLICY, sample_id=i) for i, one in enumerate(sample(), draw.first_id)]
         sampled, config = time.perf_counter(), replace(self.config, rounds=RoundsConfig())
         self.num_sampled += len(samples)
+        require(bool(samples), f"{MODEL_FLAG}: {config.model.model_name_or_path} gave no response.")
         if is_first:
             check_calls(samples)
         candidates = [one.as_candidate() for one in samples]
@@ -113,19 +118,14 @@ class Prober:
 
 def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
     """Load everything and make the trials, on all ranks; return them with the prompts that were tried."""
-    agent, guide = (
-        load_run_agent(config),
-        Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples),
-    )
+    algorithm_of(config)  # it refuses flags as raft align does
+    check_signal(config)
+    agent = load_run_agent(config)
     check_discarding(config, agent)
-    remote = RemoteSettings(
-        SamplerOptions().remote.timeout, config.reward.reward_retries, 1, config.reward.reward_requests
-    )
-    options = SamplerOptions(
-        LoadingConfig.of(config.model), config.backend, remote, config.sampling.inference_batch_size_per_device
-    )
-    sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, options)
-    everything = with_all_columns(_load_prompts(config, sampler, agent))
+    guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
+    sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, _options(config))
+    with reading_columns(partial(run_reads, config, agent)):
+        everything = with_all_columns(_load_prompts(config, sampler, agent))
     rewards, judges = load_scorers(config, None)
     rewards = agent.connect(rewards, judges) if agent else rewards
     for scorers in (rewards, judges):
@@ -134,35 +134,49 @@ def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
     count, n = config.probe.sizes(config.raft.raft_batch_size, config.raft.k, len(everything))
     order = np.random.default_rng([config.run.seed, 0, 1]).permutation(len(everything))  # not that of a run
     plain = [everything[i] for i in order[:count].tolist()]
+    n = sampler.max_per_prompt(plain) if isinstance(sampler, Column) else n
     prompts = [guide.applied(prompt, sampler.template) for prompt in plain]
-    limit = config.sampling.prompt_max_length + max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
-    prober = Prober(config, acting(sampler, agent, limit), rewards, judges)
-    length, running = config.sampling.output_max_length * LONGER, nullcontext()
-    if isinstance(sampler, ModelSampler):  # loaded once for all trials
-        room, shortest = sampler.model.context, config.sampling.output_max_length
-        longest = max(len(prompt.context) for prompt in prompts)
-        longest = max(longest, min(limit, room - shortest)) if agent and agent.factories else longest
-        length = max(shortest, min(length, room - longest))
-        running = sampler.running(longest + length, count * n)  # type: ignore[assignment]
-    with running:
+    num_guiding = max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
+    limit, shortest = config.sampling.prompt_max_length + num_guiding, config.sampling.output_max_length
+    prober, room = Prober(config, acting(sampler, agent, limit), rewards, judges), Trials.room
+    with ExitStack() as stack:
+        if isinstance(sampler, ModelSampler):  # loaded once for all trials
+            context, longest = sampler.model.context, max(len(prompt.tokens) for prompt in everything) + num_guiding
+            longest = max(longest, min(limit, context - shortest)) if agent and agent.factories else longest
+            room = max(shortest, context - longest)
+            stack.enter_context(sampler.running(longest + min(LONGER * shortest, room), count * n))
         main = prober.trial("with the settings of the run", prompts, n, config.sampling.temperature)
+        check_first_rewards(config, main.samples)
+        length = min(LONGER * shortest, room)
         trials = Trials(main) if isinstance(sampler, Column) else _compared(prober, main, prompts, plain, length)
+    return replace(trials, num_prompts=len(everything), room=room, **_about(config, rewards)), plain
+
+
+def _options(config: ProbeConfig) -> SamplerOptions:
+    options, flags = SamplerOptions(LoadingConfig.of(config.model), config.backend), config.reward
+    remote = replace(options.remote, retries=flags.reward_retries, requests=flags.reward_requests)
+    return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
+
+
+def _about(config: ProbeConfig, rewards: Rewards) -> dict[str, Any]:
+    """Return the fields of the trials that describe rewards and judges."""
     models = [one.source for one in rewards.sources if isinstance(one.source, RewardModel)]
-    doubts = [doubt for model in models if (doubt := model.contract.chance_warning())]
-    return replace(
-        trials,
-        num_prompts=len(everything),
-        doubts=doubts if len(doubts) == len(rewards.sources) else [],
-        rates=[judge.name for judge in judges.sources if judge.weight < 0],
-        may_be_checker=len(rewards.sources) == len(undeclared(rewards)) == 1,
-    ), plain
+    at_chance = [doubt for model in models if (doubt := model.contract.chance_warning())]
+    rules = [spec for spec in config.held_out.judges() if spec.kind == "rule"]
+    return {
+        "at_chance": at_chance if len(at_chance) == len(rewards.sources) else [],
+        "correct_scores": rewards.checkers,
+        "rates": [spec.name for spec in rules],
+        "checking_judges": [spec.name for spec in rules if spec.target in OF_ANSWERS],
+        "may_be_checker": len(rewards.sources) == len(undeclared(rewards)) == 1,
+    }
 
 
 def _compared(prober: Prober, main: Trial, prompts: Sequence[Prompt], plain: Sequence[Prompt], length: int) -> Trials:
     """Add the other trials. Together they may write as many tokens as the main one."""
     config, budget, longer = prober.config, len(main.samples), None
     sampling, is_guided = config.sampling, bool(prompts[0].guided)
-    may_end = sampling.output_min_length < sampling.output_max_length < length
+    may_end = sampling.output_min_length < sampling.output_max_length < length and not sampling.output_max_length_from
     if len(main.cut_off) > FEW_CUT_OFF * len(main.samples) and may_end:
         count = min(max(1, budget // (4 * LONGER)), MOST_LONGER, len(main.cut_off))
         spread = [main.cut_off[i * len(main.cut_off) // count] for i in range(count)]

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import raft
+from raft.analysis.probe import advice
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.core.yaml_file import load_yaml
@@ -30,7 +31,8 @@ class Dice:
             rate = row.get("helped" if is_helped else "cold" if params.temperature < 0.8 else "rate", row["rate"])
             is_cut = row.get("needs", 0) > params.max_tokens
             for j in range(k):
-                word = "right" if j < rate * k and not is_cut else "wrong"
+                is_right = Random(str(draw.key(i * k + j))).random() < rate if "coin" in row else j < rate * k
+                word = "right" if is_right and not is_cut else "wrong"
                 noise = Random(f"{row['id']} {j}").gauss(0, 1) if "repeats" not in row else 0
                 samples.append(Sample(0, i, prompt, f"{word} {noise}", finish_reason="length" if is_cut else "eos"))
         return samples
@@ -41,6 +43,8 @@ def opposite(responses): return [-x for x in noise(responses)]
 def moderate(responses): return [-abs(x - 0.6) for x in noise(responses)]
 def constant(responses): return [0.5] * len(responses)
 def uniform(responses): return [Random(text).random() for text in responses]
+def right_or_none(responses): return [x or None for x in right(responses)]
+def tenth(responses): return [x / 10 for x in right(responses)]
 def short(responses): return [float(len(text) < 12) for text in responses]
 """
 DICE = {"model_name_or_path": "own.py:Dice", "dataset_path": "rows.jsonl", "eval_dataset_path": "rows.jsonl"}
@@ -53,6 +57,7 @@ DRAW, SAVE = probe_picture.draw, canvas.save
 def work(talkative_model, tmp_path, monkeypatch, no_reports):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(probe_picture, "draw", lambda found, path: None)
+    monkeypatch.setattr(advice, "names_model", lambda text: not text.startswith("llm:"))  # Dice stands for the policy
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)
     write_rows()
@@ -92,7 +97,7 @@ def test_figures_of_a_checker_by_hand(capsys):
 
 
 @pytest.mark.parametrize(
-    ("rows", "flags", "kind", "advice"),
+    ("rows", "flags", "kind", "text"),
     [
         ({"rates": [0]}, {}, "too_hard", "--sampling_examples"),
         ({"rates": [0] * 15 + [0.1], "count": 16}, {}, "too_hard", "luck"),
@@ -100,31 +105,46 @@ def test_figures_of_a_checker_by_hand(capsys):
         ({"rates": [0, 1]}, {}, "ties", "same reward"),
         ({"rates": [0], "cold": 0.5}, {}, "temperature", "raft probe --config probe/align.yaml --temperature 0.59"),
         ({"needs": 100}, {}, "cut_off", "raft probe --config probe/align.yaml --output_max_length 256"),
-        ({"needs": 1000}, {}, "cut_off", "did not end them"),
+        ({"needs": 1000}, {}, "cut_off", "--output_max_length 1024"),
         ({}, {"discard_regex": "right"}, "discarded", "regex right"),
         ({"repeats": True}, {"reward": "own.py:constant"}, "no_variety", "--temperature"),
         ({}, {"reward": "own.py:constant"}, "ties", "another reward"),
         ({}, {"reward": "own.py:noise", "judge": "own.py:opposite"}, "misleading_reward", "opposite"),
-        ({}, {"reward": "own.py:noise", "judge": "own.py:constant"}, "unclear", "no judge confirms"),
+        ({}, {"reward": "own.py:noise", "judge": "own.py:constant"}, "unclear", "No judge confirms"),
         ({}, {"reward": "own.py:noise", "judge": "same=own.py:noise"}, "helps", "RAFT should help"),
         ({}, {"reward": "own.py:noise"}, "helps", "add a --judge"),
         ({"rates": [0], "helped": 1}, {"sampling_system": "Hint"}, "prompt_suffices", "100%, and 0% without"),
         ({"rates": [0], "helped": 0.25}, {"sampling_system": "Hint"}, "helps", "25%, and 0% without"),
         ({"helped": 0, "rates": [0.5]}, {"sampling_system": "Hint"}, "harmful_help", "--sampling_system none"),
-        ({"rates": [0.25], "choices": [*"wxyz"]}, {}, "unclear", "random choice 25%"),
+        ({"rates": [0.25], "choices": [*"wxyz"]}, {}, "unclear", "random choice, 25%"),
         ({}, {"reward": "own.py:right"}, "helps", "--discard_below 1.0"),
         ({}, {"probe_samples": 1}, "unclear", "One response"),
         ({"rates": [0.1], "cold": 0.9}, {"probe_temperature": 0}, "helps", "--temperature 0.85"),
         ({"rates": [0.1]}, {"raft_batch_size": 4, "num_samples_per_prompt": 8}, "helps", "--num_raft_iteration 20"),
+        ({"needs": 1000}, {"reward": "own.py:noise"}, "cut_off", "A base model never stops"),
+        ({"needs": 1000}, {"reward": "own.py:noise", "output_min_length": 64}, "helps", "were not tried"),
+        ({}, {"reward": ["own.py:noise", "own.py:constant"]}, "unclear", "constant gave every response 0.5"),
+        ({}, {"reward": "own.py:tenth"}, "unclear", "only ever 0 or 0.1"),
+        ({"rates": [0.1]}, {"reward": "own.py:right_or_none,correct=1"}, "helps", "88% of the responses got no score"),
+        ({"rates": [0.2]}, {"reward": "own.py:right", "discard_below": 0}, "helps", "a single response 25%"),
+        ({"rates": [0], "answer": 0, "repeats": 1}, {"judge": "rule:math"}, "strict_reward", "the judge math 100%"),
+        ({"rates": [0], "said": "right"}, {"candidates": "column:said"}, "unclear", "depends on --candidates"),
+        ({"rates": [0.02]}, {"num_samples_per_prompt": 64}, "unclear", "whether that is luck"),
+        ({"rates": [0, 1]}, {"collection_strategy": "top"}, "helps", "select about 16"),
+        ({"rates": [0.8]}, {"algorithm": "grpo"}, "helps", "--num_samples_per_prompt 8"),
+        ({"rates": [0.8]}, {}, "helps", "--num_samples_per_prompt 2"),
+        ({"rates": [0, 0, 0.5]}, {"num_samples_per_prompt": 2}, "helps", "--num_samples_per_prompt 8"),
+        ({"rates": [1] * 15 + [0.5]}, {"probe_prompts": "all"}, "too_easy", "--skip_solved"),
+        ({"reward_model": {"ground_truth": "12"}}, {}, "helps", "expected: 12"),
         ({"count": 1}, {}, "helps", "rests on only 8 responses"),
     ],
 )
-def test_verdicts(rows, flags, kind, advice, capsys):
+def test_verdicts(rows, flags, kind, text, capsys):
     write_rows(**rows)
     result = probe(**flags)
     output = " ".join(capsys.readouterr().out.split())
     assert result["verdict"]["kind"] == kind
-    assert advice in output
+    assert text in output
     assert "nan" not in output.lower()
     assert (result["command"] is None) == (result["verdict"]["step"] is None) == ("Next:" not in output)
 
@@ -231,6 +251,7 @@ def test_an_endpoint_is_probed_and_recommended_as_a_teacher(server):  # noqa: F8
     result = probe(model_name_or_path=model, raft_batch_size=4)
     assert result["settings"]["main"]["curve"][0]["solved"]["mean"] == pytest.approx(1 / 3, abs=0.05)
     assert f"--model_name_or_path YOUR_MODEL --candidates {model}" in result["command"]
+    assert not result["reasons"]  # a teacher's figures say nothing about the student
 
 
 def test_python_objects_and_a_run_with_an_adapter_and_tools(capsys):
@@ -245,6 +266,32 @@ def test_python_objects_and_a_run_with_an_adapter_and_tools(capsys):
         model_name_or_path=trained.path, tools=["raft.examples.calculator"], prompt_max_length=999, **flags
     )
     assert result["calling"] == 0
+
+
+def test_settings_without_effect_are_rarely_called_better_or_worse():
+    write_rows([0.6], coin=True)
+    results = [probe(sampling_system="Hint", seed=seed) for seed in range(20)]
+    assert sum(one["verdict"]["kind"] == "harmful_help" or "temperature" in one["reasons"] for one in results) <= 2
+
+
+def test_the_recommended_command_never_replaces_a_run():
+    write_jsonl(Path("run/metrics.jsonl"), [])
+    probe(output_dir="run", overwrite_output_dir=True)
+    assert not {"output_dir", "overwrite_output_dir"} & load_yaml(Path("probe/align.yaml")).keys()
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ({"algorithm": "nonsense"}, "--algorithm"),
+        ({"algorithm": "grpo", "reward": "own.py:right", "discard_below": 1}, "leaves only rewards of 1"),
+        ({"model_name_or_path": "column:nope"}, "nope"),
+        ({"probe_prompts": "some"}, "expected N >= 1 or all"),
+    ],
+)
+def test_refusals(flags, message):
+    with pytest.raises(UserError, match=message):
+        probe(**flags)
 
 
 def test_other_files_are_not_replaced():

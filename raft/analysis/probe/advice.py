@@ -7,11 +7,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raft.analysis.probe.findings import FEW_CUT_OFF, Findings
-from raft.analysis.probe.verdict import Verdict
+from raft.analysis.probe.trials import Trials
 from raft.onpolicy.config import AlignConfig
+from raft.rollout.kinds import names_model
 
+K = "num_samples_per_prompt"
 ENOUGH_ROWS = 100  # the included examples train on 100 to 350 responses
 MOST_ITERATIONS = 20
+WORTH_SKIPPING = 0.25  # the fraction of all training prompts that are always solved
+SURELY_SOLVED = 8  # responses to a prompt
 
 
 @dataclass
@@ -27,76 +31,82 @@ class Advice:
             self.flags[flag], self.reasons[flag] = value, reason
 
 
-def advise(found: Findings, config: AlignConfig) -> Advice:
-    """Choose k, temperature, length and iterations for a run."""
-    advice = Advice(
-        {
-            "num_samples_per_prompt": config.raft.k,
-            "temperature": config.sampling.temperature,
-            "output_max_length": config.sampling.output_max_length,
-            "num_raft_iteration": config.raft.num_raft_iteration,
-        }
-    )
-    if config.raft.collection_strategy != "top":
-        _choose_k(advice, found, config.raft.k)
+def advise(found: Findings, trials: Trials, config: AlignConfig, pass_rates: str) -> Advice:
+    """Choose k, temperature, length and iterations for a run; ``pass_rates`` is the path of the probe's file."""
+    sampling, raft = config.sampling, config.raft
+    advice = Advice({K: raft.k, "temperature": sampling.temperature, "output_max_length": sampling.output_max_length})
+    advice.flags["num_raft_iteration"] = raft.num_raft_iteration
+    if raft.top_reward_percentage is not None:  # it would contradict another k
+        advice.flags["top_reward_percentage"] = None
+    if config.algorithm.switch_temperature is not None:  # --temperature would replace its default
+        advice.flags["switch_temperature"] = config.algorithm.switch_temperature
+    _choose_length(advice, found, config)
+    if found.solving and found.solving.is_inferred and config.discards_wrong:
+        reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
+        advice.change("discard_below", found.solving.threshold, reason)
+    if not names_model(config.model.model_name_or_path):  # the other findings are not those of the trained model
+        return advice
+    if raft.collection_strategy == "local":
+        _choose_k(advice, found, config)
     other = found.settings.get("other_temperature")
     if other and other.temperature and other.versus_main and other.versus_main.low > 0:
         advice.change("temperature", other.temperature, "its best responses were measurably better")
-    _choose_length(advice, found, config)
-    if not config.needs.selects:
-        return advice
-    if found.solving and found.solving.is_inferred:
-        reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
-        advice.change("discard_below", found.solving.threshold, reason)
-    point = found.main.at(advice.flags["num_samples_per_prompt"])
-    usable = point.solved.mean if point.solved and "discard_below" in advice.flags else point.usable
-    per_iteration = max(
-        1.0, config.raft.raft_batch_size * usable, (found.num_selected or 0) * (config.raft.num_kept > 1)
-    )
-    needed = min(MOST_ITERATIONS, math.ceil(ENOUGH_ROWS / per_iteration))
-    if needed > 1.5 * config.raft.num_raft_iteration:
-        reason = f"at first, an iteration has only about {per_iteration:.0f} responses to train on"
-        advice.change("num_raft_iteration", needed, reason)
+    if config.needs.selects:
+        _choose_iterations(advice, found, config)
+    unaided = found.settings.get("unaided", found.main)
+    if found.is_binary and unaided.prompts and unaided.num_per_prompt >= SURELY_SOLVED and not raft.skip_solved:
+        count = round(unaided.prompts["always"] * unaided.num_prompts)
+        if WORTH_SKIPPING * trials.num_prompts <= count < trials.num_prompts:
+            advice.change("skip_solved", pass_rates, f"{count} prompts are always solved")
     return advice
 
 
-def for_next_probe(verdict: Verdict, found: Findings, config: AlignConfig) -> Advice:
-    """Choose the flag that removes the obstacle of a verdict."""
-    if verdict.kind == "cut_off":
-        return Advice({"output_max_length": found.lengths.sufficient or found.lengths.tried})
-    if verdict.kind == "harmful_help":
+def for_next_probe(kind: str, found: Findings, trials: Trials, config: AlignConfig) -> Advice:
+    """Choose the flag that removes the obstacle of this kind of verdict."""
+    if kind == "cut_off":
+        guess = min(4 * (found.lengths.tried or 0), trials.room)
+        return Advice({"output_max_length": found.lengths.sufficient or guess})
+    if kind == "harmful_help":
         return Advice({flag: None for flag, value in vars(config.guidance).items() if value})
     return Advice({"temperature": found.settings["other_temperature"].temperature})
 
 
-def _choose_k(advice: Advice, found: Findings, k: int) -> None:
-    main, flag = found.main, "num_samples_per_prompt"
+def _choose_k(advice: Advice, found: Findings, config: AlignConfig) -> None:
+    main, k = found.main, config.raft.k
     if k > main.num_per_prompt:
         return
     gains = {point.k: found.headline(point).mean - found.headline(main.curve[0]).mean for point in main.curve}
-    now, most = main.at(k), main.curve[-1]
+    now, most = found.supply(main.at(k)), found.supply(main.curve[-1])
     if k == 1:
-        advice.change(flag, most.k, "one response per prompt leaves nothing to select")
-    elif now.usable < 0.5 and most.usable > 1.25 * now.usable:
-        advice.change(
-            flag, most.k, f"{most.usable:.0%} of the prompts then have a response to train on, not {now.usable:.0%}"
-        )
-    elif found.is_binary and gains[k] > 0:
+        advice.change(K, main.num_per_prompt, "one response per prompt leaves nothing to select")
+    elif now < 0.5 and most > 1.25 * now:
+        advice.change(K, main.num_per_prompt, f"{most:.0%} of the prompts then have a good response, not {now:.0%}")
+    elif now < 0.5 and k == main.num_per_prompt < 8:
+        advice.change(K, 8, f"among {k} responses, only {now:.0%} of the prompts have a good one")
+    elif found.is_binary and gains[k] > 0 and config.needs.selects and config.raft.num_kept == 1:
         enough = next(size for size, gain in gains.items() if size > 1 and gain >= 0.95 * gains[k])
-        advice.change(flag, enough, f"more than {enough} responses per prompt add almost nothing")
+        advice.change(K, enough, f"more than {enough} responses per prompt add almost nothing")
     for name, judged in found.judges.items():
-        if not judged.is_rate and 1 < (judged.exploited_above or 0) < advice.flags[flag]:
-            advice.change(flag, judged.exploited_above, f"above it, the score of the judge {name} falls")
+        if not judged.is_rate and 1 < (judged.exploited_above or 0) < advice.flags[K]:
+            advice.change(K, judged.exploited_above, f"above it, the score of the judge {name} falls")
 
 
 def _choose_length(advice: Advice, found: Findings, config: AlignConfig) -> None:
-    cut_off, sufficient = found.main.cut_off, found.lengths.sufficient
-    has_price = config.discard.discard_unfinished or config.raft.missing_eos_penalty > 0
-    if cut_off <= FEW_CUT_OFF or (has_price and cut_off <= 0.5):  # then the user wants short responses
-        return
-    if sufficient:
-        advice.change("output_max_length", sufficient, f"{cut_off:.0%} of the responses are cut off now")
-    elif not has_price and config.needs.selects and cut_off <= 0.75:
-        advice.change(
-            "discard_unfinished", True, "training on responses that are cut off teaches the model not to stop"
-        )
+    cut_off, lengths = found.main.cut_off, found.lengths
+    if cut_off <= FEW_CUT_OFF or config.discard.discard_unfinished or config.raft.missing_eos_penalty > 0:
+        return  # with a price on them, the user wants short responses
+    if lengths.sufficient:
+        advice.change("output_max_length", lengths.sufficient, f"{cut_off:.0%} of the responses are cut off now")
+    elif lengths.tried and config.needs.selects:
+        advice.change("discard_unfinished", True, "training on cut-off responses teaches the model not to stop")
+
+
+def _choose_iterations(advice: Advice, found: Findings, config: AlignConfig) -> None:
+    point, raft = found.main.at(advice.flags[K]), config.raft
+    usable = found.supply(point) if "discard_below" in advice.flags else point.usable
+    usable = min(1.0, usable * advice.flags[K] / point.k)  # a k beyond the measured ones
+    per_iteration = max(1.0, raft.raft_batch_size * usable, (found.num_selected or 0) * (raft.num_kept > 1))
+    needed = min(MOST_ITERATIONS, math.ceil(ENOUGH_ROWS / per_iteration))
+    if needed > 1.5 * raft.num_raft_iteration and not config.pool.candidates:
+        reason = f"at first, an iteration has only about {per_iteration:.0f} responses to train on"
+        advice.change("num_raft_iteration", needed, reason)

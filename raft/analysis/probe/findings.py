@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,12 +13,20 @@ from numpy.typing import NDArray
 from raft.analysis.probe.trials import Trial, Trials
 from raft.data.other_columns import choices_of
 from raft.functional import ranking, selection
-from raft.functional.best_of_n import Estimate, Floats, mean_estimate, predict_selection, share_estimate
+from raft.functional.best_of_n import (
+    Estimate,
+    Floats,
+    difference_estimate,
+    mean_estimate,
+    predict_selection,
+    share_estimate,
+)
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.metrics import episode_metrics
 from raft.rollout.samples import Sample, rewards_of
 
 FEW_CUT_OFF = 0.05  # a length suffices if no more responses exceed it
+MARGIN = 1.25  # on a length that is estimated from a few responses
 
 
 @dataclass(frozen=True)
@@ -33,11 +41,12 @@ class Solving:
     is_inferred: bool = False
 
     def of(self, trial: Trial) -> Floats:
-        """Return 1 for each solved sample, 0 for each other, and NaN where that is unknown."""
-        if self.threshold is None:
-            return trial.values(lambda sample: math.nan if sample.correct is None else sample.correct)
+        """Return 1 for each solved sample, NaN for each that a gate keeps from the checkers, and 0 for all others."""
         rewards = np.asarray(trial.rewards)
-        return np.where(np.isnan(rewards), math.nan, rewards >= self.threshold)
+        if self.threshold is not None:
+            return (rewards >= self.threshold).astype(np.float64)
+        verdicts = trial.values(lambda sample: math.nan if sample.correct is None else sample.correct)
+        return np.where(np.isnan(verdicts) & np.isnan(rewards), 0.0, verdicts)
 
 
 @dataclass(frozen=True)
@@ -63,8 +72,9 @@ class Setting:
         curve: by ascending k, from 1.
         prompts: the fractions that are never, sometimes and always solved.
         ties: the fraction of prompts whose responses all have the same reward.
+        rewards: up to three of the different rewards, ascending.
         distinct, cut_off: fractions of the responses.
-        versus_main: its best of ``curve[-1].k`` minus that of the main trial, for the same prompts.
+        versus_main: its selected response minus that of the main trial, from equally many responses.
     """
 
     temperature: float
@@ -73,6 +83,7 @@ class Setting:
     curve: list[Point]
     prompts: dict[str, float] | None
     ties: float
+    rewards: list[float]
     distinct: float
     cut_off: float
     versus_main: Estimate | None = None
@@ -87,7 +98,7 @@ class Judged:
     """A held-out judge's opinion on selection, with signs such that higher is better.
 
     Attributes:
-        gain: of the best of the run's k over a random response.
+        gain: of the best of the run's k, or of ``exploited_above``, over a random response.
         exploited_above: the k above which its score falls measurably; None if there is none.
     """
 
@@ -97,12 +108,27 @@ class Judged:
 
 
 @dataclass(frozen=True)
+class SourceScores:
+    """The scores of one reward source.
+
+    Attributes:
+        ties: the fraction of prompts whose responses all have the same score.
+        is_stuck: all responses have the same score, and it is not that of a correct answer.
+    """
+
+    mean: float
+    ties: float
+    is_stuck: bool
+
+
+@dataclass(frozen=True)
 class Lengths:
     """The lengths of the responses.
 
     Attributes:
         correlation: of reward and length among the responses to a prompt.
-        tried: the limit with which ``num_tried`` cut-off responses were sampled again; ``num_ended`` of them ended.
+        tried: the limit with which ``num_tried`` cut-off responses were sampled again.
+        still_cut_off: the fraction of all responses that would exceed it.
         sufficient: tokens within which nearly all responses end; None if even ``tried`` is too few.
     """
 
@@ -111,7 +137,7 @@ class Lengths:
     sufficient: int | None
     tried: int | None = None
     num_tried: int = 0
-    num_ended: int = 0
+    still_cut_off: float | None = None
 
 
 @dataclass(frozen=True)
@@ -120,8 +146,9 @@ class Findings:
 
     Attributes:
         is_binary: the reward only tells solved from unsolved.
+        needs_solved: training gains nothing from unsolved responses.
         selected_reward, num_selected: predicted for the first iteration; None unless it is plain RAFT.
-        discarded: the fraction of the responses by reason.
+        discarded, unscored: fractions of the responses, the first by reason.
         guessing: the accuracy of a random choice, for questions with choices.
         calling: the fraction of episodes with a tool call.
         seconds: of sampling and of scoring, per iteration.
@@ -129,12 +156,15 @@ class Findings:
 
     solving: Solving | None
     is_binary: bool
+    needs_solved: bool
     settings: dict[str, Setting]
+    sources: dict[str, SourceScores]
     judges: dict[str, Judged]
     lengths: Lengths
     selected_reward: Estimate | None
     num_selected: float | None
     discarded: dict[str, float]
+    unscored: float
     guessing: float | None
     calling: float | None
     seconds: dict[str, float]
@@ -143,6 +173,15 @@ class Findings:
     def main(self) -> Setting:
         """The figures for the settings of the run."""
         return self.settings["main"]
+
+    @property
+    def judges_gains(self) -> dict[str, Estimate]:
+        """The gain according to each judge that rates quality; rules count faults, which selection need not change."""
+        return {name: judged.gain for name, judged in self.judges.items() if not judged.is_rate}
+
+    def supply(self, point: Point) -> float:
+        """Return the fraction of prompts that have a response worth training on."""
+        return min(point.usable, point.solved.mean) if self.is_binary and point.solved else point.usable
 
     def headline(self, point: Point) -> Estimate:
         """Return the figure that matters most: the accuracy for a binary reward, else the reward."""
@@ -155,7 +194,8 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
     compared = {name: trial for name, trial in trials.by_name().items() if name != "longer"}
     values = {reward for trial in compared.values() for reward in trial.rewards if not math.isnan(reward)}
     solving = _solving(trials, config, values)
-    is_binary = solving is not None and len(values) <= 2
+    is_binary = solving is not None and all(_is_binary(trial, solving) for trial in compared.values())
+    discards = config.discards_wrong or config.discard.discard_below is not None
     settings = {
         name: _setting(trial, main, {k, *(one.num_per_prompt for one in compared.values())}, solving, is_binary)
         for name, trial in compared.items()
@@ -166,11 +206,14 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
     return Findings(
         solving,
         is_binary,
+        solving is not None and (is_binary or discards),
         settings,
+        _sources(main, trials.correct_scores),
         {name: _judged(main, name, k, ks, is_rate=name in trials.rates) for name in _judge_names(main)},
         _lengths(main, trials.longer),
         *_first_iteration(main, config),
         discarded={reason: count / len(main.samples) for reason, count in reasons.most_common()},
+        unscored=_mean(map(math.isnan, main.rewards)),
         guessing=_mean(1 / count for count in num_choices) if all(num_choices) else None,
         calling=episode_metrics(main.samples, "").get("calling_share") if config.acting.tools else None,
         seconds={phase: seconds * scale for phase, seconds in main.seconds.items()},
@@ -180,10 +223,33 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
 def _solving(trials: Trials, config: AlignConfig, values: set[float]) -> Solving | None:
     if any(sample.correct is not None for sample in trials.main.samples):
         return Solving()
-    if config.discard.discard_below is not None:
-        return Solving(config.discard.discard_below)
-    is_pass_or_fail = trials.may_be_checker and values in ({0.0, 1.0}, {-1.0, 1.0}, {-1.0, 0.0})
-    return Solving(max(values), is_inferred=True) if is_pass_or_fail else None
+    least = config.discard.discard_below
+    if trials.may_be_checker and values in ({0.0, 1.0}, {-1.0, 1.0}, {-1.0, 0.0}):
+        return Solving(max(values), is_inferred=True)
+    return None if least is None else Solving(least)
+
+
+def _is_binary(trial: Trial, solving: Solving) -> bool:
+    """Whether all solved responses have one reward, and all others have one."""
+    pairs = {pair for pair in zip(solving.of(trial).tolist(), trial.rewards, strict=True) if not math.isnan(pair[1])}
+    verdicts = [solved for solved, _ in pairs]
+    return len({*verdicts}) == len(verdicts) and not any(map(math.isnan, verdicts))
+
+
+def _ties(trial: Trial, scores: Sequence[float]) -> float:
+    """The fraction of prompts with equal scores; a missing score differs from all others."""
+    known = [None if math.isnan(score) else score for score in scores]
+    return 1 - ranking.differ_share(known, [sample.prompt_index for sample in trial.samples])
+
+
+def _sources(trial: Trial, correct: Mapping[str, float]) -> dict[str, SourceScores]:
+    sources = {}
+    for name in dict.fromkeys(name for sample in trial.samples for name in sample.scores):
+        scores = [sample.scores.get(name, math.nan) for sample in trial.samples]
+        values = {score for score in scores if not math.isnan(score)}
+        is_stuck = len(values) == 1 and min(values) < correct.get(name, math.inf)
+        sources[name] = SourceScores(_mean(scores), _ties(trial, scores), is_stuck)
+    return sources
 
 
 def _setting(trial: Trial, main: Trial, wanted: set[int], solving: Solving | None, is_binary: bool) -> Setting:
@@ -205,17 +271,25 @@ def _setting(trial: Trial, main: Trial, wanted: set[int], solving: Solving | Non
         rates = [rate for rate in trial.best_of(1, solved).round(9).tolist() if not math.isnan(rate)]
         kinds = ["never" if rate == 0 else "always" if rate == 1 else "sometimes" for rate in rates]
         prompts = {kind: _mean(one == kind for one in kinds) for kind in ("never", "sometimes", "always")}
-    scored = [(reward, one.prompt_index) for reward, one in zip(trial.rewards, trial.samples, strict=True)]
-    scored = [pair for pair in scored if not math.isnan(pair[0])]
-    ties = 1 - ranking.differ_share([reward for reward, _ in scored], [prompt for _, prompt in scored])
 
     def best(one: Trial) -> Floats:
-        found = one.best_of(n, solving.of(one) if solving and is_binary else np.asarray(one.rewards))
+        """Equally many responses on both sides make the difference symmetric if the settings are equally good."""
+        values = solving.of(one) if solving and is_binary else np.asarray(one.rewards)
+        found = one.best_of(min(n, *wanted - {1} or {1}), values, first=n)
         return found[np.isin([*one.groups], [*trial.groups.keys() & main.groups.keys()])]
 
-    versus = None if trial is main else mean_estimate(best(trial) - best(main))
-    cut_off = len(trial.cut_off) / len(trial.samples)
-    return Setting(trial.temperature, len(trial.groups), n, curve, prompts, ties, trial.distinct_share, cut_off, versus)
+    return Setting(
+        trial.temperature,
+        len(trial.groups),
+        n,
+        curve,
+        prompts,
+        _ties(trial, trial.rewards),
+        np.unique(rewards[~np.isnan(rewards)])[:3].tolist(),
+        trial.distinct_share,
+        len(trial.cut_off) / len(trial.samples),
+        None if trial is main else difference_estimate(best(trial) - best(main)),
+    )
 
 
 def _judge_names(trial: Trial) -> list[str]:
@@ -230,8 +304,9 @@ def _judged(trial: Trial, name: str, k: int, ks: list[int], *, is_rate: bool) ->
     scores = _judge(trial, name) * (-1 if is_rate else 1)
     by_k = {one: trial.best_of(one, scores) for one in ks}
     peak = max(ks, key=lambda one: mean_estimate(by_k[one]).mean)
-    falls = mean_estimate(by_k[ks[-1]] - by_k[peak]).high < 0
-    return Judged(mean_estimate(trial.best_of(max(k, 2), scores) - by_k[1]), peak if falls else None, is_rate)
+    exploited_above = peak if mean_estimate(by_k[ks[-1]] - by_k[peak]).high < 0 else None
+    advised = max(2, min(k, exploited_above or k))
+    return Judged(difference_estimate(trial.best_of(advised, scores) - by_k[1]), exploited_above, is_rate)
 
 
 def _lengths(main: Trial, longer: Trial | None) -> Lengths:
@@ -242,11 +317,16 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
     correlation = ranking.correlation(main.rewards, main.values(length), prompts)
     if longer is None:
         return Lengths(main.max_tokens, correlation, main.max_tokens if cut_off <= FEW_CUT_OFF else None)
-    ended = [len(one.response_tokens) or longer.max_tokens for one in longer.samples if one.finish_reason != "length"]
-    num_needed = math.ceil(len(longer.samples) * (1 - FEW_CUT_OFF / cut_off))
-    enough = sorted(ended)[num_needed - 1] if num_needed <= len(ended) else None
-    sufficient = enough and min(longer.max_tokens, -(-max(enough, main.max_tokens + 1) // 8) * 8)
-    return Lengths(main.max_tokens, correlation, sufficient, longer.max_tokens, len(longer.samples), len(ended))
+    ended = sorted(len(one.response_tokens) for one in longer.samples if one.finish_reason != "length")
+    tried, num_tried = longer.max_tokens, len(longer.samples)
+    if any(one.response_tokens for one in longer.samples):
+        left = cut_off * (1 - len(ended) / num_tried)
+        needed = ended[math.ceil(num_tried * (1 - FEW_CUT_OFF / cut_off)) - 1] if left < FEW_CUT_OFF else math.inf
+    else:  # a sampler of texts writes new responses, and does not count their tokens
+        left = min(cut_off, 1 - len(ended) / num_tried)
+        needed = tried if left < FEW_CUT_OFF else math.inf
+    sufficient = min(tried, 8 * math.ceil(MARGIN * max(needed, main.max_tokens) / 8)) if needed < math.inf else None
+    return Lengths(main.max_tokens, correlation, sufficient, tried, num_tried, left)
 
 
 def _first_iteration(main: Trial, config: AlignConfig) -> tuple[Estimate | None, float | None]:

@@ -56,9 +56,9 @@ class Trial:
         """Return one number for each sample."""
         return np.array([read(sample) for sample in self.samples], np.float64)
 
-    def best_of(self, k: int, values: Floats) -> Floats:
-        """Return, for each prompt, the expected value of the response that is selected among k."""
-        return np.array([best_of(k, self.ranks[places], values[places]) for places in self.groups.values()])
+    def best_of(self, k: int, values: Floats, first: int | None = None) -> Floats:
+        """Return, for each prompt, the expected value of the response that is selected among k of its ``first``."""
+        return np.array([best_of(k, self.ranks[its[:first]], values[its[:first]]) for its in self.groups.values()])
 
     @property
     def cut_off(self) -> list[Sample]:
@@ -83,8 +83,11 @@ class Trials:
         unaided: without ``--sampling_system`` and ``--sampling_examples``, if the run has them.
         longer: some of the responses that were cut off in ``main``, sampled again with a higher limit.
         num_prompts: in the training data.
-        doubts: about reward models, from their contracts.
+        room: the most tokens of a response for which every prompt leaves room.
+        at_chance: the accuracies of the reward models, if all are at chance level.
+        correct_scores: by the name of each checker.
         rates: names of the judges for which lower is better.
+        checking_judges: those among them that check answers.
         may_be_checker: whether the reward is one function or server that does not name a correct score.
     """
 
@@ -93,8 +96,11 @@ class Trials:
     unaided: Trial | None = None
     longer: Trial | None = None
     num_prompts: int = 0
-    doubts: Sequence[str] = ()
+    room: int = 10**9
+    at_chance: Sequence[str] = ()
+    correct_scores: Mapping[str, float] = field(default_factory=dict)
     rates: Sequence[str] = ()
+    checking_judges: Sequence[str] = ()
     may_be_checker: bool = False
 
     def by_name(self) -> dict[str, Trial]:
