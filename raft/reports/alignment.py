@@ -45,7 +45,8 @@ def iteration_text(
     line = f"iteration {iteration}: " + ", ".join(_iteration_facts(metrics, samples, selects=selects))
     failures = Counter({key.partition("/")[2]: n for key, n in metrics.items() if key.startswith("reward_failed/")})
     line += "\n  wrong: " + ", ".join(f"{n} x {why}" for why, n in failures.most_common(4)) if failures else ""
-    is_explained = metrics.get("samples/accuracy") == 0 or any(key.startswith("candidates/") for key in metrics)
+    is_all_wrong = selects and metrics.get("samples/accuracy") == 0 == metrics["samples/num_selected"]
+    is_explained = is_all_wrong or any(key.startswith("candidates/") for key in metrics)
     if metrics["ranking/rewards_differ_share"] == 0 and not is_explained:
         line += "\nwarning: every prompt's responses have equal rewards; ranking has no effect"
     if iteration == 1 and (share := metrics.get("response/cut_in_thoughts_share", 0.0)) > 0.5:
@@ -78,7 +79,8 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
         yield f"KL {kl:.2f}"
     if "episodes/calls" in metrics:
         failed = metrics["episodes/failed_share"]
-        yield f"{metrics['episodes/calls']:.2f} calls" + (f" ({failed:.0%} failed)" if failed else "")
+        calls = f"{metrics['episodes/calls']:.2f} calls" if metrics["episodes/calls"] else "no calls"
+        yield calls + (f" ({failed:.0%} failed)" if failed else "")
     if has_checker and selects:  # the others are wrong, or do not matter
         if (num_cut := metrics.get("reward_discarded/no EOS", 0)) >= MANY_CUT_OFF * num:
             yield f"{num_cut} cut off"
@@ -159,6 +161,8 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
         print(f"\n{title}")
         both = (("before", before), ("after", after))
         responses = [f"  {when} ({_grade(sample, summary)}): {_answer_text(sample)}" for when, sample in both]
+        if (after.text, after.reward) == (before.text, before.reward):
+            responses[1] = "  after: the same"
         responses[1:1] = [] if after.prompt.messages == before.prompt.messages else [_prompt_text(after, start)]
         print(visible("\n".join([_prompt_text(before, start), *responses])))
     print(f"\nall responses: {run}/before_after.md   model: {run}/final")

@@ -37,7 +37,7 @@ def test_the_sentence_claims_only_what_the_interval_shows(tmp_path, changes, cou
         (
             [{"step": 0, "eval/accuracy": 0.4}, {"step": 9, "eval/accuracy": 0.55}],
             {"num_held_out_pairs": 100},
-            "went from 40.0% to 55.0% in 9 steps. That is not measurably above chance: 95% interval 45.2% to 64.4%",
+            "is 55.0% after 9 steps. That is not measurably above chance: 95% interval 45.2% to 64.4%",
         ),
         (
             [{"step": 1, "train/loss": 2.0}, {"step": 2, "train/loss": 1.0}],

@@ -67,6 +67,8 @@ def _of_metrics(run: Records) -> dict[str, Any]:
         sentence, details = f"The {_SUBJECTS[key]} was {value:{_form(key)}} {when}.", "There is no later evaluation."
         if key in _OF_SAMPLES and len(_points(run, _OF_SAMPLES[key])) > 1:
             details += f" On the training samples, it {_went(run, _OF_SAMPLES[key])}."
+    elif key == "eval/accuracy":  # its first value is that of a random head, or of DPO's ties
+        sentence, details = _sentence(run, f"{_SUBJECTS[key]} is {value:.1%} after {_count(last, unit)}"), ""
     else:
         sentence, details = _sentence(run, f"{_SUBJECTS[key]} {_went(run, key)} in {_count(last, unit)}"), ""
     if key == "train/loss":
