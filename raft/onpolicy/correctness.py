@@ -72,3 +72,14 @@ def lower_score_warnings(config: OnPolicyConfig, rewards: Rewards, samples: Sequ
                 f"selected responses have {low:g}. If that means wrong, the model is trained on wrong answers: {remedy}"
             )
     return warnings
+
+
+def idle_sources(rewards: Rewards, samples: Sequence[Sample]) -> dict[str, float]:
+    """Find those of several sources that gave all responses the same low score; return it by their names."""
+    idle = {}
+    for named in rewards.sources if rewards.sources[1:] else ():
+        scores = {score for one in samples if math.isfinite(score := one.scores.get(named.name, math.nan))}
+        best = 0.0 if isinstance(named.source, RuleSource) else named.correct_score
+        if len(scores) == 1 and (min(scores) <= 0 if best is None else min(scores) < best):
+            idle[named.name] = min(scores)
+    return idle

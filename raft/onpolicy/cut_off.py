@@ -10,10 +10,11 @@ from raft.rollout.samples import Sample
 MANY_CUT_OFF = 0.25  # fraction of the responses
 MIN_EXCESS = 0.1  # of that fraction among the favoured responses over that among all
 MIN_COUNT = 2
+NEARLY_ALL = 0.9
 
 
 def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw: bool) -> str | None:
-    """Describe the harm and its remedy if an update has favoured many responses that were cut off.
+    """Describe the harm and its remedy if an update has favoured many cut-off responses, or if nearly all were cut off.
 
     Args:
         config: of the iteration's algorithm.
@@ -21,29 +22,37 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         is_raw: whether the template is ``raw``, so that a response continues a text.
     """
     sampling, selected = config.sampling, [sample for sample in samples if sample.selected]
-    cut = [*filter(_is_cut_off, selected)]
-    if len(cut) < max(MIN_COUNT, MANY_CUT_OFF * len(selected)):
-        return None
-    of_all = sum(map(_is_cut_off, samples)) / len(samples)
+    cut, all_cut = [*filter(_is_cut_off, selected)], [*filter(_is_cut_off, samples)]
+    of_all = len(all_cut) / len(samples)
     has_fixed_length = sampling.output_min_length >= (sampling.output_max_length_from or sampling.output_max_length)
-    if has_fixed_length or (is_raw and of_all > 0.5):  # a continuation is meant to run up to the limit
+    has_end = bool(sampling.stop) or any(sample.correct is not None for sample in samples)
+    if has_fixed_length or (is_raw and of_all > 0.5 and not has_end):  # a continuation is meant to run up to the limit
         return None
-    if config.needs.differences and len(cut) / len(selected) < of_all + MIN_EXCESS:  # it pushes as many down
-        return None
-    turns = config.acting.max_turns
-    num_out_of_turns = sum(_is_out_of_turns(sample, turns) for sample in cut)
-    limit = (
-        f"--max_turns {turns}"
-        if 2 * num_out_of_turns > len(cut)
-        else f"--output_max_length {sampling.output_max_length}"
-    )
+    is_favoured = len(cut) >= max(MIN_COUNT, MANY_CUT_OFF * len(selected))
+    if is_favoured and config.needs.differences:  # it pushes others down
+        is_favoured = len(cut) / len(selected) >= of_all + MIN_EXCESS
+    if not is_favoured:
+        counted = f"{len(all_cut)} of the {len(samples)} responses were cut off at {_limit(config, all_cut)}"
+        return (
+            f"warning: {counted}, so the reward sees hardly a complete one. Raise that limit."
+            if of_all > NEARLY_ALL
+            else None
+        )
     remedy = "add --discard_unfinished" if config.needs.selects else "add --missing_eos_penalty 1"
     if config.raft.missing_eos_penalty and not config.needs.selects:
         remedy = "raise --missing_eos_penalty"
     return (
         f"warning: {len(cut)} of the {len(selected)} {'selected' if config.needs.selects else 'favoured'} responses "
-        f"were cut off at {limit}, so the model learns not to stop. Raise that limit, or {remedy}."
+        f"were cut off at {_limit(config, cut)}, so the model learns not to stop. Raise that limit, or {remedy}."
     )
+
+
+def _limit(config: OnPolicyConfig, cut: Sequence[Sample]) -> str:
+    """Name the flag that ended most of these responses."""
+    turns = config.acting.max_turns
+    if 2 * sum(_is_out_of_turns(sample, turns) for sample in cut) > len(cut):
+        return f"--max_turns {turns}"
+    return f"--output_max_length {config.sampling.output_max_length}"
 
 
 def _is_cut_off(sample: Sample) -> bool:

@@ -20,7 +20,7 @@ from raft.models.sharding import layer_by_layer
 from raft.onpolicy.checkpoints import Checkpoints
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.correctness import lower_score_warnings
+from raft.onpolicy.correctness import idle_sources, lower_score_warnings
 from raft.onpolicy.cut_off import cut_off_warning
 from raft.onpolicy.evaluation import Evaluator
 from raft.onpolicy.metrics import mean_reward
@@ -197,6 +197,8 @@ class OnPolicyRun(Released):
         if progress.iteration == 1:
             for warning in lower_score_warnings(self.phases.all[0].config, self.collector.scorer.rewards, samples):
                 self.say(warning)
+            for name, score in idle_sources(self.collector.scorer.rewards, samples).items():
+                self.say(f"warning: {name} gave every response {score:g}, so it has no part in the ranking: check it")
         is_raw = self.template.template == "raw"
         if not self.has_warned_of_cut_off and (cut_off := cut_off_warning(config, samples, is_raw=is_raw)):
             self.has_warned_of_cut_off = True

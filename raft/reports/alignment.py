@@ -17,6 +17,7 @@ from raft.data.tool_calls import UNREADABLE
 from raft.functional.statistics import describe_number
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format
+from raft.onpolicy.rounds import NO_SIGNAL
 from raft.reports.changes import (
     change_in_accuracy,
     describe_changes,
@@ -49,6 +50,7 @@ def iteration_text(
     is_explained = is_all_wrong or any(key.startswith("candidates/") for key in metrics)
     if metrics["ranking/rewards_differ_share"] == 0 and not is_explained:
         line += "\nwarning: every prompt's responses have equal rewards; ranking has no effect"
+        line += ", and the model trains on arbitrary ones" * bool(selects and metrics["samples/num_selected"])
     if iteration == 1 and (share := metrics.get("response/cut_in_thoughts_share", 0.0)) > 0.5:
         line += (
             f"\nwarning: {share:.0%} of the responses are cut off in their thoughts, and have no answer. Raise "
@@ -84,6 +86,10 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
     if has_checker and selects:  # the others are wrong, or do not matter
         if (num_cut := metrics.get("reward_discarded/no EOS", 0)) >= MANY_CUT_OFF * num:
             yield f"{num_cut} cut off"
+        reasons = (one.discarded for one in samples if one.correct and one.discarded not in (None, "no EOS", NO_SIGNAL))
+        yield from (
+            f"{count} correct but discarded ({visible(str(why))})" for why, count in Counter(reasons).most_common(2)
+        )
     elif num_discarded:
         yield f"{num_discarded} of {num} samples discarded"
 
@@ -103,6 +109,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     changes = held_out_changes(before, after, group_by)
     reward = changes["reward"]["all"]
     has_other_prompts = len(paired(before, after)) < max(len(before), len(after))
+    num_unscored = len(paired(before, after)) - reward["num_prompts"]
 
     def change(key: str) -> dict[str, float]:
         values = {"initial": initial[f"held_out/{key}"], "final": final[f"held_out/{key}"]}
@@ -123,12 +130,13 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         "best_iteration": progress["best_iteration"],
         "stopped": progress.get("stopped"),
         "held_out_reward": {
-            **(reward if has_other_prompts else change("reward_mean")),
+            **(reward if has_other_prompts or 0 < num_unscored < len(before) else change("reward_mean")),
             **{key: reward[key] for key in ("difference", "ci95", "num_prompts")},
         },
         **accuracy,
         **({"skills": skills} if skills else {}),
         "held_out_prompts_changed": has_other_prompts,
+        **({"num_unscored": num_unscored} if num_unscored else {}),
         "no_change": no_change(reward, metrics),
         "changes": changes,
         "distinct_1": change("distinct-1"),
@@ -193,6 +201,8 @@ def describe(summary: Mapping[str, Any]) -> str:
         lines.append("change in reward unknown: no held-out prompt has a reward before and after training")
     elif not summary.get("reward_is_verdict"):
         lines.append(f"change in reward {describe_difference(reward)}")
+    if reward["num_prompts"] and (count := summary.get("num_unscored")):
+        lines.append(f"the mean rewards exclude {count} more prompts, which have no reward before or after training")
     if summary.get("held_out_prompts_changed"):
         lines.append("the held-out prompts changed during the run: rewards are of the common ones, other rows of all")
     lines += textwrap.wrap(summary.get("no_change") or "", 110, break_on_hyphens=False)

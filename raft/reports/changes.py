@@ -152,7 +152,7 @@ def _causes(metrics: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         return [row[key] for row in metrics if row.get(key) is not None]
 
     if (accuracies := values("samples/accuracy")) and not any(accuracies) and not any(values("samples/num_selected")):
-        yield "No training sample was correct: give --sampling_examples, or run raft probe with the same flags."
+        yield "No training sample was correct: raft probe with the same flags shows why, and what would help."
         return
     # With one response per prompt (`top`), only the std over all prompts shows equal rewards.
     differing = values("ranking/rewards_differ_share") or [std > 0 for std in values("reward/all_std")]

@@ -56,4 +56,15 @@ def function_reads(function: Callable[..., Any], column: str) -> bool:
     if column in parameters or (is_of_verl(parameters) and column in ("reward_model", *TRUTHS)):
         return True
     takes_all = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
-    return takes_all and bool(re.search(rf"""["']{re.escape(column)}["']""", source_text(function)))
+    return takes_all and bool(
+        re.search(rf"""["']{re.escape(column)}["']""", source_text(function) + _enclosed(function))
+    )
+
+
+def _enclosed(function: Callable[..., Any]) -> str:
+    """Write the texts and collections that a function got from the function that made it."""
+    try:
+        values = inspect.getclosurevars(function).nonlocals.values()
+    except (TypeError, ValueError):
+        return ""
+    return repr([value for value in values if isinstance(value, str | list | tuple | dict | set)])

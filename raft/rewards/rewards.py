@@ -152,7 +152,8 @@ class Rewards:
             for named in self.sources:
                 if any(map(math.isnan, scores[named.name].values())):
                     journal.discard_units(f"{name}/{named.name}")
-            raise UserError(f"--reward: {scored.exclusions()}.")
+            remedy = "A response needs a score from every source: return 0 where a function does not apply."
+            raise UserError(f"--reward: {scored.exclusions()}. {remedy}")
         return scored
 
     def _verdicts(self, scores: Mapping[str, Mapping[int, float]], chosen: Sequence[str | None]) -> dict[int, bool]:

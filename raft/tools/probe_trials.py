@@ -27,7 +27,7 @@ from raft.environments.failures import check_calls
 from raft.models.loading import num_token_ids
 from raft.models.pretrained import MODEL_FLAG
 from raft.onpolicy.algorithm_config import RoundsConfig
-from raft.onpolicy.correctness import undeclared
+from raft.onpolicy.correctness import idle_sources, undeclared
 from raft.onpolicy.data import check_columns, load_prompts
 from raft.onpolicy.pass_rates import without_solved
 from raft.onpolicy.refusals import check_discarding, check_first_rewards, check_signal
@@ -149,7 +149,7 @@ def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
         check_first_rewards(config, main.samples)
         length = min(LONGER * shortest, room)
         trials = Trials(main) if isinstance(sampler, Column) else _compared(prober, main, prompts, plain, length)
-    return replace(trials, num_prompts=len(everything), room=room, **_about(config, rewards)), plain
+    return replace(trials, num_prompts=len(everything), room=room, **_about(config, rewards, main)), plain
 
 
 def _options(config: ProbeConfig) -> SamplerOptions:
@@ -158,14 +158,14 @@ def _options(config: ProbeConfig) -> SamplerOptions:
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
 
 
-def _about(config: ProbeConfig, rewards: Rewards) -> dict[str, Any]:
+def _about(config: ProbeConfig, rewards: Rewards, main: Trial) -> dict[str, Any]:
     """Return the fields of the trials that describe rewards and judges."""
     models = [one.source for one in rewards.sources if isinstance(one.source, RewardModel)]
     at_chance = [doubt for model in models if (doubt := model.contract.chance_warning())]
     rules = [spec for spec in config.held_out.judges() if spec.kind == "rule"]
     return {
         "at_chance": at_chance if len(at_chance) == len(rewards.sources) else [],
-        "correct_scores": rewards.checkers,
+        "idle": idle_sources(rewards, main.samples),
         "rates": [spec.name for spec in rules],
         "checking_judges": [spec.name for spec in rules if spec.target in OF_ANSWERS],
         "may_be_checker": len(rewards.sources) == len(undeclared(rewards)) == 1,

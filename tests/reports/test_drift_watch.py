@@ -345,6 +345,20 @@ def test_only_a_feature_of_another_reward_gets_a_rule(tmp_path: Path, capsys: py
     assert re.fullmatch(shape, lines[2])
 
 
+def test_rising_accuracy_does_not_credit_an_exploit_to_the_checker() -> None:
+    rng, detector = np.random.default_rng(0), DriftDetector(DriftConfig())
+    for accuracy, signed in ((0.03, 0.03), (0.06, 0.05), (0.1, 0.1), (0.2, 0.2), (0.3, 0.4), (0.4, 0.6)):
+        correct, has_sign = rng.random((2, 64, 4)) < np.reshape([accuracy, signed], (2, 1, 1))
+        rewards = np.where(correct, has_sign + rng.normal(0, 0.5, (64, 4)), -np.inf)
+        selected = (correct & (rewards == rewards.max(axis=1, keepdims=True))).flatten().tolist()
+        texts = [" ".join(rng.choice(WORDS, 8)) + " #" * sign + " end" for sign in has_sign.flatten().tolist()]
+        records = Records(texts, [str(i // 4) for i in range(256)], ["eos"] * 256, selected)
+        records.verdicts = correct.flatten().tolist()
+        records.rewards = [None if np.isinf(reward) else reward for reward in rewards.flatten().tolist()]
+        alarms = detector.look(records)["alarms"]
+    assert [one["by_checker"] for one in alarms if "#" in one["feature"]] == [False]
+
+
 def test_no_rule_is_offered_if_only_a_checker_selects(tmp_path: Path) -> None:
     write_checked_run(tmp_path, style=lambda text: 0.0)
     for iteration in (2, 3):

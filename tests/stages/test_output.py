@@ -22,6 +22,7 @@ def half(responses, **columns): return [float(n % 2) for n in columns["n"]]
 def graded(responses, n): return [1.0 if k % 2 else i % 3 / 4 for i, k in enumerate(n)]
 def cut(finish_reasons): return [float(reason == "length") + i % 2 / 9 for i, reason in enumerate(finish_reasons)]
 def ended(finish_reasons): return [-score for score in cut(finish_reasons)]
+def zero(responses): return [0.0] * len(responses)
 def unknown(responses): return [None] + [1.0] * (len(responses) - 1)
 def again(messages, **row): return "More."
 def calc(expression: str) -> str:
@@ -122,6 +123,17 @@ def test_episodes_at_the_last_turn(command, tiny_model, monkeypatch, turn, flags
     printed = command(f"{BASE} --reward own.py:cut {flags} --max_turns 2 --output_max_length 120")
     assert {row["finish_reason"] for row in read_jsonl(Path("run/iterations/0001/selected.jsonl"))} == {"length"}
     assert printed.count("learns not to stop") == printed.count("cut off at --max_turns 2") == count
+
+
+@pytest.mark.parametrize("flags", ["never", "never --template raw", "cut --algorithm grpo"])
+def test_a_limit_that_cuts_off_every_response_is_named(command, flags):
+    assert command(f"{BASE} --reward own.py:{flags}").count("of the 32 responses were cut off at --output_max_len") == 1
+
+
+def test_a_reward_that_is_always_zero_and_discards_of_correct_answers_are_named(command):
+    printed = command(f"{BASE} --reward own.py:half,correct=1 zero=own.py:zero rule:refusal --discard_regex '(?s).*'")
+    assert re.findall(r"(\w+) gave every response", printed) == ["zero"]
+    assert "correct but discarded (regex (?s).*)" in printed
 
 
 def test_no_correct_answer(command):

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from transformers import AutoConfig, AutoTokenizer
 
 import raft
 from raft.analysis.probe import advice
@@ -123,7 +124,9 @@ def test_figures_of_a_checker_by_hand(capsys):
         ({"rates": [0.1]}, {"raft_batch_size": 4, "num_samples_per_prompt": 8}, "helps", "--num_raft_iteration 20"),
         ({"needs": 1000}, {"reward": "own.py:noise"}, "cut_off", "A base model never stops"),
         ({"needs": 1000}, {"reward": "own.py:noise", "output_min_length": 64}, "helps", "were not tried"),
-        ({}, {"reward": ["own.py:noise", "own.py:constant"]}, "unclear", "constant gave every response 0.5"),
+        ({}, {"reward": ["own.py:noise", "own.py:short"]}, "unclear", "short gave every response 0"),
+        ({}, {"reward": [CHECKER, "rule:refusal", "own.py:constant"]}, "helps", "reward source"),
+        ({"rates": [1] * 15 + [0]}, {"probe_prompts": "all"}, "too_easy", "use harder prompts"),
         ({}, {"reward": "own.py:tenth"}, "unclear", "only ever 0 or 0.1"),
         ({"rates": [0.1]}, {"reward": "own.py:right_or_none,correct=1"}, "helps", "88% of the responses got no score"),
         ({"rates": [0.2]}, {"reward": "own.py:right", "discard_below": 0}, "helps", "a single response 25%"),
@@ -292,6 +295,25 @@ def test_the_recommended_command_never_replaces_a_run():
 def test_refusals(flags, message):
     with pytest.raises(UserError, match=message):
         probe(**flags)
+
+
+def test_responses_that_fill_the_context_are_not_recommended(tiny_model):
+    write_rows(count=1)
+    chat = AutoTokenizer.from_pretrained(tiny_model).apply_chat_template(
+        [{"role": "user", "content": "Q0"}], add_generation_prompt=True
+    )
+    room = AutoConfig.from_pretrained(tiny_model).max_position_embeddings - len(chat.input_ids)
+    lengths = {"output_max_length": room, "output_min_length": room - 1, "num_samples_per_prompt": 2}
+    last = probe(model_name_or_path=tiny_model, reward="own.py:uniform", raft_batch_size=1, **lengths)
+    assert (last["verdict"]["kind"], last["command"]) == ("cut_off", None)
+
+
+def test_a_judge_that_checks_answers_shows_a_misleading_reward():
+    write_rows(answer="right")
+    Path("own.py").write_text(
+        CODE.replace('f"{word} {noise}"', "word") + "def wrong(responses): return [2 - x for x in right(responses)]"
+    )
+    assert probe(reward="own.py:wrong", judge="rule:exact")["verdict"]["kind"] == "misleading_reward"
 
 
 def test_other_files_are_not_replaced():

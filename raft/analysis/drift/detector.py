@@ -48,8 +48,8 @@ class DriftDetector:
         self.num_all, self.num_selected = 0, 0
         self.all: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
         self.selected: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
-        # With checkers: the selected responses with each feature beyond those that a random choice among responses
-        # with the same verdict would give. Other rewards account for them.
+        # With checkers: a feature's over-selection among responses with the same verdict, for which other rewards
+        # account, minus half of all its over-selection. Both are counted within each iteration, since accuracy rises.
         self.ranked: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
         self.first_alarms: dict[tuple[str, str], int] = {}
 
@@ -99,13 +99,16 @@ class DriftDetector:
         """Update the counts over all iterations; rare features are skipped to save memory."""
         self.num_all += len(records.texts)
         self.num_selected += sum(records.selected)
-        groups = records.ranked_groups()
+        groups, rate = records.ranked_groups(), sum(records.selected) / len(records.texts)
         for kind in KINDS:
             frequent = records.frequent(kind, self.config.drift_share / 2 * len(records.texts))
             self.all[kind].update({name: records.counts[kind][name] for name in frequent})
             for features, selected in zip(records.features[kind], records.selected, strict=True):
                 if selected:
                     self.selected[kind].update(features & frequent)
+            for i, features in enumerate(records.features[kind] if records.verdicts else ()):
+                for name in sorted(features & frequent):
+                    self.ranked[kind][name] = self.ranked[kind].get(name, 0.0) - (records.selected[i] - rate) / 2
             for group in groups:
                 by_chance = sum(records.selected[i] for i in group) / len(group)
                 for i in group:
@@ -114,9 +117,7 @@ class DriftDetector:
 
     def _is_by_checker(self, alarm: Finding, records: Records) -> bool:
         """Whether the verdicts of checkers explain most of a feature's over-selection."""
-        kind, name = alarm.kind, alarm.feature
-        excess = self.selected[kind][name] - self.all[kind][name] * self.num_selected / self.num_all
-        return bool(records.verdicts) and self.ranked[kind].get(name, 0.0) < excess / 2
+        return bool(records.verdicts) and self.ranked[alarm.kind].get(alarm.feature, 0.0) < 0
 
     def _vocabulary(self, kind: str, records: Records) -> list[str]:
         """Features that are frequent enough to raise an alarm, now and at the start together.

@@ -19,16 +19,18 @@ def one_line(report: Mapping[str, Any]) -> str:
     """Name the most important alarms of an iteration, and offer a rule against a new one; empty without alarms."""
     if not report["alarms"]:
         return ""
-    shown = report["alarms"][:MAX_IN_LINE]
-    line = f"drift: {_spread(report['alarms'])}"
-    first = next((alarm for alarm in shown if not alarm.get("by_checker")), None)
-    if first and first["rule"] and first["first_iteration"] == report["iteration"]:
-        line += f". If {_name(first)} is unwanted: {printable(first['rule']['command'])}"
-    return line
+    offers = (alarm for alarm in report["alarms"] if alarm["rule"] and not alarm.get("by_checker"))
+    new = next((alarm for alarm in offers if alarm["first_iteration"] == report["iteration"]), None)
+    offer = f". If {_name(new)} is unwanted: {printable(new['rule']['command'])}" if new else ""
+    return f"drift: {_spread(report['alarms'], new)}{offer}"
 
 
-def _spread(alarms: Sequence[Mapping[str, Any]]) -> str:
-    shown, num_others = alarms[:MAX_IN_LINE], len(alarms) - MAX_IN_LINE
+def _spread(alarms: Sequence[Mapping[str, Any]], new: Mapping[str, Any] | None = None) -> str:
+    """Name the first alarms. What a checker favours never hides a ``new`` alarm, or else one of another reward."""
+    shown, num_others = [*alarms[:MAX_IN_LINE]], len(alarms) - MAX_IN_LINE
+    needed = new or next((alarm for alarm in alarms if not alarm.get("by_checker")), None)
+    if needed and needed not in shown:
+        shown[-1] = needed
     is_learning = all(alarm.get("by_checker") for alarm in shown)
     parts = [
         f"{_name(alarm)} {alarm['share_start']:.0%} -> {alarm['share_now']:.0%}"

@@ -56,7 +56,7 @@ def advise(found: Findings, trials: Trials, config: AlignConfig, pass_rates: str
     unaided = found.settings.get("unaided", found.main)
     if found.is_binary and unaided.prompts and unaided.num_per_prompt >= SURELY_SOLVED and not raft.skip_solved:
         count = round(unaided.prompts["always"] * unaided.num_prompts)
-        if WORTH_SKIPPING * trials.num_prompts <= count < trials.num_prompts:
+        if WORTH_SKIPPING * trials.num_prompts <= count < trials.num_prompts and unaided.prompts["sometimes"]:
             advice.change("skip_solved", pass_rates, f"{count} prompts are always solved")
     return advice
 
@@ -87,7 +87,7 @@ def _choose_k(advice: Advice, found: Findings, config: AlignConfig) -> None:
         enough = next(size for size, gain in gains.items() if size > 1 and gain >= 0.95 * gains[k])
         advice.change(K, enough, f"more than {enough} responses per prompt add almost nothing")
     for name, judged in found.judges.items():
-        if not judged.is_rate and 1 < (judged.exploited_above or 0) < advice.flags[K]:
+        if judged.rates_quality and min(config.raft.num_kept, k) < (judged.exploited_above or 0) < advice.flags[K]:
             advice.change(K, judged.exploited_above, f"above it, the score of the judge {name} falls")
 
 

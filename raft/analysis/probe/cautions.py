@@ -17,9 +17,8 @@ FOLLOWS_LENGTH = 0.5  # a correlation
 def doubts(found: Findings, trials: Trials) -> Iterator[str]:
     """Yield the reasons why a higher reward may not be a better response."""
     main, first, gains = found.main, found.main.curve[0], found.judges_gains
-    for name, source in found.sources.items():
-        if source.is_stuck and len(found.sources) > 1:
-            yield f"{name} gave every response {source.mean:g}, so it has no part in the selection: check it."
+    for name, score in trials.idle.items():
+        yield f"{name} gave every response {score:g}, so it has no part in the selection: check it."
     if trials.may_be_checker and not found.solving and len(main.rewards) == 2:
         low, high = main.rewards
         yield f"The reward was only ever {low:g} or {high:g}. If a right answer earns more, the model wrote none."

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -100,11 +100,13 @@ class Judged:
     Attributes:
         gain: of the best of the run's k, or of ``exploited_above``, over a random response.
         exploited_above: the k above which its score falls measurably; None if there is none.
+        is_rate, rates_quality: it is a rule, so lower is better; it is not one that counts a single fault.
     """
 
     gain: Estimate
     exploited_above: int | None
     is_rate: bool
+    rates_quality: bool
 
 
 @dataclass(frozen=True)
@@ -113,12 +115,10 @@ class SourceScores:
 
     Attributes:
         ties: the fraction of prompts whose responses all have the same score.
-        is_stuck: all responses have the same score, and it is not that of a correct answer.
     """
 
     mean: float
     ties: float
-    is_stuck: bool
 
 
 @dataclass(frozen=True)
@@ -176,8 +176,8 @@ class Findings:
 
     @property
     def judges_gains(self) -> dict[str, Estimate]:
-        """The gain according to each judge that rates quality; rules count faults, which selection need not change."""
-        return {name: judged.gain for name, judged in self.judges.items() if not judged.is_rate}
+        """The gain according to each judge that rates quality."""
+        return {name: judged.gain for name, judged in self.judges.items() if judged.rates_quality}
 
     def supply(self, point: Point) -> float:
         """Return the fraction of prompts that have a response worth training on."""
@@ -208,8 +208,8 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
         is_binary,
         solving is not None and (is_binary or discards),
         settings,
-        _sources(main, trials.correct_scores),
-        {name: _judged(main, name, k, ks, is_rate=name in trials.rates) for name in _judge_names(main)},
+        _sources(main),
+        {name: _judged(trials, name, k, ks) for name in _judge_names(main)},
         _lengths(main, trials.longer),
         *_first_iteration(main, config),
         discarded={reason: count / len(main.samples) for reason, count in reasons.most_common()},
@@ -242,13 +242,11 @@ def _ties(trial: Trial, scores: Sequence[float]) -> float:
     return 1 - ranking.differ_share(known, [sample.prompt_index for sample in trial.samples])
 
 
-def _sources(trial: Trial, correct: Mapping[str, float]) -> dict[str, SourceScores]:
+def _sources(trial: Trial) -> dict[str, SourceScores]:
     sources = {}
     for name in dict.fromkeys(name for sample in trial.samples for name in sample.scores):
         scores = [sample.scores.get(name, math.nan) for sample in trial.samples]
-        values = {score for score in scores if not math.isnan(score)}
-        is_stuck = len(values) == 1 and min(values) < correct.get(name, math.inf)
-        sources[name] = SourceScores(_mean(scores), _ties(trial, scores), is_stuck)
+        sources[name] = SourceScores(_mean(scores), _ties(trial, scores))
     return sources
 
 
@@ -300,13 +298,15 @@ def _judge(trial: Trial, name: str) -> Floats:
     return trial.values(lambda sample: sample.judges.get(name, math.nan))
 
 
-def _judged(trial: Trial, name: str, k: int, ks: list[int], *, is_rate: bool) -> Judged:
+def _judged(trials: Trials, name: str, k: int, ks: list[int]) -> Judged:
+    trial, is_rate = trials.main, name in trials.rates
     scores = _judge(trial, name) * (-1 if is_rate else 1)
     by_k = {one: trial.best_of(one, scores) for one in ks}
     peak = max(ks, key=lambda one: mean_estimate(by_k[one]).mean)
     exploited_above = peak if mean_estimate(by_k[ks[-1]] - by_k[peak]).high < 0 else None
     advised = max(2, min(k, exploited_above or k))
-    return Judged(difference_estimate(trial.best_of(advised, scores) - by_k[1]), exploited_above, is_rate)
+    gain = difference_estimate(trial.best_of(advised, scores) - by_k[1])
+    return Judged(gain, exploited_above, is_rate, not is_rate or name in trials.checking_judges)
 
 
 def _lengths(main: Trial, longer: Trial | None) -> Lengths:

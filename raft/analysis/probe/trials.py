@@ -85,7 +85,7 @@ class Trials:
         num_prompts: in the training data.
         room: the most tokens of a response for which every prompt leaves room.
         at_chance: the accuracies of the reward models, if all are at chance level.
-        correct_scores: by the name of each checker.
+        idle: the one low score of each reward source that gave no other.
         rates: names of the judges for which lower is better.
         checking_judges: those among them that check answers.
         may_be_checker: whether the reward is one function or server that does not name a correct score.
@@ -98,7 +98,7 @@ class Trials:
     num_prompts: int = 0
     room: int = 10**9
     at_chance: Sequence[str] = ()
-    correct_scores: Mapping[str, float] = field(default_factory=dict)
+    idle: Mapping[str, float] = field(default_factory=dict)
     rates: Sequence[str] = ()
     checking_judges: Sequence[str] = ()
     may_be_checker: bool = False

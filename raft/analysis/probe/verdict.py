@@ -78,10 +78,15 @@ def _of_settings(found: Findings, trials: Trials, config: AlignConfig, advice: A
         remedy = "train only on the other prompts" if skips else "use harder prompts" + _FIND_HARDER * (not is_all)
         yield Verdict("too_easy", "align" if skips else None, sentence, f"If the responses above are right, {remedy}.")
     has_price = config.discard.discard_unfinished or config.raft.missing_eos_penalty > 0
-    if main.cut_off > 0.5 and lengths.tried and (is_stuck or not has_price or main.cut_off > MOSTLY_TIES):
+    is_at_room = trials.room <= lengths.limit and config.sampling.output_min_length < lengths.limit
+    if (
+        main.cut_off > 0.5
+        and (lengths.tried or is_at_room)
+        and (is_stuck or not has_price or main.cut_off > MOSTLY_TIES)
+    ):
         sentence = f"RAFT cannot work yet: {main.cut_off:.0%} of the responses are cut off at {lengths.limit} tokens."
         remedy = _LONGER if lengths.sufficient else _TURNS if config.acting.acts else _ENDLESS
-        yield Verdict("cut_off", "probe", sentence, remedy)
+        yield Verdict("cut_off", None if is_at_room else "probe", sentence, remedy)
     lead = unaided.versus_main if unaided else None
     if unaided and lead and (lead.low > 0 or (lead.mean > 0 and is_stuck and has_signal(unaided))):
         yield Verdict("harmful_help", "probe", "The help in the prompt does harm: the responses are better without it.")

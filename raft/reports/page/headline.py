@@ -37,7 +37,8 @@ def headline(run: Records) -> dict[str, Any]:
     details = [f"Change on {_count(change['num_prompts'], 'prompt')}: {difference}."]
     is_verdict = reward_is_verdict([sample for pair in pairs for sample in pair])
     others = {"The reward": reward} if change is accuracy and not is_verdict else {}
-    others |= {f"The judge {name}": change_in(name, pairs) for name in pairs[0][0].judges}
+    judges = dict.fromkeys(name for before, _ in pairs for name in before.judges)
+    others |= {f"The judge {name}": change_in(name, pairs) for name in judges}
     details += [f"{name} {_course(other, '.3f')}." for name, other in others.items() if other["num_prompts"]]
     text = f"{_SUBJECTS[key]} {_course(change, _form(key))} in {_count(max(files) - min(files), 'iteration')}"
     example = _example(pairs, has_fallen=reward["difference"] < 0, is_verdict=is_verdict)
@@ -48,6 +49,8 @@ def _course(change: Change, form: str) -> str:
     """Say how a score went: it only ``rose`` or ``fell`` if its 95% interval excludes zero."""
     before, after = (format(change[when], form) for when in ("initial", "final"))
     bounds = plausible_range(change["ci95"], change["difference"], change["num_prompts"])
+    if before == after and bounds and not bounds[0] <= 0 <= bounds[1]:  # a small but certain change
+        before, after = (format(change[when], ".6g") for when in ("initial", "final"))
     if before == after:
         return f"stayed at {before}"
     if bounds and bounds[0] <= 0 <= bounds[1]:

@@ -124,7 +124,7 @@ def results(records: Records) -> list[Row]:
     at = next((i for i, row in enumerate(rows) if row["key"] == "held_out/reward_mean"), None)
     if isinstance(reward, dict) and at is not None:
         rows[at] |= {name: reward[name] for name in ("difference", "ci95", "num_prompts") if name in reward}
-        if records.summary.get("held_out_prompts_changed"):  # the means of the prompts in both evaluations
+        if any(map(records.summary.get, ("held_out_prompts_changed", "num_unscored"))):  # means of the paired prompts
             rows[at] |= {"before": reward.get("initial"), "after": reward.get("final")}
         if number(reward.get("num_prompts")) is not None and reward["num_prompts"] < MIN_PAIRS:
             rows[at]["ci95"] = None  # earlier versions recorded an interval for any number of prompts
