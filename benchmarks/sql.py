@@ -48,7 +48,7 @@ def prompts() -> dict[str, Sequence[str]]:
     """The system message and the worked examples of each prompt. The first is that of the trained model."""
     system = CONFIG["system"]
     guiding = [turn["content"] for row in read_jsonl(Path(located("raft:sql_examples"))) for turn in row["messages"]]
-    rows = read_jsonl(Path(located("raft:sql_questions")))[:18:3]  # of six patterns
+    rows = read_jsonl(Path(located("raft:sql_questions")))[:24:4]  # of six patterns
     trained = [text for row in rows for text in (row["prompt"], row["answer"])]
     return {
         "the system message of training": (system,),

@@ -33,15 +33,9 @@ PATTERNS = {
     "stock": ("What is the stock of the {name}?", "stock FROM products WHERE name = '{name}'"),
     "category": ("Which category is the {name} in?", "category FROM products WHERE name = '{name}'"),
     "city": ("In which city is the store {NAME}?|Where is the store {NAME}?", "city FROM stores WHERE name = '{NAME}'"),
-    "revenue": ("What is the revenue of the store {NAME}?", "revenue FROM stores WHERE name = '{NAME}'"),
     "dearer": ("Which products cost more than {price}?", "name FROM products WHERE price > {price}"),
     "low stock": ("Which products have a stock below {stock}?", "name FROM products WHERE stock < {stock}"),
     "large stores": ("Which stores have more than {STAFF} staff?", "name FROM stores WHERE staff > {STAFF}"),
-    "count cheaper": ("How many products cost less than {price}?", "COUNT(*) FROM products WHERE price < {price}"),
-    "count revenue": (
-        "How many stores have a revenue above {REVENUE}?",
-        "COUNT(*) FROM stores WHERE revenue > {REVENUE}",
-    ),
     "category and price": (
         "Which products in the category {category} cost more than {price}?",
         "name FROM products WHERE category = '{category}' AND price > {price}",
@@ -54,17 +48,9 @@ PATTERNS = {
         "How many products in the category {category} have a stock above {stock}?",
         "COUNT(*) FROM products WHERE category = '{category}' AND stock > {stock}",
     ),
-    "average price": (
-        "What is the average price of the products with a stock below {stock}?",
-        "AVG(price) FROM products WHERE stock < {stock}",
-    ),
     "total revenue": (
         "What is the total revenue of the stores with more than {STAFF} staff?",
         "SUM(revenue) FROM stores WHERE staff > {STAFF}",
-    ),
-    "highest price": (
-        "What is the highest price of a product with a stock above {stock}?",
-        "MAX(price) FROM products WHERE stock > {stock}",
     ),
     "total stock": (
         "What is the total stock of the products that cost less than {price}?",
@@ -73,6 +59,40 @@ PATTERNS = {
     "lowest revenue": (
         "What is the lowest revenue of a store with more than {STAFF} staff?",
         "MIN(revenue) FROM stores WHERE staff > {STAFF}",
+    ),
+    "at least": ("Which products cost at least {price}?", "name FROM products WHERE price >= {price}"),
+    "or more": ("How many products have a stock of {stock} or more?", "COUNT(*) FROM products WHERE stock >= {stock}"),
+    "left": ("How many units of the {name} are left?", "stock FROM products WHERE name = '{name}'"),
+    "earn": ("How much does the store {NAME} earn?", "revenue FROM stores WHERE name = '{NAME}'"),
+    "two columns": (
+        "Give the name and price of the products with a stock below {stock}.",
+        "name, price FROM products WHERE stock < {stock}",
+    ),
+    "adjective": (
+        "Which {category} products cost less than {price}?",
+        "name FROM products WHERE category = '{category}' AND price < {price}",
+    ),
+    "count adjective": (
+        "How many {category} products cost more than {price}?",
+        "COUNT(*) FROM products WHERE category = '{category}' AND price > {price}",
+    ),
+    "average city": (
+        "What is the average revenue of the stores in {CITY} with more than {STAFF} staff?",
+        "AVG(revenue) FROM stores WHERE city = '{CITY}' AND staff > {STAFF}",
+    ),
+    "fewer units": ("Of which products are fewer than {stock} units left?", "name FROM products WHERE stock < {stock}"),
+    "value": (
+        "What is the value of our stock of the {name}, as price times stock?",
+        "price * stock FROM products WHERE name = '{name}'",
+    ),
+    "price and stock": (
+        "What are the price and the stock of the {name}?",
+        "price, stock FROM products WHERE name = '{name}'",
+    ),
+    "exactly": ("Which product costs exactly {price}?", "name FROM products WHERE price = {price}"),
+    "located": (
+        "Where are the stores with a revenue above {REVENUE}? List the name and city.",
+        "name, city FROM stores WHERE revenue > {REVENUE}",
     ),
 }
 UNSEEN = {

@@ -10,17 +10,16 @@ system: >-
 reward: ["rule:sql,database=raft:shop"]
 discard_unfinished: true
 use_lora: true
-num_raft_iteration: 4
-raft_batch_size: 32
-num_samples_per_prompt: 6
+num_raft_iteration: 5
+raft_batch_size: 48
+num_samples_per_prompt: 4
 output_max_length: 26
 temperature: 0.85
 num_train_epochs: 1
 per_device_train_batch_size: 4
-learning_rate: 3.0e-4
-lr_scheduler_type: constant
+learning_rate: 5.0e-4
 kl_num_responses: 0
 drift_false_alarms: 0.0 # no drift watch: no wording can make a wrong query correct
 eval_temperature: 0.0 # greedy
 eval_every_n_iterations: 0
-save_every_n_iterations: 2
+save_every_n_iterations: 3
