@@ -30,8 +30,8 @@ class Dice:
         for i, prompt in enumerate(prompts):
             row, is_helped = prompt.extra, prompt.messages[0]["role"] == "system"
             rate = row.get("helped" if is_helped else "cold" if params.temperature < 0.8 else "rate", row["rate"])
-            is_cut = row.get("needs", 0) > params.max_tokens
             for j in range(k):
+                is_cut = row.get("needs", 0) > params.max_tokens and not (j < 2 and "some_end" in row)
                 is_right = Random(str(draw.key(i * k + j))).random() < rate if "coin" in row else j < rate * k
                 word = "right" if is_right and not is_cut else "wrong"
                 noise = Random(f"{row['id']} {j}").gauss(0, 1) if "repeats" not in row else 0
@@ -139,6 +139,8 @@ def test_figures_of_a_checker_by_hand(capsys):
         ({"rates": [0, 0, 0.5]}, {"num_samples_per_prompt": 2}, "helps", "--num_samples_per_prompt 8"),
         ({"rates": [1] * 15 + [0.5]}, {"probe_prompts": "all"}, "too_easy", "--skip_solved"),
         ({"reward_model": {"ground_truth": "12"}}, {}, "helps", "expected: 12"),
+        ({}, {"reward": "own.py:noise", "discard_below": 2.1}, "slow_start", "lower --discard_below"),
+        ({"rates": [0], "needs": 100, "some_end": 1}, {}, "too_hard", "no attempt"),
         ({"count": 1}, {}, "helps", "rests on only 8 responses"),
     ],
 )

@@ -149,6 +149,7 @@ class Findings:
         needs_solved: training gains nothing from unsolved responses.
         selected_reward, num_selected: predicted for the first iteration; None unless it is plain RAFT.
         discarded, unscored: fractions of the responses, the first by reason.
+        ended_unsolved: at least twenty responses ended, and under a tenth of those are solved.
         guessing: the accuracy of a random choice, for questions with choices.
         calling: the fraction of episodes with a tool call.
         seconds: of sampling and of scoring, per iteration.
@@ -165,6 +166,7 @@ class Findings:
     num_selected: float | None
     discarded: dict[str, float]
     unscored: float
+    ended_unsolved: bool
     guessing: float | None
     calling: float | None
     seconds: dict[str, float]
@@ -202,6 +204,7 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
     }
     ks, scale = [point.k for point in settings["main"].curve], config.raft.raft_batch_size * k / len(main.samples)
     reasons = Counter(sample.discarded for sample in main.samples if sample.discarded)
+    ended = solving.of(main)[[one.finish_reason != "length" for one in main.samples]].tolist() if solving else []
     num_choices = [len(choices_of(sample.prompt.extra)) for sample in main.samples]
     return Findings(
         solving,
@@ -214,6 +217,7 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
         *_first_iteration(main, config),
         discarded={reason: count / len(main.samples) for reason, count in reasons.most_common()},
         unscored=_mean(map(math.isnan, main.rewards)),
+        ended_unsolved=len(ended) >= 20 and _mean(ended) < 0.1,
         guessing=_mean(1 / count for count in num_choices) if all(num_choices) else None,
         calling=episode_metrics(main.samples, "").get("calling_share") if config.acting.tools else None,
         seconds={phase: seconds * scale for phase, seconds in main.seconds.items()},

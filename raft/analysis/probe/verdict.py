@@ -79,11 +79,9 @@ def _of_settings(found: Findings, trials: Trials, config: AlignConfig, advice: A
         yield Verdict("too_easy", "align" if skips else None, sentence, f"If the responses above are right, {remedy}.")
     has_price = config.discard.discard_unfinished or config.raft.missing_eos_penalty > 0
     is_at_room = trials.room <= lengths.limit and config.sampling.output_min_length < lengths.limit
-    if (
-        main.cut_off > 0.5
-        and (lengths.tried or is_at_room)
-        and (is_stuck or not has_price or main.cut_off > MOSTLY_TIES)
-    ):
+    has_other_cause = found.ended_unsolved and _is_too_hard(main, found, k)  # complete responses fail too
+    is_too_short = main.cut_off > 0.5 and (is_stuck or not has_price or main.cut_off > MOSTLY_TIES)
+    if is_too_short and not has_other_cause and (lengths.tried or is_at_room):
         sentence = f"RAFT cannot work yet: {main.cut_off:.0%} of the responses are cut off at {lengths.limit} tokens."
         remedy = _LONGER if lengths.sufficient else _TURNS if config.acting.acts else _ENDLESS
         yield Verdict("cut_off", None if is_at_room else "probe", sentence, remedy)
@@ -103,6 +101,11 @@ def _of_responses(found: Findings, trials: Trials, config: AlignConfig) -> Itera
     """Yield the reasons why the model's responses leave nothing to select."""
     main, first, k = found.main, found.main.curve[0], config.raft.k
     if first.solved and _is_too_hard(main, found, k):
+        least = config.discard.discard_below
+        if least is not None and not found.is_binary and main.ties < MOSTLY_TIES:  # a high grade is not luck
+            sentence = f"RAFT will start slowly: {first.solved.mean:.1%} of the responses reach a reward of {least:g}."
+            remedy = "Allow many iterations, or lower --discard_below to train on the best of the others."
+            yield Verdict("slow_start", "align" if first.usable else None, sentence, remedy)
         for name in trials.checking_judges:
             if (passed := 1 - first.judges[name].mean) >= 4 * TOO_HARD:
                 sentence = (
