@@ -181,6 +181,11 @@ class Findings:
         """The gain according to each judge that rates quality."""
         return {name: judged.gain for name, judged in self.judges.items() if judged.rates_quality}
 
+    @property
+    def rarely_calls(self) -> bool:
+        """Whether the model has tools, but answers without them most of the time."""
+        return self.calling is not None and self.calling < 0.5
+
     def supply(self, point: Point) -> float:
         """Return the fraction of prompts that have a response worth training on."""
         return min(point.usable, point.solved.mean) if self.is_binary and point.solved else point.usable

@@ -79,7 +79,7 @@ def _of_settings(found: Findings, trials: Trials, config: AlignConfig, advice: A
         yield Verdict("too_easy", "align" if skips else None, sentence, f"If the responses above are right, {remedy}.")
     has_price = config.discard.discard_unfinished or config.raft.missing_eos_penalty > 0
     is_at_room = trials.room <= lengths.limit and config.sampling.output_min_length < lengths.limit
-    has_other_cause = found.ended_unsolved and _is_too_hard(main, found, k)  # complete responses fail too
+    has_other_cause = (found.ended_unsolved or found.rarely_calls) and _is_too_hard(main, found, k)
     is_too_short = main.cut_off > 0.5 and (is_stuck or not has_price or main.cut_off > MOSTLY_TIES)
     if is_too_short and not has_other_cause and (lengths.tried or is_at_room):
         sentence = f"RAFT cannot work yet: {main.cut_off:.0%} of the responses are cut off at {lengths.limit} tokens."
@@ -114,7 +114,7 @@ def _of_responses(found: Findings, trials: Trials, config: AlignConfig) -> Itera
                 yield Verdict("strict_reward", None, sentence, "Mend the reward, or ask for its format with --system.")
         rate = f"only {first.solved.mean:.1%} of the attempts" if first.solved.mean else "no attempt"
         why = "and so rare a success is often luck" if first.solved.mean else "so there is nothing to train on"
-        remedy = _NO_CALLS if found.calling is not None and found.calling < 0.5 else _EASIER
+        remedy = _NO_CALLS if found.rarely_calls else _EASIER
         yield Verdict("too_hard", None, f"RAFT is unlikely to help: the reward accepts {rate}, {why}.", remedy)
     if first.usable < TOO_HARD and main.at(k).usable < 0.5:
         reason = next((one for one in found.discarded if not one.startswith((WRONG, BELOW))), WRONG)
