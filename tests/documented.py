@@ -54,7 +54,7 @@ TINY: dict[str, dict[str, object]] = {
         "num_raft_iteration": 1, "kl_num_responses": 2, "discard_unfinished": "false", "discard_below": -1,
         "num_train_epochs": 1,
     },
-    "raft probe": {"raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 4, "discard_below": -1},
+    "raft probe": {"raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 4},
     "raft ppo": {
         "raft_batch_size": 2, "output_max_length": 4, "num_eval_prompts": 2, "num_raft_iteration": 1,
         "num_train_epochs": 1, "kl_num_responses": 2,

@@ -73,7 +73,7 @@ _TABLE = (
      "raft.stages.dpo_config"),
     ("align", "raft.stages.align", "AlignConfig", "RAFT: sample, score, keep the best, fine-tune, repeat",
      "raft.onpolicy.config"),
-    ("probe", "raft.tools.probe", "ProbeConfig", "find out before a run whether RAFT will help, and how to run it",
+    ("probe", "raft.tools.probe", "ProbeConfig", "find out before a run whether RAFT will help",
      "raft.tools.probe_config"),
     ("ppo", "raft.stages.ppo", "PpoRunConfig", "PPO with a critic, in the same run as align",
      "raft.algorithms.ppo_config"),
