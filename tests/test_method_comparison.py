@@ -123,5 +123,5 @@ def test_the_lead_of_raft_is_paired_by_prompt() -> None:
         return {"method": method, "seed": seed, "held_out": {"after": [*after] * 5}}
 
     runs = [run("RAFT", 0, 1, 1), run("GRPO", 0, 1, 0), run("GRPO", 1, 0, 1), run("GRPO", None, 0, 0)]
-    assert lead_of_raft(runs, "GRPO") == "0.500 (0.500 to 0.500)"
+    assert lead_of_raft(runs, "GRPO") == "0.500"  # equal differences have no interval
     assert lead_of_raft(runs, "RAFT") == lead_of_raft(runs, "PPO") == ""

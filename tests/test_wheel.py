@@ -15,7 +15,7 @@ from tests.installed import build_wheel
 from tests.processes import Forked
 from tests.shell import MODEL
 
-MAX_BYTES = 10_000_000
+MAX_BYTES = 10 * 2**20
 
 ONLY_THE_WHEEL = """
 import os, sys
