@@ -12,7 +12,7 @@ from raft.onpolicy.config import AlignConfig
 from raft.rollout.kinds import names_model
 
 K = "num_samples_per_prompt"
-ENOUGH_ROWS = 100  # the included examples train on 100 to 350 responses
+ENOUGH_ROWS = 100  # responses to train on in a whole run: a rule of thumb
 MOST_ITERATIONS = 20
 WORTH_SKIPPING = 0.25  # the fraction of all training prompts that are always solved
 SURELY_SOLVED = 8  # responses to a prompt
