@@ -27,13 +27,17 @@ Floats = NDArray[np.float64]
 
 @dataclass(frozen=True)
 class ScoredPairs:
-    """Scored preference pairs, (num_pairs,) each; NaN marks a missing score or margin. Lengths are in characters."""
+    """Scored preference pairs, (num_pairs,) each; NaN marks a missing score or margin. Lengths are in characters.
+
+    ``wins``: of a judge that compares, whether the chosen response wins if it is shown first, and if second.
+    """
 
     chosen: Floats
     rejected: Floats
     chosen_length: Floats
     rejected_length: Floats
     margin: Floats
+    wins: Sequence[tuple[bool, bool]] = ()
 
     @property
     def scored(self) -> ScoredPairs:
@@ -156,6 +160,27 @@ class ProbeResult:
 
 
 @dataclass(frozen=True)
+class Position:
+    """Fractions of the pairs, each shown in both orders, by the response that a judge prefers.
+
+    Attributes:
+        same: the same one in both orders.
+        first, second: whichever is shown in that position; such pairs tie.
+    """
+
+    same: Share
+    first: Share
+    second: Share
+
+    @property
+    def preferred(self) -> str | None:
+        """The position that wins significantly more often than the other, if one does."""
+        first, second = (round(one.share * one.num) for one in (self.first, self.second))
+        low, high = wilson_interval(first, first + second)
+        return "first" if low > 0.5 else "second" if high < 0.5 else None
+
+
+@dataclass(frozen=True)
 class RewardEvaluation:
     """All results on the pairs. The ``num_unscored`` pairs without a score count as wrong in ``accuracy`` only."""
 
@@ -170,6 +195,7 @@ class RewardEvaluation:
     calibration: Calibration
     length: Length
     probes: list[ProbeResult]
+    position: Position | None = None
 
 
 def evaluate(
@@ -192,6 +218,7 @@ def evaluate(
         calibration=measure_calibration(scored.difference),
         length=measure_length(scored, length_tolerance),
         probes=list(probes),
+        position=measure_position(pairs.wins) if pairs.wins else None,
     )
 
 
@@ -243,6 +270,12 @@ def measure_length(pairs: ScoredPairs, tolerance: float) -> Length:
         chosen_longer=accuracy(pairs.pick(difference > 0)),
         chosen_shorter=accuracy(pairs.pick(difference < 0)),
     )
+
+
+def measure_position(wins: Sequence[tuple[bool, bool]]) -> Position:
+    """Count how often the order of two responses decides which one wins."""
+    first, second = wins.count((True, False)), wins.count((False, True))
+    return Position(*(share(num, len(wins)) for num in (len(wins) - first - second, first, second)))
 
 
 def measure_probe(probe: Probe, before: Floats, after: Floats) -> ProbeResult:

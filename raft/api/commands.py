@@ -20,6 +20,7 @@ from raft.cli.main import COMMANDS
 from raft.core import environment, signals
 from raft.core.argument import to_dict
 from raft.core.errors import AlreadyComplete, UserError
+from raft.core.token_usage import showing_usage
 from raft.data.files import in_memory
 from raft.rewards.registered import register, registered
 from raft.rewards.rules import load_discard_rule
@@ -119,7 +120,8 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
 
     distributed.renew_counters()
     try:
-        return importlib.import_module(COMMANDS[name].module).main(config, **options)
+        with showing_usage():
+            return importlib.import_module(COMMANDS[name].module).main(config, **options)
     except AlreadyComplete as complete:
         return complete.path
     except signals.Stopped as stop:

@@ -23,6 +23,7 @@ from raft.cli.inputs import check_inputs
 from raft.core import environment, signals
 from raft.core.errors import AlreadyComplete, UserError, nearest, place
 from raft.core.terminal import escape_unprintable, visible, without_passwords
+from raft.core.token_usage import showing_usage
 
 ABOUT = """Align a language model by reward-ranked fine-tuning (arXiv 2304.06767).
 
@@ -161,7 +162,8 @@ def _run(argv: Sequence[str] | None) -> int:
             _hide_torch()
         with environment.lasting_objects() if argv is None else nullcontext():
             module = importlib.import_module(command.module)
-        module.main(config)
+        with showing_usage():
+            module.main(config)
     except UnknownFlags as error:
         translated = importlib.import_module(COMMANDS["migrate"].module).translated_command(arguments[0], arguments[1:])
         _print_error(f"{prog}: error: {error}{translated}")

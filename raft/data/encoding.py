@@ -5,7 +5,8 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Literal
 
@@ -14,6 +15,7 @@ from raft.data.compact import array_fields, compacted
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
 from raft.data.templates import MERGED, ConversationTemplate, Segment, joined
+from raft.data.tool_calls import calls_in, with_calls
 from raft.data.turns import answer_text
 
 Overlong = Literal["drop", "truncate"]
@@ -114,16 +116,14 @@ def encode_conversation(
     row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally
 ) -> TokenRow | None:
     """Encode a conversation; None, and counted, if no response is within the length limit."""
+    if _is_episode(row) and not _has_own_episode_tokens(row, template):
+        counts.remark(*[FOREIGN_TOKENS] * bool(row.response_tokens), source=row.source)
+        row = _with_episode_as_messages(row)
     if is_rejected(row, template, counts):
         return None
     sampled = row.response_tokens
-    mask = row.extra.get("response_mask") if sampled and "episode" in row.extra else None  # of a run's episodes
-    if sampled and mask:
-        if len(mask) != len(sampled) or row.messages[-1]["content"][:8] not in template.tokenizer.decode([*sampled]):
-            raise UserError(
-                f"{row.source}: got an episode in the tokens of another tokenizer, expected the model's own."
-            )
-    elif sampled is not None and not _decodes_to(row.messages[-1]["content"], sampled, template):
+    mask = row.extra.get("response_mask") if sampled and "episode" in row.extra else None
+    if not mask and sampled is not None and not _decodes_to(row.messages[-1]["content"], sampled, template):
         counts.remark(FOREIGN_TOKENS, source=row.source)
         sampled = None
     with row.named():
@@ -161,6 +161,38 @@ def is_rejected(row: Row, template: ConversationTemplate, counts: Tally) -> bool
         counts.add("dropped: the chat template rejects it", row.source)
         return True
     return False
+
+
+def _is_episode(row: Row) -> bool:
+    """Whether a run or ``raft sample`` has written a row, with all its turns in the column ``episode``."""
+    return bool(row.extra.get("episode")) and "response_mask" in row.extra
+
+
+def _has_own_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
+    """Whether the tokens of an episode are those of this tokenizer and template."""
+    tokens, mask, tail = row.response_tokens, row.extra["response_mask"], row.extra.get("prompt_tail") or ""
+    if not tokens or len(mask or ()) != len(tokens) or max(tokens) >= len(template.tokenizer):
+        return False
+    with suppress(UserError):  # a template that rejects the prompt is reported later
+        if not template.render_prompt(row.messages[:-1]).endswith(tail):
+            return False
+    return row.messages[-1]["content"][:8] in template.tokenizer.decode([*tokens])
+
+
+def _with_episode_as_messages(row: Row) -> Row:
+    """Put the turns of an episode in place of its last answer; only they have a loss."""
+    try:
+        turns = [
+            {"role": one["role"], "content": with_calls(one["content"] or "", calls_in(one.get("tool_calls") or []))}
+            for one in row.extra["episode"]
+        ]
+        last = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")
+    except (ValueError, LookupError, TypeError, AttributeError):
+        found = f"found {row.extra['episode']!r:.60}"
+        raise UserError(f'{row.source}: "episode": {found}, expected a list of messages with an answer.') from None
+    prompt = row.messages[:-1]
+    messages = (*prompt, *turns[: last + 1])
+    return replace(row, messages=messages, response_tokens=None, no_loss=frozenset(range(len(prompt))))
 
 
 def _decodes_to(response: str, tokens: Sequence[int], template: ConversationTemplate) -> bool:

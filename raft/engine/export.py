@@ -27,6 +27,7 @@ from raft.engine.engine import Engine
 from raft.engine.state import host_copy
 from raft.internals.of_deepspeed import import_silently
 from raft.models.lora import write_base_record
+from raft.models.modelfile import write_modelfile
 from raft.models.portable import complete_config
 from raft.models.sharding import full_weights, is_sharded
 from raft.models.tokenizer_export import export_tokenizer
@@ -184,6 +185,8 @@ def _write(
     if (directory / "config.json").is_file():
         complete_config(model, directory)
     export_tokenizer(tokenizer, directory)
+    if not hasattr(model, "peft_config") and model.can_generate():
+        write_modelfile(model, tokenizer, directory)
 
 
 def _unwrap(module: nn.Module) -> Any:

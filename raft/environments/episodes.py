@@ -22,7 +22,7 @@ from raft.environments.sessions import Session, StartAgain
 from raft.rollout.model_sampler import ModelSampler
 from raft.rollout.prompts import Prompt
 from raft.rollout.rollout import in_order, plan_chunks, shared_chunks
-from raft.rollout.samplers import Draw, Sampler, TurnDraw
+from raft.rollout.samplers import AS_SENT, Draw, Sampler, TurnDraw
 from raft.rollout.samples import POLICY, Episode, Sample, Turn, turns_as_json, turns_from_json
 from raft.rollout.sampling import SamplingParams
 from raft.runs.provenance import digest
@@ -49,8 +49,13 @@ class Playing:
     tokens: list[int] = field(default_factory=list)
     mask: list[bool] = field(default_factory=list)
     turns: list[Turn] = field(default_factory=list)
-    last: Sample | None = None  # the sampler's last turn
+    answers: dict[int, Sample] = field(default_factory=dict)  # of the sampler, by their index in the turns
     finish_reason: str = "eos"
+
+    @property
+    def last(self) -> Sample | None:
+        """The sampler's last turn."""
+        return next(reversed(self.answers.values()), None)
 
     @property
     def messages(self) -> list[Message]:
@@ -60,7 +65,9 @@ class Playing:
     def as_prompt(self) -> Prompt:
         """Return the conversation so far as the prompt of the next turn."""
         prompt = self.prompt
-        messages = (*(prompt.guided or prompt.messages), *(turn.as_message() for turn in self.turns))
+        sent = {i: {AS_SENT: answer.as_sent} for i, answer in self.answers.items() if answer.as_sent}
+        turns = (turn.as_message() | sent.get(i, {}) for i, turn in enumerate(self.turns))
+        messages = (*(prompt.guided or prompt.messages), *turns)
         tail = (prompt.tail or "").removesuffix(prompt.messages[-1].get(PREFILL, "") if self.turns else "")
         return replace(
             prompt, messages=messages, tokens=[*prompt.context, *self.tokens], tail=tail, guided=(), guided_tokens=None
@@ -74,7 +81,9 @@ class Playing:
     def as_sample(self, reward: float | None) -> Sample:
         """Return the episode as it has ended."""
         answer = next((turn.content for turn in reversed(self.turns) if turn.role == "assistant"), "")
-        episode = Episode(tuple(self.turns), self.mask, self.session.num_failed_calls, reward)
+        beside = {i: one.reading.thoughts for i, one in self.answers.items() if not self.turns[i].reading.thoughts}
+        thoughts = {i: text for i, text in beside.items() if text}
+        episode = Episode(tuple(self.turns), self.mask, self.session.num_failed_calls, reward, thoughts=thoughts)
         source = self.last.source if self.last else POLICY
         whole = self.last.as_sampled if self.last and self.last.response == answer else None
         return Sample(
@@ -186,9 +195,10 @@ class Episodes:
         else:
             said, calls = _calls_in_text(answer.response, schemas_of(episode.prompt.messages))
         has_calls = calls and answer.finish_reason != "length"
+        episode.answers[len(episode.turns)] = answer
         episode.turns.append(Turn(said, tuple(calls)) if has_calls else Turn(answer.response))
         episode.extend(answer.response_tokens, is_own=True)
-        episode.last, episode.finish_reason = answer, answer.finish_reason
+        episode.finish_reason = answer.finish_reason
         return episode
 
     def _respond(self, episodes: Sequence[Playing]) -> list[list[Turn]]:
@@ -248,6 +258,7 @@ def _as_record(sample: Sample, scores: dict[str, Any], *, with_prompt: bool) -> 
         {} if sample.source == POLICY else {"source": sample.source}
     )
     record |= {} if sample.as_sampled is None else {"as_sampled": sample.as_sampled}
+    record |= {"thoughts": [*episode.thoughts.items()]} if episode.thoughts else {}
     return [sample.response_tokens, sample.finish_reason, record]
 
 
@@ -256,8 +267,7 @@ def _from_record(value: Sequence[Any], sample_id: int, prompt_index: int, prompt
     tokens, finish_reason, record = value
     if "messages" in record:  # with the text of reset
         prompt = replace(prompt, messages=tuple(record["messages"]), tokens=record["prompt_tokens"])
-    episode = Episode(
-        turns_from_json(record["turns"]), record["mask"], record["failed"], record["reward"], record["scores"]
-    )
+    turns, thoughts = turns_from_json(record["turns"]), dict(record.get("thoughts", ()))
+    episode = Episode(turns, record["mask"], record["failed"], record["reward"], record["scores"], thoughts)
     further = {"source": record.get("source", POLICY), "episode": episode, "as_sampled": record.get("as_sampled")}
     return Sample(sample_id, prompt_index, prompt, record["answer"], tokens, finish_reason, **further)

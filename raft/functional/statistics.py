@@ -65,6 +65,19 @@ def mean_interval(differences: ArrayLike) -> tuple[float, float] | None:
     return paired_bootstrap_interval(values)
 
 
+def ratio_interval(numerators: ArrayLike, denominators: ArrayLike) -> tuple[float, float] | None:
+    """Estimate the 95% bootstrap interval of the ratio of two means over the same pairs; None for too few pairs.
+
+    The mean of the denominators must be significantly positive: the few resamples in which it is not are left out.
+    """
+    upper, lower = (np.asarray(values, dtype=np.float64) for values in (numerators, denominators))
+    if upper.size < MIN_PAIRS:
+        return None
+    upper, lower = (_resampled_means(values, 10_000, np.random.default_rng(0)) for values in (upper, lower))
+    low, high = np.quantile(upper[lower > 0] / lower[lower > 0], [0.025, 0.975])
+    return float(low), float(high)
+
+
 def score_interval(scores: ArrayLike) -> tuple[float, float] | None:
     """Estimate the 95% interval of a mean score: Wilson's if there are only two scores, else :func:`mean_interval`."""
     values = np.asarray(scores, dtype=np.float64)

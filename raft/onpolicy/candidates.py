@@ -15,6 +15,7 @@ from raft.environments.agent import Agent
 from raft.environments.episodes import Episodes, acting
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.rejection_config import PoolConfig
+from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rewards.http_client import RemoteSettings
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.column import Column
@@ -35,6 +36,7 @@ class Candidates:
     sampler: Sampler
     k: int
     template: ConversationTemplate  # of the policy
+    keeps_thoughts: bool | None = None
 
     def sample(self, prompts: Sequence[Prompt], params: SamplingParams, draw: Draw) -> list[Sample]:
         """Return the responses to the policy's prompts; those beyond ``params.max_tokens`` count as cut off."""
@@ -42,6 +44,7 @@ class Candidates:
         samples, is_acting = [], isinstance(self.sampler, Episodes)
         draw = replace(draw, attempt=self.name) if is_acting else draw  # a column may have had no episode before it
         for sample in self.sampler.sample(asked, self.k, params, draw):
+            sample = with_thoughts_as_wanted(sample, self.keeps_thoughts)
             prompt = sample.prompt.encoded(self.template) if sample.episode else prompts[sample.prompt_index]
             if Since.ONE_READING.applies():
                 sample = _self_contained(sample, prompt)
@@ -103,5 +106,5 @@ def load_candidates(
         require(name not in (POLICY, *sources), f"{FLAG}: the name {name} is taken; write NAME={target}.")
         sampler = load_sampler(target, FLAG, options)
         k = sampler.max_per_prompt(prompts) if isinstance(sampler, Column) else pool.candidates_per_prompt
-        sources[name] = Candidates(name, acting(sampler, agent), k, template)
+        sources[name] = Candidates(name, acting(sampler, agent), k, template, pool.teacher_thoughts)
     return [*sources.values()]

@@ -39,13 +39,15 @@ class Collector:
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, followed by the candidates, all with their rewards."""
         samples: list[Sample] = []
+        together = bool(phase.candidates) and self.scorer.rewards.compares  # one ranking of all responses to a prompt
         while prompts := self.take_prompts(phase, samples):  # once, unless sampling is dynamic or adaptive
             responses = self.sample(phase, prompts, first_id=len(samples))
-            self.score(phase, responses)
+            others = self.ask_candidates(phase, responses) if together else []
+            self.score(phase, [*responses, *others])
             samples += responses
         if self.progress.iteration == 1:
             check_first_rewards(phase.config, samples)
-        return samples + self.take_candidates(phase, samples)
+        return samples + (others if together else self.take_candidates(phase, samples))
 
     def take_prompts(self, phase: Phase, samples: Sequence[Sample]) -> dict[int, Prompt]:
         """Return the prompts that need responses next, by their number in the iteration, from a seeded permutation."""
@@ -64,17 +66,20 @@ class Collector:
 
     def take_candidates(self, phase: Phase, own: Sequence[Sample]) -> list[Sample]:
         """Get and score the responses of other samplers to the prompts of the policy's samples."""
-        if not phase.candidates:
-            return []
+        others = self.ask_candidates(phase, own) if phase.candidates else []
+        if others:
+            self.score(phase, others)
+            drop_candidates_without_gain(others, own, phase.config.raft)
+        return others
+
+    def ask_candidates(self, phase: Phase, own: Sequence[Sample]) -> list[Sample]:
+        """Get these responses without scoring them."""
         numbers, config, others = sorted({sample.prompt_index for sample in own}), phase.config, list[Sample]()
         prompts = self._prompts_at(phase, numbers)
         for source in phase.candidates:
             draw = Draw(config.run.seed, "sampling", self.progress.iteration, first_id=len(own) + len(others))
             with self.progress.timed("sampling"):
                 others += renumbered(source.sample(prompts, config.sampling.for_training(), draw), numbers)
-        if others:
-            self.score(phase, others)
-            drop_candidates_without_gain(others, own, config.raft)
         return others
 
     def score(self, phase: Phase, samples: Sequence[Sample]) -> None:

@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from raft.core import distributed, json_file, token_usage
+from raft.core.config import require
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls, common_failure
 from raft.onpolicy.config import OnPolicyConfig
@@ -44,6 +46,7 @@ class Evaluator:
     measures: PolicyMetrics
     benchmarks: Benchmarks
     export: Callable[[str], None]
+    first_samples: Sequence[Sample] = ()
 
     def evaluate(self) -> dict[str, Any]:
         """Record and return the metrics, and decide whether the policy is the best so far and whether to stop."""
@@ -64,6 +67,7 @@ class Evaluator:
             metrics["held_out/weights_changed_share"] = self.engine.changed_fraction()
             with progress.timed("evaluation"), self.engine.generating(by_layer=True) as policy:
                 metrics |= self.measures.of_evaluation(policy, samples, name=str(iteration))
+        metrics |= token_usage.new_metrics("held_out_")
         decision = progress.evaluated(metrics, samples, config.stopping, self.prompts)
         self.directory.log(
             {"iteration": iteration, **metrics, **decision.metrics, **progress.new_seconds("evaluation")}
@@ -95,11 +99,24 @@ class Evaluator:
         progress, first_id = self.progress, samples[0].sample_id
         name = f"{progress.iteration}/{first_id}" if first_id else str(progress.iteration)
         with progress.timed("evaluation"):
-            scored = self.scorer.score(
-                samples, "held_out_scoring", name, scales=progress.scales, with_judges=with_judges
-            )
+            options: dict[str, Any] = {"scales": progress.scales, "with_judges": with_judges}
+            scored = self.scorer.score(samples, "held_out_scoring", name, rivals=self._rivals(samples), **options)
         assign_rewards(samples, scored, None, None)
         progress.scales = dict(scored.scales)
+
+    def _rivals(self, samples: Sequence[Sample]) -> Sequence[Sample]:
+        """Return the responses of the first evaluation if a judge compares, since ranks alone show no progress."""
+        if not (self.scorer.rewards.compares or self.scorer.judges.compares):
+            return ()
+        if self.progress.at_the_start and not samples[0].sample_id:
+            self.first_samples = samples
+        elif not self.first_samples:  # after a restart
+            file = self.directory.path / "held_out" / "0000.jsonl"
+            stored = distributed.broadcast(file.read_bytes() if distributed.is_main() and file.is_file() else b"")
+            require(bool(stored), f"--resume: {file} is missing; compare=group needs the responses before training.")
+            rows = (json_file.parse_object(line, str(file)) for line in stored.splitlines())
+            self.first_samples = [Sample.from_json(row, str(file)) for row in rows]
+        return self.first_samples
 
     def _skills(self) -> dict[str, float]:
         """Measure pass@k and benchmarks, without any influence on the run."""

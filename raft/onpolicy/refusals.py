@@ -20,6 +20,7 @@ ENOUGH_SAMPLES = 32  # to show that a reward has no values between 0 and 1
 def check_signal(config: OnPolicyConfig) -> None:
     """Raise UserError if the flags alone show that they cannot have their effect. Stored runs are not checked."""
     check_rounds(config)
+    check_groups(config)
     if not Since.REFUSALS_WITHOUT_SIGNAL.applies():
         return
     has_others = config.acting.acts
@@ -32,6 +33,22 @@ def check_signal(config: OnPolicyConfig) -> None:
         not compares or config.sampling.top_k != 1 or has_others,
         "--top_k: got 1, expected 0 or at least 2: the responses to a prompt would be equal and cannot be compared.",
     )
+
+
+def check_groups(config: OnPolicyConfig) -> None:
+    """Raise UserError unless a reward that ranks responses gets all responses to a prompt at once."""
+    for spec in filter(lambda spec: spec.compares, config.reward.specs()):
+        count, strategy = config.raft.samples_per_prompt, config.rounds.sampling_strategy
+        require(
+            count > 1 or (isinstance(config, AlignConfig) and bool(config.pool.candidates)),
+            f"{spec.flag}: got 1 response per prompt, expected at least 2 to rank. Use --collection_strategy local and "
+            "--num_samples_per_prompt 2 or more.",
+        )
+        require(
+            strategy == "fixed",
+            f"{spec.flag}: got --sampling_strategy {strategy}, expected fixed: a rank does not say whether a prompt "
+            "needs more responses.",
+        )
 
 
 def check_discarding(config: OnPolicyConfig, agent: Agent | None = None) -> None:

@@ -22,6 +22,15 @@ def keep_argument() -> str:
     )
 
 
+def thoughts_argument() -> bool | None:
+    """Declare ``--teacher_thoughts``."""
+    return argument(
+        None,
+        "Whether another model's reasoning becomes part of its responses, so that a student is trained on it. Default: "
+        "only reasoning that stands in the text of a response.",
+    )
+
+
 def num_kept(text: str, strategy: str) -> int:
     """Parse ``--keep_per_prompt``."""
     require(bool(re.fullmatch(r"[1-9]\d{0,8}|all", text)), f"--keep_per_prompt: got {text}, expected N >= 1 or all.")
@@ -53,6 +62,7 @@ class PoolConfig:
         commas=False,
     )
     candidates_per_prompt: int = argument(1, "Responses to each prompt from each such model or endpoint.")
+    teacher_thoughts: bool | None = thoughts_argument()
     pool_iterations: int = argument(1, "Fine-tune on the selected samples of the last N iterations, each once.")
     restart_from_initial: bool = argument(
         False,

@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
-from raft.core import distributed
+from raft.core import distributed, token_usage
 from raft.core.memory import peak_memory
 from raft.core.progress import tqdm
 from raft.data.batching import Batching
@@ -185,7 +185,13 @@ class OnPolicyRun(Released):
         progress, backlog, config = self.progress, self.directory.backlog, self.phases.current.config
         of_switch, announcement = self.phases.advance(samples, measured)
         memory = distributed.all_reduce_max(peak_memory()) / 2**30
-        known = {**measured, **of_switch, **progress.new_seconds(), "memory/peak_GiB": memory}
+        known = {
+            **measured,
+            **of_switch,
+            **token_usage.new_metrics(),
+            **progress.new_seconds(),
+            "memory/peak_GiB": memory,
+        }
         progress.training_reward = mean_reward(samples)
         progress.cursor += 1 + max(sample.prompt_index for sample in samples)
         self.checkpoints.recorded, self.metrics = progress.iteration, {}

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any
 
@@ -18,7 +19,7 @@ from raft.onpolicy.reporter import say
 from raft.onpolicy.rounds import NO_SIGNAL, drop_prompts_without_signal, penalty
 from raft.rewards.rewards import Rewards, Scale, Scored
 from raft.rewards.rules import BELOW, WRONG, discard_reason
-from raft.rewards.source import MIN_FAILED, Candidate
+from raft.rewards.source import MIN_FAILED, NO_RIVAL, Candidate
 from raft.rewards.trl_arguments import scoring_at
 from raft.rollout.samples import POLICY, Sample
 from raft.runs.journal import map_units
@@ -43,10 +44,21 @@ class Scorer:
     position: Callable[[], dict[str, Any]]
 
     def score(
-        self, samples: Sequence[Sample], task: str, name: str, *, scales: Mapping[str, Scale] | None, with_judges: bool
+        self,
+        samples: Sequence[Sample],
+        task: str,
+        name: str,
+        *,
+        scales: Mapping[str, Scale] | None,
+        with_judges: bool,
+        rivals: Sequence[Sample] = (),
     ) -> Scored:
-        """Score samples, and set their logs and the scores of judges; ``task`` and ``name`` are unique together."""
-        candidates, is_first = [sample.as_candidate() for sample in samples], not samples[0].sample_id
+        """Score samples, and set their logs and the scores of judges; ``task`` and ``name`` are unique together.
+
+        Args:
+            rivals: earlier responses to the same prompts, for judges that compare.
+        """
+        candidates, is_first = with_rivals(samples, rivals), not samples[0].sample_id
         with scoring_at(**self.position()) as logs:
             scored = self.rewards.score(
                 candidates, name=f"{task}/{name}", progress=task, scales=scales, strict=is_first
@@ -60,6 +72,20 @@ class Scorer:
         if exclusions := scored.exclusions():
             say(self.directory, exclusions)
         return scored
+
+
+def with_rivals(samples: Sequence[Sample], rivals: Sequence[Sample]) -> list[Candidate]:
+    """Convert samples to candidates, each with the rival that has answered its prompt."""
+    by_text = {json.dumps(one.prompt.messages, sort_keys=True): one for one in reversed(rivals)}
+    by_row = {(one.prompt.prompt_id, json.dumps(one.prompt.messages, sort_keys=True)): one for one in rivals}
+    candidates = []
+    for sample in samples:
+        text, candidate = json.dumps(sample.prompt.messages, sort_keys=True) if rivals else "", sample.as_candidate()
+        rival = by_row.get((sample.prompt.prompt_id, text)) or by_text.get(text)
+        candidates.append(
+            replace(candidate, rival=rival.as_candidate() if rival else NO_RIVAL) if rivals else candidate
+        )
+    return candidates
 
 
 def is_solved(sample: Sample, config: OnPolicyConfig) -> bool:
@@ -93,6 +119,7 @@ def assign_rewards(
     for i, sample in enumerate(samples):
         sample.scores, sample.reward, sample.discarded = scored.of(i), scored.rewards[i], scored.excluded[i]
         sample.correct, sample.failures = scored.correct.get(i), scored.failures.get(i, {})
+        sample.judged = sample.judged | scored.judged.get(i, {})
         if log_ratios is not None:
             sample.scores["log_ratio"] = log_ratios[i]
         if penalties is not None:
@@ -121,8 +148,11 @@ def apply_judges(
         many = len(places) >= min(MIN_FAILED, len(samples))
         some = [candidates[i] for i in places]
         scored = Rewards([judge]).score(some, name=name, progress="judging", strict=strict and many)
-        for i, score in zip(places, scored.rewards, strict=True):
-            samples[i].judges[judge.name] = score
+        for number, i in enumerate(places):
+            samples[i].judges[judge.name] = scored.rewards[number]
+            samples[i].judged = samples[i].judged | {
+                f"held-out judge {name}": verdicts for name, verdicts in scored.judged.get(number, {}).items()
+            }
 
 
 def apply_discard_rules(

@@ -195,6 +195,7 @@ def micro_batches_per_step(config: OnPolicyConfig, algorithm: Plan, num_processe
 def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rewards, Rewards]:
     """Load rewards and judges, and print which; reward models may share the policy's base model."""
     options: dict[str, Any] = {"trust_remote_code": config.model.trust_remote_code, "shared": shared}
+    options["seed"] = config.run.seed
     with loading_for(config.training):
         rewards = load_rewards(config.reward, **options)
         judges = load_judges(config.held_out.judges(), config.reward, gate=config.held_out.gate(), **options)

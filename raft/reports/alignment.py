@@ -12,6 +12,7 @@ from typing import Any
 from raft.analysis.drift.run import drift_summary
 from raft.analysis.drift.text import summary_lines as drift_lines
 from raft.core.terminal import visible
+from raft.core.token_usage import tokens_in
 from raft.core.versions import Since
 from raft.data.tool_calls import UNREADABLE
 from raft.functional.statistics import describe_number
@@ -83,6 +84,8 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
         failed = metrics["episodes/failed_share"]
         calls = f"{metrics['episodes/calls']:.2f} calls" if metrics["episodes/calls"] else "no calls"
         yield calls + (f" ({failed:.0%} failed)" if failed else "")
+    if num_tokens := tokens_in(metrics):
+        yield f"{num_tokens:,} tokens at endpoints"
     if has_checker and selects:  # the others are wrong, or do not matter
         if (num_cut := metrics.get("reward_discarded/no EOS", 0)) >= MANY_CUT_OFF * num:
             yield f"{num_cut} cut off"

@@ -45,12 +45,14 @@ class Comparison:
     Attributes:
         responses: by model name.
         settings: sampling parameters.
+        served: by the name of an endpoint that serves a run's model, its ``verdict`` and its ``findings``.
     """
 
     prompt_ids: Sequence[str]
     prompts: Sequence[Sequence[Message]]
     responses: Mapping[str, Sequence[Response]]
     settings: Mapping[str, Any]
+    served: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     @property
     def names(self) -> list[str]:
@@ -97,6 +99,7 @@ def as_json(comparison: Comparison) -> str:
         for i, (prompt_id, prompt) in enumerate(zip(comparison.prompt_ids, comparison.prompts, strict=True))
     ]
     document = {"settings": comparison.settings, "models": summarize_models(comparison), "prompts": rows}
+    document |= {"served": comparison.served} if comparison.served else {}
     return json.dumps(json_safe(document), indent=2, ensure_ascii=False, allow_nan=False) + "\n"
 
 
@@ -143,6 +146,15 @@ def _prompt_text(messages: Sequence[Message]) -> str:
     return "\n\n".join(f"{message['role']}: {message['content']}" for message in messages)
 
 
+def _remarks(comparison: Comparison) -> list[str]:
+    """Say what each served model keeps, and what is wrong with its server."""
+    return [
+        line
+        for name, result in comparison.served.items()
+        for line in (result["verdict"], *(f"Warning: {name}: {finding}" for finding in result["findings"]))
+    ]
+
+
 def _settings(comparison: Comparison) -> str:
     return ", ".join(f"{name} {value}" for name, value in comparison.settings.items())
 
@@ -155,12 +167,23 @@ _MARKUP = re.compile(r"[\\`*_\[\]!|~<>&@:]")
 def as_markdown(comparison: Comparison) -> str:
     """Format the summary and a table with one row per prompt and one column per model."""
     summary = [[_escape(cell) for cell in row] for row in _summary_table(comparison)]
+    remarks = map(_cell, _remarks(comparison))
     rows = [["prompt", *map(_escape, comparison.names)]]
     for i, prompt in enumerate(comparison.prompts):
         responses = [column[i] for column in comparison.responses.values()]
         rows.append([_cell(_prompt_text(prompt)), *(f"{_cell(r.text)}<br>*{_escape(_note(r))}*" for r in responses)])
     title = f"# {len(comparison.prompts)} prompts, {len(comparison.names)} models"
-    return "\n\n".join([title, _cell(_settings(comparison)), _table(summary), _table(rows)]) + "\n"
+    return "\n\n".join([title, _cell(_settings(comparison)), _table(summary), *remarks, _table(rows)]) + "\n"
+
+
+def summary_as_text(comparison: Comparison) -> str:
+    """Format the summary for the screen, without the responses."""
+    cells = _summary_table(comparison)
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)
+    return (
+        "\n".join([f"{len(comparison.prompts)} {_settings(comparison)}", "", *lines, "", *_remarks(comparison)]) + "\n"
+    )
 
 
 def _table(rows: Sequence[Sequence[str]]) -> str:
@@ -215,6 +238,7 @@ def as_html(comparison: Comparison) -> str:
             f"<h1>{title}</h1>\n<p>{html.escape(_settings(comparison))}</p>",
             f'<div class="wide"><table><thead>{_row("th", head)}</thead>',
             f"<tbody>{''.join(_row('td', row) for row in body)}</tbody></table></div>",
+            *(f"<p>{html.escape(remark)}</p>" for remark in _remarks(comparison)),
             f'<div class="wide"><table class="answers" style="--columns: {len(comparison.names) + 1}">',
             f"<thead><tr>{names}</tr></thead>\n<tbody>",
             *rows,

@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from raft.analysis.reward_evaluation import Calibration, Length, ProbeResult, RewardEvaluation, ScoredPairs, Share
+from raft.analysis.reward_evaluation import (
+    Calibration,
+    Length,
+    Position,
+    ProbeResult,
+    RewardEvaluation,
+    ScoredPairs,
+    Share,
+)
 from raft.core.errors import UserError
 from raft.functional.statistics import MIN_PAIRS, plausible_range
 from raft.reports.canvas import BLUE, INK, VERMILION, dress
@@ -18,6 +26,7 @@ from raft.reports.canvas import BLUE, INK, VERMILION, dress
 BEGIN = "<!-- raft evaluate-reward: begin (written by the command; edits are lost) -->"
 END = "<!-- raft evaluate-reward: end -->"
 SCREEN = 100  # columns
+MANY_TIES = 0.2  # of the pairs
 NO_WEAKNESS = "No weakness is statistically significant on this number of pairs."
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -41,6 +50,7 @@ class Table:
 def tables(evaluation: RewardEvaluation) -> list[Table]:
     """Format all numbers of an evaluation."""
     common = [accuracy_table(evaluation), calibration_table(evaluation), length_table(evaluation.length)]
+    common += [position_table(evaluation.position)] if evaluation.position else []
     return [*common, probe_table(evaluation)] if evaluation.probes else common
 
 
@@ -97,6 +107,20 @@ def length_table(length: Length) -> Table:
     return Table(f"Length, in {length.unit}", ("correlation", "Pearson", "Spearman"), rows, [remark])
 
 
+def position_table(position: Position) -> Table:
+    """Whether a judge that compares two responses prefers one of them, or a position."""
+    parts = {
+        "the same response": position.same,
+        "the one shown first": position.first,
+        "the one shown second": position.second,
+    }
+    rows: list[tuple[str, ...]] = [
+        (name, *_share(part), str(round(part.share * part.num))) for name, part in parts.items()
+    ]
+    remark = "Each pair was shown in both orders. If the order decides, the pair is a tie."
+    return Table("Position", ("winner in both orders", "pairs", "95% interval", "number"), rows, [remark])
+
+
 def probe_table(evaluation: RewardEvaluation) -> Table:
     """Change in score when the chosen responses are perturbed."""
     rows: list[tuple[str, ...]] = [
@@ -121,6 +145,13 @@ def weaknesses(evaluation: RewardEvaluation) -> list[str]:
 def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
     if evaluation.accuracy.ci95[0] <= 0.5:
         yield f"The accuracy is not significantly above chance: {_with_interval(evaluation.accuracy)}."
+    if evaluation.num_ties >= max(MIN_PAIRS, MANY_TIES * evaluation.num_pairs):
+        yield f"{evaluation.num_ties} of {evaluation.num_pairs} pairs tie, so the reward cannot choose between them."
+    if (position := evaluation.position) and position.preferred:
+        yield (
+            f"Bias towards the response shown {position.preferred}: it wins in both orders in "
+            f"{_with_interval(getattr(position, position.preferred))} of pairs."
+        )
     calibration = evaluation.calibration
     if calibration.expected_calibration_error > calibration.by_chance[1]:
         over = "over" if calibration.mean_confidence > calibration.accuracy else "under"

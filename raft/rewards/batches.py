@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from raft.core import distributed
 from raft.core.progress import tqdm
 from raft.rewards.builtin_rules import Rule
-from raft.rewards.source import Candidate, NoScore, Wrong
+from raft.rewards.source import Candidate, Judged, NoScore, Wrong
 from raft.runs.journal import map_units
 
 Scores = Sequence[float | NoScore]
@@ -77,13 +77,19 @@ def score_in_batches(
 
 
 def _to_json(score: float | NoScore) -> float | list[Any]:
+    if isinstance(score, Judged):
+        return [float(score), score.verdicts]
     if isinstance(score, Wrong):
         return [score.reason, score.detail, float(score)]
     return [score.reason, score.detail] if isinstance(score, NoScore) else score
 
 
 def _from_json(value: float | list[Any]) -> float | NoScore:
-    return (Wrong if value[2:] else NoScore)(*value[:2]) if isinstance(value, list) else value
+    if not isinstance(value, list):
+        return value
+    kind: Any = Wrong if value[2:] else NoScore if isinstance(value[0], str) else Judged
+    score: float | NoScore = kind(*value[:2])
+    return score
 
 
 BATCH_SIZE = 32

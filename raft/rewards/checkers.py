@@ -41,6 +41,8 @@ def score_range(spec: RewardSpec) -> tuple[float, float]:
         return -1.0, 0.0
     if (correct := correct_score(spec)) is not None:
         return 0.0 if spec.target.startswith("raft.") else -math.inf, correct
+    if spec.kind == "llm" and (spec.compares or "rubric" in spec.options):
+        return 0.0 if spec.compares else -math.inf, 1.0
     if spec.kind == "llm" and (scale := spec.options.get("scale", "" if "prompt" in spec.options else "1-10")):
         low, high = map(float, scale.split("-"))
         return low, high

@@ -34,6 +34,8 @@ def _source_reads(spec: RewardSpec, column: str) -> bool:
         return rule_reads(load_rule(spec.target, spec.options, spec.flag), column)
     if spec.kind == "function":
         return function_reads(load_function(spec.target, spec.flag), column)
+    if spec.kind == "llm" and column in (rubric := spec.options.get("rubric", ""), rubric.partition(".")[0]):
+        return True
     if spec.kind == "llm" and (file := Path(spec.options.get("prompt", ""))).is_file():
         return f"{{{column}}}" in decode(file.read_bytes())
     return spec.kind == "remote"

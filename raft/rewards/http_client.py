@@ -56,7 +56,18 @@ def check_reachable(address: str, flag: str) -> None:
 
 
 class Refused(UserError):
-    """The server rejects this one request: too long, or blocked by a content filter."""
+    """The server rejects a request, maybe only this one: too long, or blocked by a content filter.
+
+    ``body``: all that it has said.
+    """
+
+    def __init__(self, message: str, body: str = "") -> None:
+        super().__init__(message)
+        self.body = body
+
+
+class Unanswered(UserError):
+    """A request has failed in all its attempts."""
 
 
 class TransientError(Exception):
@@ -120,7 +131,8 @@ class HttpClient:
             time.sleep(max(pause, failure.pause or 0.0))
             pause = min(2 * pause, LONGEST_PAUSE)
         tried = f"{attempts} attempt{'s' * (attempts > 1)}" if failure.pause is None else f"{LONGEST_LIMIT:g} s"
-        raise UserError(f"{self.flag}: no response to {method} {path} after {tried}: {failure}.") from failure
+        kind = Unanswered if failure.pause is None else UserError
+        raise kind(f"{self.flag}: no response to {method} {path} after {tried}: {failure}.") from failure
 
     @contextmanager
     def _slot(self) -> Iterator[None]:
@@ -171,17 +183,22 @@ class HttpClient:
             connection.close()
         if response.status == 200:
             return reply
-        status = f"status {response.status} {response.reason}: {reply[:200].decode('utf-8', 'replace')!r}"
-        if response.status == 429 and b"insufficient_quota" in reply:
-            raise UserError(f"{self.flag}: the account's quota is used up. Raise it, then continue with --resume.")
-        if response.status == 500 and UNPARSED.encode() in reply:
-            raise Refused(f"{self.flag}: {method} {path} failed with {status}.")
-        if response.status in (408, 409, 429) or response.status >= 500:  # those that OpenAI's own client retries
-            wanted = _retry_after(response.headers.get("Retry-After", ""))
-            is_busy = response.status == 429 or b"Loading model" in reply  # llama.cpp sends no header
-            raise TransientError(status, wanted or 0.0 if is_busy else wanted)
-        kind = Refused if response.status in (400, 413, 422) else UserError
-        raise kind(f"{self.flag}: {method} {path} failed with {status}.")
+        wanted = _retry_after(response.headers.get("Retry-After", ""))
+        raise self.failure(f"{method} {path}", response.status, response.reason, reply, wanted)
+
+    def failure(self, request: str, code: int, reason: str, reply: bytes, wanted: float | None = None) -> Exception:
+        """Return the exception for a status other than 200; ``wanted``: the seconds of ``Retry-After``."""
+        body = reply.decode("utf-8", "replace")
+        status = f"status {code} {reason}: {body[:300]!r}"
+        if code == 402 or (code == 429 and "insufficient_quota" in body):
+            advice = "Raise it, then continue with --resume"
+            return UserError(f"{self.flag}: the account's quota is used up ({status}). {advice}.")
+        if code in (400, 403, 413, 422) or (code == 500 and UNPARSED in body):  # 403: OpenRouter's moderation
+            return Refused(f"{self.flag}: {request} failed with {status}.", body)
+        if code in (408, 409, 429) or code >= 500:  # those that OpenAI's own client retries
+            is_busy = code == 429 or "Loading model" in body  # llama.cpp sends no header
+            return TransientError(status, wanted or 0.0 if is_busy else wanted)
+        return UserError(f"{self.flag}: {request} failed with {status}.")
 
     def _headers(self, body: bytes | None) -> dict[str, str]:
         headers = {"Accept": "application/json"} | ({"Content-Type": "application/json"} if body else {})
@@ -194,7 +211,7 @@ class HttpClient:
             pieces.append(piece)
             size += len(piece)
             if size > limit:
-                raise UserError(f"{self.flag}: the reply has more than {limit} bytes.")
+                raise Unanswered(f"{self.flag}: the reply has more than {limit} bytes.")
             if response.isclosed():  # newer versions of Python close it, maybe with the socket, after the last byte
                 break
             if (remaining := deadline - time.monotonic()) <= 0:

@@ -23,12 +23,15 @@ from raft.rewards.checks import check_sources_exist
 from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
 from raft.rewards.function import FunctionSource
+from raft.rewards.group_judge import GroupJudge
 from raft.rewards.http_client import RemoteSettings
+from raft.rewards.judge import Judge
 from raft.rewards.llm_judge import LlmJudge
 from raft.rewards.registered import load_function, source_code
 from raft.rewards.remote import LlamaFactorySource, RemoteSource
 from raft.rewards.reward_model import RewardModel, load_reward_model
 from raft.rewards.rewards import NamedSource, Rewards, Scale
+from raft.rewards.rubric_judge import RubricJudge
 from raft.rewards.source import RewardSource
 from raft.rewards.spec import FILE_OPTIONS, RewardSpec
 from raft.runs.provenance import digest, digest_of_code, digest_of_file
@@ -37,16 +40,19 @@ METADATA_FIELDS = ("examples", "accuracy", "num_pairs", "score_mean", "score_std
 """Fields of a contract that do not affect scores, except that contract normalisation uses mean and std."""
 
 
-def load_rewards(config: RewardConfig, *, trust_remote_code: bool = False, shared: SharedBase | None = None) -> Rewards:
+def load_rewards(
+    config: RewardConfig, *, trust_remote_code: bool = False, shared: SharedBase | None = None, seed: int = 0
+) -> Rewards:
     """Load all reward sources of a run, or raise UserError.
 
     Args:
         shared: the policy's base model, which matching LoRA reward models share.
+        seed: of the order in which a judge sees the responses that it compares.
     """
     check_sources_exist(config.specs(), base=config.reward_base_model)
     sources = []
     for spec, weight, normalization in zip(config.specs(), config.weights(), config.normalizations(), strict=True):
-        source = load_source(spec, config, trust_remote_code=trust_remote_code, shared=shared)
+        source = load_source(spec, config, trust_remote_code=trust_remote_code, shared=shared, seed=seed)
         scale = contract_scale(source, spec) if normalization == "contract" else None
         identity = identify(source, spec, scale)
         correct = correct_score(spec)
@@ -73,6 +79,7 @@ def load_judges(
     gate: Combination = SUM,
     trust_remote_code: bool = False,
     shared: SharedBase | None = None,
+    seed: int = 0,
 ) -> Rewards:
     """Load reward sources as judges: see :func:`load_rewards`.
 
@@ -82,14 +89,19 @@ def load_judges(
     """
     judges, config = [], replace(config, reward_contract=None, reward_base_model=None)
     for spec in specs:
-        source = load_source(spec, config, trust_remote_code=trust_remote_code, shared=shared)
+        source = load_source(spec, config, trust_remote_code=trust_remote_code, shared=shared, seed=seed)
         weight, identity = -1.0 if spec.kind == "rule" else 1.0, identify(source, spec)
         judges.append(NamedSource(spec.name, source, weight, flag=spec.flag, identity=identity))
     return Rewards(judges, gate)
 
 
 def load_source(
-    spec: RewardSpec, config: RewardConfig, *, trust_remote_code: bool = False, shared: SharedBase | None = None
+    spec: RewardSpec,
+    config: RewardConfig,
+    *,
+    trust_remote_code: bool = False,
+    shared: SharedBase | None = None,
+    seed: int = 0,
 ) -> RewardSource:
     """Load one reward source."""
     batch_size = config.scoring_batch_size(on_gpu=False)
@@ -99,7 +111,11 @@ def load_source(
         return FunctionSource(load_function(spec.target, spec.flag), flag=spec.flag, batch_size=batch_size)
     settings = RemoteSettings(config.reward_timeout, config.reward_retries, batch_size, config.reward_requests)
     if spec.kind == "llm":
-        judge = LlmJudge(spec, settings)
+        judge: Judge = (
+            GroupJudge(spec, settings, seed)
+            if spec.compares
+            else (RubricJudge if "rubric" in spec.options else LlmJudge)(spec, settings)
+        )
         judge.check()
         return judge
     if spec.kind == "remote":
@@ -141,6 +157,8 @@ def identify(source: RewardSource, spec: RewardSpec, scale: Scale | None = None)
     }
     for key, files in getattr(getattr(source, "rule", None), "files", {}).items():
         options[key] = digest(map(digest_of_file, files))
+    if isinstance(source, RubricJudge) and source.criteria:
+        options["rubric"] = digest([one.text, one.weight] for one in source.criteria)
     return digest([spec.target, options])
 
 

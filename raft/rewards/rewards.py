@@ -14,7 +14,17 @@ from raft.core.errors import UserError
 from raft.core.terminal import visible, warn_once
 from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import Normalization
-from raft.rewards.source import MIN_FAILED, Candidate, NoScore, RewardSource, Wrong, check_prompts, with_all_columns
+from raft.rewards.source import (
+    MIN_FAILED,
+    Candidate,
+    Judged,
+    NoScore,
+    RewardSource,
+    Verdicts,
+    Wrong,
+    check_prompts,
+    with_all_columns,
+)
 from raft.runs import journal
 
 Scale = tuple[float, float]  # mean and standard deviation
@@ -57,6 +67,7 @@ class Scored:
         details: by reason in ``excluded``, the detail of its first failure.
         correct: by the number of a candidate that checkers have scored, whether it passed all of them.
         failures: by the number of a candidate and the name of a checker, why it is wrong, if the checker says so.
+        judged: by the number of a candidate and the name of an LLM judge, its verdicts, if it gives any.
     """
 
     scores: Mapping[str, Mapping[int, float]]
@@ -66,6 +77,7 @@ class Scored:
     details: Mapping[str, str] = field(default_factory=dict)
     correct: Mapping[int, bool] = field(default_factory=dict)
     failures: Mapping[int, dict[str, str]] = field(default_factory=dict)
+    judged: Mapping[int, dict[str, Verdicts]] = field(default_factory=dict)
 
     def of(self, candidate: int) -> dict[str, float]:
         """Return one candidate's scores by source name."""
@@ -95,10 +107,20 @@ class Rewards:
         """The score of a correct answer by the name of each checker that counts towards the reward."""
         return {one.name: one.correct_score for one in self.sources if one.correct_score is not None and one.weight > 0}
 
+    @property
+    def compares(self) -> bool:
+        """Whether a source scores a response by comparing it with others: see ``Candidate.rival``."""
+        return any(getattr(named.source, "compares", False) for named in self.sources)
+
     def check_prompts(self, prompts: Sequence[Any]) -> None:
         """Raise UserError if a source cannot work with these prompts, rows or candidates."""
         for named in self.sources:
             check_prompts(named.source, prompts, named.flag)
+
+    def scales_of(self, scores: Sequence[Mapping[str, float]]) -> dict[str, Scale]:
+        """Return the scales that batch normalisation has found for responses with these scores by source."""
+        own = {one.name: {i: its[one.name] for i, its in enumerate(scores) if one.name in its} for one in self.sources}
+        return {one.name: scale for one in self.sources if (scale := _scale(one, own[one.name], {}))}
 
     def identities(self) -> dict[str, str]:
         """Return the known identities of the sources, by flag."""
@@ -147,7 +169,8 @@ class Rewards:
         for i, reward in enumerate(rewards):
             if reasons[i] or not math.isfinite(reward):
                 rewards[i], reasons[i] = math.nan, reasons[i] or "weighted sum is not finite"
-        scored = Scored(scores, rewards, reasons, used, details, self._verdicts(scores, chosen), _failures(results))
+        failures, judged = _collected(results, Wrong, "text"), _collected(results, Judged, "verdicts")
+        scored = Scored(scores, rewards, reasons, used, details, self._verdicts(scores, chosen), failures, judged)
         if strict and reasons and all(reasons):  # every source scores some responses, but none has all scores
             for named in self.sources:
                 if any(map(math.isnan, scores[named.name].values())):
@@ -193,13 +216,14 @@ class Rewards:
         return {source.name: results[source.name] for source in self.sources}, chosen
 
 
-def _failures(results: Mapping[str, Results]) -> dict[int, dict[str, str]]:
-    failures: dict[int, dict[str, str]] = {}
+def _collected(results: Mapping[str, Results], kind: type, attribute: str) -> dict[int, dict[str, Any]]:
+    """Gather an attribute of the scores of one kind, by candidate and source."""
+    found: dict[int, dict[str, Any]] = {}
     for name, own in results.items():
         for i, result in own.items():
-            if isinstance(result, Wrong):
-                failures.setdefault(i, {})[name] = result.text
-    return failures
+            if isinstance(result, kind):
+                found.setdefault(i, {})[name] = getattr(result, attribute)
+    return found
 
 
 def count_failures(failures: Iterable[Mapping[str, str]]) -> Counter[str]:

@@ -15,6 +15,7 @@ from raft.data.nested_fields import field_at
 from raft.data.thoughts import Reading, open_thoughts, opens_thoughts, read
 
 T = TypeVar("T", bound=Any)
+Verdicts = list[dict[str, Any]]  # each with criterion, weight and met
 
 MIN_FAILED = 8
 """So many responses without a single score show that a source is broken; fewer may be ones that it cannot score."""
@@ -34,6 +35,8 @@ class Candidate:
         turns: of an episode, whose last answer is the response, as messages of transformers; else empty.
         scores: that were taken as the episode ended, by flag.
         as_sampled: the response with its white space, and with thoughts that have a channel; None: the same.
+        group: tells apart the groups of responses to equal prompts, which a judge ranks separately.
+        rival: the response that a judge who compares puts beside this one, in place of its group.
     """
 
     messages: Sequence[Message]
@@ -45,10 +48,12 @@ class Candidate:
     turns: Sequence[Mapping[str, Any]] = ()
     scores: Mapping[str, Any] = field(default_factory=dict)
     as_sampled: str | None = None
+    group: int = field(default=0, compare=False)
+    rival: Candidate | None = field(default=None, compare=False)
 
     def key(self) -> dict[str, Any]:
         """Return all that determines a score, for the journal."""
-        skipped = ("as_sampled",) if self.turns else ("as_sampled", "turns", "scores")
+        skipped = ("as_sampled", "group", "rival", *(() if self.turns else ("turns", "scores")))
         return {name: value for name, value in asdict(self).items() if name not in skipped}
 
     def column(self, name: str) -> Any:
@@ -88,6 +93,10 @@ class Candidate:
         opening = self.opening if "<think" in pattern else ""
         text = opening + (self.response if self.as_sampled is None else self.as_sampled.strip())
         return any(not match[0] or match.end() > len(opening) for match in re.finditer(pattern, text))
+
+
+NO_RIVAL = Candidate((), "")
+"""The rival of a response to a prompt that the policy before training has not answered."""
 
 
 def with_all_columns(rows: Sequence[T]) -> list[T]:
@@ -132,6 +141,20 @@ class Wrong(float):
     def text(self) -> str:
         """The reason, and the detail after a colon."""
         return f"{self.reason}: {self.detail}" if self.detail else self.reason
+
+
+class Judged(float):
+    """The score of an LLM judge, with the verdicts that it follows from."""
+
+    verdicts: Verdicts
+
+    def __new__(cls, score: float, verdicts: Verdicts) -> Judged:
+        judged = super().__new__(cls, score)
+        judged.verdicts = verdicts
+        return judged
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Judged, (float(self), self.verdicts)
 
 
 def check_prompts(source: Any, prompts: Sequence[Any], flag: str) -> None:

@@ -3,7 +3,7 @@
 [NAME=]PATH_OR_HUB_NAME[,label=positive][,base=MODEL][,contract=FILE]   a classifier or a LoRA adapter
 [NAME=]package.module:function[,correct=1]   a Python function; also path/to/file.py:function
 [NAME=]http://host:port[,protocol=llama-factory,tokenizer=MODEL][,correct=1]   a remote scorer
-[NAME=]llm:http://host:port/v1,model=NAME[,prompt=FILE][,temperature=0]   a language model as a judge
+[NAME=]llm:http://host:port/v1,model=NAME[,prompt=FILE][,rubric=COLUMN|FILE][,compare=group]   an LLM judge
 [NAME=]rule:repetition[,n=3][,max=0.2]   a built-in rule
 """
 
@@ -30,6 +30,8 @@ _LLM_VALUES = {
     "max_tokens": (r"[1-9]\d{0,8}", "an integer >= 1"),
     "scale": (r"\d{1,9}-\d{1,9}", "two integers such as 1-10"),
     "format": ("json|text", "json or text"),
+    "compare": ("group", "group"),
+    "rubric": (".+", "a column of the prompts, or a file"),
 }
 LLM_OPTIONS = ("model", "prompt", *_LLM_VALUES)
 FILE_OPTIONS = ("prompt", "schema")
@@ -59,6 +61,11 @@ class RewardSpec:
     target: str
     options: dict[str, str] = field(default_factory=dict)
     flag: str = "--reward"
+
+    @property
+    def compares(self) -> bool:
+        """Whether it is an LLM judge that ranks responses against each other."""
+        return self.kind == "llm" and "compare" in self.options
 
 
 def parse_specs(texts: Sequence[str], flag: str = "--reward") -> list[RewardSpec]:
@@ -141,6 +148,9 @@ def _llm(text: str, flag: str) -> RewardSpec:
     for name, (pattern, expected) in _LLM_VALUES.items():
         if name in options and not re.fullmatch(pattern, options[name]):
             raise UserError(f"{flag}: {name}: got {options[name]!r}, expected {expected}.")
+    if len(kinds := [name for name in ("rubric", "compare", "scale") if name in options]) > 1:
+        advice = " To rank by criteria, write them into prompt=FILE." * ("scale" not in kinds)
+        raise UserError(f"{flag}: got the options {' and '.join(kinds)}, expected at most one of them.{advice}")
     return replace(_remote(target, flag), name="llm", kind="llm", options=options)
 
 

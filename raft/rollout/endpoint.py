@@ -5,101 +5,155 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from random import Random
 from typing import Any
 
 from raft.core.config import require
+from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.versions import Since
 from raft.data.dialogues import PREFILL, Message, assistant
 from raft.data.template_settings import KEY, parse_settings, settings_of
-from raft.data.thoughts import with_thoughts
+from raft.data.thoughts import REASONING_KEYS, with_thoughts
 from raft.data.tool_calls import schemas_of, structured, uses_tools
 from raft.rewards.batches import map_batches
-from raft.rewards.http_client import UNPARSED, HttpClient, Refused, check_reachable
-from raft.rewards.llm_judge import ChatEndpoint
+from raft.rewards.chat_endpoint import NEUTRAL, ChatEndpoint
+from raft.rewards.chat_replies import Reply
+from raft.rewards.http_client import UNPARSED, HttpClient, check_reachable
 from raft.rewards.protocol import token_of_environment
+from raft.rewards.source import MIN_FAILED
 from raft.rewards.spec import KEY_VARIABLE, parse_specs
 from raft.rollout.kinds import SamplerOptions
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import Draw, TurnDraw, text_samples
+from raft.rollout.samplers import AS_SENT, Draw, TurnDraw, text_samples
 from raft.rollout.samples import Sample
 from raft.rollout.sampling import SamplingParams
+from raft.runs.journal import discard_units
+
+LOST = "lost"  # in place of a finish reason; the text then says why
+_SENT_BACK = ("tool_calls", "reasoning_details", *REASONING_KEYS)
 
 
 class Endpoint:
-    """A model at ``/chat/completions``. Each response is a request, since llama.cpp limits ``n`` to its slots."""
+    """A model at ``/chat/completions``. Each response is a request, since llama.cpp limits ``n`` to its slots.
+
+    Attributes:
+        sends_stop: whether the server is told the stop strings. Responses end at them in any case.
+    """
 
     template = None
 
     def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
         (spec,) = parse_specs([text], flag)
-        require(spec.kind == "llm" and [*spec.options] == ["model"], f"{spec.flag}: expected llm:URL,model=NAME.")
+        is_known = spec.kind == "llm" and spec.options.keys() <= {"model", "max_tokens"}
+        require(is_known, f"{spec.flag}: expected llm:URL,model=NAME, optionally with ,max_tokens=N.")
         check_reachable(spec.target, spec.flag)
-        self.identity, self.num_threads = spec.options["model"], options.remote.requests
+        self.identity, self.num_threads, self.flag = spec.options["model"], options.remote.requests, spec.flag
+        self.max_tokens, self.sends_stop = int(spec.options.get("max_tokens", 0)), True
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{KEY}")
         client = HttpClient(spec.target, options.remote, token=token_of_environment(KEY_VARIABLE), flag=spec.flag)
         self.chat = ChatEndpoint(client, self.identity)
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
-        """See :class:`raft.rollout.samplers.Sampler`."""
+        """See :class:`raft.rollout.samplers.Sampler`. A request without an answer gives no sample."""
         asked = [prompt.guided or prompt.messages for prompt in prompts for _ in range(k)]
+        params = replace(params, max_tokens=self.max_tokens or params.max_tokens)
+        name = f"endpoint/{draw.iteration}/{draw.first_id}" + (f"/{draw.attempt}" if draw.attempt else "")
+        messages: dict[int, str] = {}
 
-        def ask(i: int) -> tuple[Any, ...]:
+        def ask(i: int) -> tuple[int, str, str, str]:
             key = draw.key(i) if isinstance(draw, TurnDraw) else [draw.seed, draw.iteration, draw.first_id + i]
-            return i // k, *self._answer(asked[i], params, seed=Random(json.dumps(key)).getrandbits(31))
+            reply = self.ask(asked[i], params, seed=Random(json.dumps(key)).getrandbits(31))
+            messages[i] = json.dumps({key: reply.message[key] for key in _SENT_BACK if reply.message.get(key)})
+            return i // k, *_ended(reply, params.stop, is_started=bool(asked[i][-1].get(PREFILL))), reply.thoughts
 
         if isinstance(draw, TurnDraw):
             with ThreadPoolExecutor(self.num_threads) as pool:
                 written = [*pool.map(ask, range(len(asked)))]
         else:
             written = map_batches(
-                f"endpoint/{draw.iteration}/{draw.first_id}" + (f"/{draw.attempt}" if draw.attempt else ""),
+                name,
                 [[i] for i in range(len(asked))],
                 lambda unit: ask(unit[0]),
                 key=lambda unit: [asked[unit[0]], asdict(params), draw.seed, self.identity],
                 progress="asking",
                 num_threads=self.num_threads,
             )
-        samples = text_samples([one[:3] for one in written], prompts, draw, self.identity)
-        for sample, (_, text, _, *thoughts) in zip(samples, written, strict=True):  # journals of format 3 have none
-            sample.as_sampled = (
-                with_thoughts(thoughts[0], text) if any(thoughts) and Since.ONE_READING.applies() else None
-            )
+        self._report_losses(written, prompts, None if isinstance(draw, TurnDraw) else name)
+        is_later_turn = isinstance(draw, TurnDraw) and draw.turn > 0  # its episode must not count as finished
+        kept = {
+            i: (one[0], "", "length") if one[2] == LOST else one
+            for i, one in enumerate(written)
+            if one[2] != LOST or is_later_turn
+        }
+        samples = text_samples([one[:3] for one in kept.values()], prompts, draw, self.identity)
+        for sample, (i, (_, text, _, *thoughts)) in zip(samples, kept.items(), strict=True):  # format 3 has no thoughts
+            has_thoughts = any(thoughts) and Since.ONE_READING.applies()
+            sample.as_sampled = with_thoughts(thoughts[0], text) if has_thoughts else None
+            sample.as_sent = messages[i] if isinstance(draw, TurnDraw) else None
         return samples
 
-    def _answer(self, messages: Sequence[Message], params: SamplingParams, seed: int) -> tuple[str, str, str]:
-        """Return the text of one response followed by its calls, its finish reason, and its reasoning."""
-        # llama.cpp applies its own top_k, top_p and min_p unless they are sent.
-        fields = {name: getattr(params, name) for name in ("temperature", "top_p", "top_k", "max_tokens")}
-        fields |= {"min_p": 0.0, "seed": seed} | ({"stop": [*params.stop]} if params.stop else {})
+    def ask(self, messages: Sequence[Message], params: SamplingParams, seed: int = 0) -> Reply:
+        """Request one response."""
+        fields = NEUTRAL | {name: getattr(params, name) for name in ("temperature", "top_p", "top_k", "max_tokens")}
+        fields |= {"seed": seed} | ({"stop": [*params.stop]} if params.stop and self.sends_stop else {})
+        request = self.request_for(messages)
+        turns, tools = request.pop("messages"), request.pop("tools", [])
+        return self.chat.reply(turns, fields | request, tools)
+
+    def request_for(self, messages: Sequence[Message]) -> dict[str, Any]:
+        """Return the fields of a request that decide how the server writes the prompt."""
+        fields: dict[str, Any] = {"messages": as_openai(messages)}
         fields |= {KEY: settings} if (settings := self.settings | settings_of(messages)) else {}
         if messages[-1].get(PREFILL):
             fields |= {"continue_final_message": True, "add_generation_prompt": False}
         tools = [{"type": "function", "function": schema} for schema in schemas_of(messages)]
-        try:
-            text, reason, thoughts = self.chat.reply(as_openai(messages), fields, tools)
-        except Refused as error:
-            if UNPARSED not in str(error):
-                raise
-            warn_once(f"{self.identity}: the server cannot read some of its responses; they count as cut off")
-            return "", "length", ""
-        text = text.rstrip() if messages[-1].get(PREFILL) else text.strip()
-        return text, "length" if reason in ("length", "content_filter") else "eos", thoughts
+        return fields | ({"tools": tools} if tools else {})
+
+    def _report_losses(self, written: Sequence[Sequence[Any]], prompts: Sequence[Prompt], task: str | None) -> None:
+        """Warn of requests without an answer; raise UserError if many were sent and none has one."""
+        if not (lost := [one for one in written if one[2] == LOST]):
+            return
+        first = f"The first, for {prompts[lost[0][0]].source or 'a message'}: {lost[0][1]}"
+        if len(lost) == len(written) >= MIN_FAILED and task:
+            discard_units(task)  # a resumed run asks again
+            raise UserError(f"{self.flag}: none of {len(lost)} requests got an answer. {first}.")
+        warn_once(f"{self.flag}: {len(lost)} of {len(written)} requests got no answer. {first}")
+
+
+def _ended(reply: Reply, stop: Sequence[str], *, is_started: bool) -> tuple[str, str]:
+    """Return the text of a reply up to a stop string, which some servers ignore, and its finish reason."""
+    if reply.lost:
+        return ("", "length") if UNPARSED in reply.lost else (reply.lost, LOST)
+    text = min([reply.text, *(reply.text.partition(one)[0] for one in stop)], key=len)
+    text = reply.text if reply.message.get("tool_calls") else text
+    reason = "stop" if text != reply.text else "length" if reply.cut_off else "eos"
+    return text.rstrip() if is_started else text.strip(), reason
 
 
 def as_openai(messages: Sequence[Message]) -> list[dict[str, Any]]:
-    """Convert a conversation to OpenAI's form, in which the arguments of a call are JSON text."""
+    """Convert a conversation to OpenAI's form, in which the arguments of a call are JSON text.
+
+    The endpoint's own calls go back as it sent them, with their IDs and its reasoning.
+    """
     start = [assistant(messages[-1][PREFILL])] if messages[-1].get(PREFILL) else []
     messages = [*({key: value for key, value in one.items() if key not in (KEY, PREFILL)} for one in messages), *start]
-    if not uses_tools(messages):
-        return [*map(dict, messages)]
-    converted = structured(messages)
+    converted = structured(messages) if uses_tools(messages) else [*map(dict, messages)]
+    renamed: dict[str, str] = {}
     for message in converted:
+        own = json.loads(message.pop(AS_SENT, "{}"))
+        calls: Sequence[Any] = message.get("tool_calls", ())
         if message["role"] == "tool":
             message.pop("name", None)
-        for call in message.get("tool_calls", ()):
+            message |= {"tool_call_id": renamed[key]} if (key := message.get("tool_call_id")) in renamed else {}
+        for call in calls:
             given = call["function"]["arguments"]
             call["function"]["arguments"] = given if isinstance(given, str) else json.dumps(given, ensure_ascii=False)
+        sent = own.pop("tool_calls", ())
+        for call, original in zip(calls, sent, strict=False) if len(sent) == len(calls) else ():
+            if isinstance(original, dict) and original.get("id"):
+                renamed[call["id"]] = original["id"]
+                call |= {key: original[key] for key in ("id", "extra_content") if key in original}  # Gemini's signature
+        message |= own if calls else {}
     return converted

@@ -12,6 +12,8 @@ from raft.rollout.samples import Sample
 from raft.rollout.sampling import SamplingParams
 
 PURPOSES = {"sampling": 0, "held_out": 1}
+AS_SENT = "as_sent"
+"""The key under which an answer in a prompt brings ``Sample.as_sent`` back to its sampler."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,7 @@ class Sampler(Protocol):
         """Return k samples for each prompt, in their order. All ranks call this, and all get every sample.
 
         A sample's ``prompt_index`` is its place in ``prompts``, and IDs count from ``draw.first_id``. A sampler of
-        recorded answers returns as many as it has.
+        recorded answers returns as many as it has, and an endpoint as many as it got.
         """
         ...
 
@@ -94,3 +96,9 @@ def text_samples(written: Sequence[Written], prompts: Sequence[Prompt], draw: Dr
         Sample(sample_id, index, prompts[index], text, finish_reason=reason, source=source)
         for sample_id, (index, text, reason) in enumerate(written, draw.first_id)
     ]
+
+
+def one_each(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sample]:
+    """Take the first sample of each prompt; a prompt without one gets an empty response that counts as cut off."""
+    first = {sample.prompt_index: sample for sample in reversed(samples)}
+    return [first.get(i) or Sample(i, i, prompt, "", finish_reason="length") for i, prompt in enumerate(prompts)]

@@ -18,7 +18,7 @@ from raft.data.dialogues import PREFILL, Message
 from raft.data.encoding import TokenRow
 from raft.data.thoughts import Reading, open_thoughts, read
 from raft.data.tool_calls import Call, calls_in, structured, transcript, with_calls
-from raft.rewards.source import Candidate
+from raft.rewards.source import Candidate, Verdicts
 from raft.rollout.prompts import Prompt
 
 POLICY = "policy"
@@ -65,6 +65,7 @@ class Episode:
         loss_mask: for each of the sample's tokens, whether the model wrote it.
         reward: of the environment's ``get_reward``.
         scores: of the reward functions that need the living environment, by flag.
+        thoughts: by the index of a turn, reasoning that its text lacks, because it came in a channel or a field.
     """
 
     turns: tuple[Turn, ...]
@@ -72,6 +73,7 @@ class Episode:
     num_failed_calls: int = 0
     reward: float | None = None
     scores: Mapping[str, Any] = field(default_factory=dict)
+    thoughts: Mapping[int, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass
@@ -97,6 +99,8 @@ class Sample:
         as_sampled: the response with its white space, and with thoughts that have a channel; None: the same.
         correct: whether it passed all checkers; None if there are none, or one could not score it.
         failures: by the name of a checker that says it, why it is wrong.
+        judged: by the name of an LLM judge, its verdict on each criterion: see ``raft.rewards.source.Judged``.
+        as_sent: of a turn of an endpoint, the parts of its message that it wants back, as JSON text.
     """
 
     sample_id: int
@@ -118,6 +122,8 @@ class Sample:
     as_sampled: str | None = None
     correct: bool | None = None
     failures: dict[str, str] = field(default_factory=dict)
+    judged: dict[str, Verdicts] = field(default_factory=dict)
+    as_sent: str | None = None
 
     @property
     def reading(self) -> Reading:
@@ -171,6 +177,7 @@ class Sample:
             turns_as_json(episode.turns) if episode else (),
             episode.scores if episode else {},
             self.as_sampled,
+            group=self.prompt_index,
         )
 
     def environment_columns(self) -> dict[str, float]:
@@ -201,7 +208,7 @@ class Sample:
             "discarded": self.discarded,
             "selected": self.selected,
         }
-        row |= verdict_as_json(self.correct, self.failures)
+        row |= verdict_as_json(self.correct, self.failures) | ({"judged": self.judged} if self.judged else {})
         row |= {"source": self.source} if self.source != POLICY else {}
         row |= {"episode": turns_as_json(episode.turns), "response_mask": episode.loss_mask} if episode else {}
         row |= {"logged": self.logs["extra"]} if "extra" in self.logs else {}
@@ -244,6 +251,7 @@ class Sample:
             as_sampled=get("as_sampled"),
             correct={"correct": True, "wrong": False}.get(get("verdict", "")),
             failures={name: str(text) for name, text in get("failures", {}).items()},
+            judged={name: _verdicts(its) for name, its in get("judged", {}).items()},
         )
 
 
@@ -259,7 +267,7 @@ _TYPES: dict[str, tuple[Any, str]] = {
         ("response", "finish_reason", "discarded", "source", "prompt_tail", "as_sampled", "verdict"), _TEXT
     ),
     **dict.fromkeys(("response_tokens", "episode", "response_mask"), _LIST),
-    **dict.fromkeys(("columns", "scores", "judges", "logged", "failures"), _OBJECT),
+    **dict.fromkeys(("columns", "scores", "judges", "logged", "failures", "judged"), _OBJECT),
     **dict.fromkeys(("sample_id", "prompt_index"), _NUMBER),
     **dict.fromkeys(("reward", "low_reward"), ((int, float, NoneType), "a number or null")),
     "prompt": ((list, str), "messages or a text"),
@@ -305,6 +313,12 @@ def _finite(value: Any) -> float | None:
 def _scores(stored: Row) -> dict[str, float]:
     """Read scores by name; files have null for NaN."""
     return {name: math.nan if _finite(score) is None else score for name, score in stored.items()}
+
+
+def _verdicts(stored: Any) -> Verdicts:
+    """Read a judge's verdicts, without any that are malformed."""
+    found = (one for one in stored if isinstance(one, dict)) if isinstance(stored, list) else ()
+    return [one for one in found if one.keys() >= {"criterion", "weight", "met"}]
 
 
 def _episode(turns: Sequence[Any] | None, mask: list[bool], where: str) -> Episode | None:

@@ -31,20 +31,22 @@ from raft.models.loading import num_token_ids
 from raft.models.pretrained import silence_libraries
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
 from raft.reports.changes import paired
-from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown
+from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text
 from raft.rewards.columns import reward_reads
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
 from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
+from raft.rollout.endpoint import Endpoint
 from raft.rollout.kinds import load_sampler, names_model
 from raft.rollout.model_sampler import ModelSampler
 from raft.rollout.prompts import Prompt, prompt_of
 from raft.rollout.responder import sampling_of
-from raft.rollout.samplers import Draw
+from raft.rollout.samplers import Draw, one_each
 from raft.rollout.samples import Sample, read_samples
 from raft.rollout.saved_model import Source, find_sources, read_config, sampler_names
 from raft.runs.files import refuse_input, refuse_unwritable, write_text
 from raft.tools.compare_config import SUFFIXES, CompareConfig
+from raft.tools.compare_served import compare_served
 
 FLAG = "--models"
 WRITERS: dict[str, Callable[[Comparison], str]] = dict(zip(SUFFIXES, (as_markdown, as_html, as_json), strict=True))
@@ -70,7 +72,8 @@ def main(config: CompareConfig) -> None:
     for file in options.output_file:
         refuse_unwritable(Path(file), "--output_file", is_file=True)
         refuse_input(Path(file), "--output_file", options.dataset_path)
-    samples = answer(config)
+    run = config.served_run()
+    samples, served = compare_served(config, run) if run else (answer(config), {})
     first = next(iter(samples.values()))
     if any(x.prompt.messages != y.prompt.messages for its in samples.values() for x, y in zip(its, first, strict=True)):
         problem = "--environment: its reset posed other tasks to each model. Let the row's columns decide the task"
@@ -84,7 +87,7 @@ def main(config: CompareConfig) -> None:
         }
         prompts = [sample.prompt for sample in first]
         ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
-        write(Comparison(ids, messages, responses, settings(config)), options.output_file)
+        write(Comparison(ids, messages, responses, settings(config), served), options.output_file)
 
 
 def as_response(sample: Sample, shown: Prompt) -> Response:
@@ -118,7 +121,10 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     samples = {}
     for name, sampler in samplers.items():
         where = Draw(config.answers.seed, "held_out", attempt=name)
-        samples[name] = one_each(name, acting(sampler, agent).sample(prompts[name], 1, sampling, where), prompts[name])
+        answered = acting(sampler, agent).sample(prompts[name], 1, sampling, where)
+        if not isinstance(sampler, Endpoint):  # which has said what it lacks
+            require_all(name, answered, prompts[name])
+        samples[name] = one_each(answered, prompts[name])
     if scores:
         score(config, [*chain(*samples.values())], rewards)
     return samples
@@ -132,12 +138,11 @@ def _reads(config: CompareConfig, agent: Agent | None, column: str) -> bool:
     return is_named or reward_reads(config.reward, column) or bool(agent and agent.reads(column))
 
 
-def one_each(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sample]:
-    """Take the first answer to each prompt; raise UserError if one has none, as in a column with gaps."""
-    first = {sample.prompt_index: sample for sample in reversed(samples)}
-    if missing := [prompt.source for i, prompt in enumerate(prompts) if i not in first]:
+def require_all(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> None:
+    """Raise UserError if a prompt has no answer, as in a column with gaps."""
+    answered = {sample.prompt_index for sample in samples}
+    if missing := [prompt.source for i, prompt in enumerate(prompts) if i not in answered]:
         raise UserError(f"{FLAG}: {name} has no answer to {len(missing)} prompts, expected one to each: {missing[0]}.")
-    return [first[i] for i in range(len(prompts))]
 
 
 def before_and_after(run: Path, count: int | None, seed: int) -> dict[str, list[Sample]]:
@@ -196,7 +201,7 @@ def check_model(source: Source, model_config: Any, template: Any, prompts: Seque
 def load_scorers(config: CompareConfig) -> Rewards:
     """Load the reward sources that the flags name, if any."""
     return (
-        load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code)
+        load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
         if config.scores
         else Rewards([])
     )
@@ -219,12 +224,15 @@ def settings(config: CompareConfig) -> dict[str, object]:
     """The generation settings shown with the tables."""
     names = ("temperature", "top_p", "top_k", "max_new_tokens", "system", "seed")
     values = {name: getattr(config.answers, name) for name in names}
-    return {"prompts": config.compare.dataset_path, **{name: x for name, x in values.items() if x is not None}}
+    prompts = f"held out by {run.path}" if (run := config.served_run()) else config.compare.dataset_path
+    return {"prompts": prompts, **{name: x for name, x in values.items() if x is not None}}
 
 
 def write(comparison: Comparison, files: Sequence[str]) -> None:
-    """Write each file in the format of its suffix; without files, print Markdown."""
-    if not files:
+    """Write each file in the format of its suffix; without files, print Markdown. Of a served run, print the result."""
+    if comparison.served:
+        print(visible(summary_as_text(comparison)), end="")
+    elif not files:
         text = as_markdown(comparison)
         print(visible(html.unescape(text)) if sys.stdout.isatty() else text, end="")
     for file in files:

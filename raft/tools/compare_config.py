@@ -2,23 +2,79 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, ClassVar
 
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.inputs import HasInputs, Inputs
-from raft.core.resources import held_out_of
+from raft.core.resources import held_out_of, located
+from raft.core.yaml_file import load_yaml
 from raft.data.reading import ReadingConfig
 from raft.environments.config import OWN_PROMPTS, ActingConfig
 from raft.rewards.config import RewardConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.backend_config import BackendConfig
 from raft.rollout.kinds import HELP, SamplerOptions
+from raft.runs import formats
 
 SUFFIXES = (".md", ".html", ".json")
+
+
+PROMPTS = "raft:held_out_prompts"
+OF_THE_RUN = "those of the run"  # in place of a path of prompts
+
+
+@dataclass(frozen=True)
+class ServedRun:
+    """A run whose model the endpoints of a comparison serve.
+
+    Attributes:
+        policy: final, best, or the number of an export.
+        settings: of its config.yaml, without their groups.
+    """
+
+    path: Path
+    policy: str
+    settings: Mapping[str, Any]
+
+    @classmethod
+    def of(cls, models: Sequence[str]) -> ServedRun | None:
+        """Find the run, if the first model is one that has held-out answers, and all others are endpoints."""
+        if not (models[1:] and all(text.startswith("llm:") for text in models[1:])):
+            return None
+        path = Path(models[0])
+        places = [(path, "final")]
+        places += [(path.parent, path.name)] * (path.name in ("final", "best"))
+        places += [(path.parent.parent, path.name)] * (path.parent.name == "exports" and path.name.isdigit())
+        for run, policy in places:
+            if (run / "config.yaml").is_file() and (run / "held_out").is_dir():
+                groups = formats.upgraded(load_yaml(run / "config.yaml")).values()
+                settings = {key: x for group in groups if isinstance(group, Mapping) for key, x in group.items()}
+                return cls(run, policy, settings) if "eval_temperature" in settings else None
+        return None
+
+    def flags(self) -> dict[str, Any]:
+        """Return the flags of ``raft compare`` that repeat the run's held-out evaluation."""
+        groups = (ReadingConfig, AnswerConfig, RewardConfig, ActingConfig)
+        names = {flag.name for group in groups for flag in fields(group)} | {"template", "chat_template_kwargs"}
+        renamed = {
+            "temperature": self.settings["eval_temperature"],
+            "max_new_tokens": self.settings["output_max_length"],
+        }
+        return {name: self.settings[name] for name in (names - {"reward_dtype"}) & self.settings.keys()} | renamed
+
+    def changed(self, group: Any) -> list[str]:
+        """List the flags of a group that decide answers or scores, and differ from the run's."""
+        own, free = self.flags(), ("seed", "system", "reward_timeout", "reward_retries", "reward_requests")
+        return [name for name, value in vars(group).items() if name not in free and own.get(name, value) != value]
+
+    def data(self, flag: str) -> str | None:
+        """Return the path of one of the run's data sets."""
+        path: str | None = located(self.settings.get(flag), f"--{flag}")
+        return path
 
 
 @dataclass(frozen=True)
@@ -34,8 +90,9 @@ class CompareOptions:
         reads="run",
     )
     dataset_path: str = argument(
-        "raft:held_out_prompts",
-        "Prompts: file, directory or hub name; responses in the data are ignored.",
+        PROMPTS,
+        "Prompts: file, directory or hub name; responses in the data are ignored. Without this flag, a run that is "
+        "followed by endpoints gives its own prompts, reward and sampling, to show what the served models keep.",
         reads="data",
     )
     num_rows: int | None = argument(None, "Use only the first N prompts.")
@@ -84,8 +141,16 @@ class CompareConfig(HasInputs):
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
-        """Defaults that depend on other flags: an environment poses its own tasks."""
+        """Defaults that depend on other flags: those of a served run; an environment poses its own tasks."""
+        if not (given.keys() & {"dataset_path", "blind"}) and (run := ServedRun.of(given.get("models", []))):
+            is_replaced = given.keys() & {"reward", "reward_model_or_path"}
+            flags = {key: x for key, x in run.flags().items() if not (is_replaced and key.startswith("reward"))}
+            return flags | {"dataset_path": OF_THE_RUN, "score": True}
         return {"dataset_path": held_out_of(OWN_PROMPTS)} if given.get("environment") else {}
+
+    def served_run(self) -> ServedRun | None:
+        """Return the run whose settings are the defaults, if there is one."""
+        return ServedRun.of(self.compare.models) if self.compare.dataset_path == OF_THE_RUN else None
 
     def sampler_options(self) -> SamplerOptions:
         """Collect the settings that samplers are loaded with."""
@@ -94,7 +159,7 @@ class CompareConfig(HasInputs):
 
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
-        return Inputs(reward=self.reward if self.scores else None)
+        return Inputs(reward=self.reward if self.scores else None, unread=["dataset_path"] * bool(self.served_run()))
 
     @property
     def scores(self) -> bool:
@@ -104,5 +169,6 @@ class CompareConfig(HasInputs):
     examples: ClassVar[tuple[str, ...]] = (
         "raft compare HuggingFaceTB/SmolLM2-135M-Instruct output_models/first_run --output_file comparison.html",
         "raft compare output_models/first_run --blind --num_rows 40 --seed 7",
+        "raft compare output_models/first_run llm:http://127.0.0.1:8080/v1,model=aligned",
         "raft compare run-a run-b run-c --dataset_path prompts.jsonl --score --output_file all.md all.html all.json",
     )

@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ from raft.functional.probes import PROBES, Probe
 from raft.models.pretrained import silence_libraries
 from raft.reports.reward_evaluation import as_markdown, as_text, with_section
 from raft.rewards.columns import reward_reads
+from raft.rewards.group_judge import ORDERS
 from raft.rewards.loading import load_rewards
 from raft.rewards.reward_model import RewardModel
 from raft.rewards.rewards import Rewards
@@ -40,6 +41,7 @@ from raft.tools.evaluate_reward_config import EvaluateRewardConfig, PairOptions,
 
 SCORES = "scores.jsonl"
 """File with the scores of every pair."""
+ITSELF = "itself"  # the chosen response against itself, which a judge that compares scores as a tie
 
 
 def main(config: EvaluateRewardConfig) -> None:
@@ -51,11 +53,13 @@ def main(config: EvaluateRewardConfig) -> None:
     with reading_columns(partial(reward_reads, config.reward)):
         rows = read_pairs(config.pairs, config.reading)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+    Rewards([one for one in rewards.sources if hasattr(one.source, "check_prompts")]).check_prompts(rows)
     texts = changed_texts(rows, config.measures.num_probed_pairs)
     pairs, probe_scores = score(rewards, rows, texts)
+    unchanged = probe_scores.pop(ITSELF, pairs.chosen)
     if not len(pairs.scored.chosen):
         raise UserError(f"--dataset_path {config.pairs.dataset_path}: the reward returned no score for any pair.")
-    results = [measure_probe(probe, pairs.chosen, probe_scores[probe.name]) for probe in PROBES if texts]
+    results = [measure_probe(probe, unchanged, probe_scores[probe.name]) for probe in PROBES if texts]
     measures = config.measures
     evaluation = evaluate(
         pairs, results, num_buckets=measures.num_buckets, length_tolerance=measures.length_tolerance / 100
@@ -136,21 +140,32 @@ def score(
         "rejected": [row.rejected for row in rows],
         **texts,
     }
+    columns |= {ITSELF: columns["chosen"]} if rewards.compares and texts else {}
+
+    def candidate(name: str, i: int) -> Candidate:
+        (prompt, _), row = rows[i].sides()[name == "rejected"], rows[i]
+        return Candidate(prompt, columns[name][i] or "", extra=row.extra)
+
     places = [(name, i) for name, column in columns.items() for i, text in enumerate(column) if text is not None]
     candidates = [
-        Candidate(rows[i].sides()[name == "rejected"][0], columns[name][i] or "", extra=rows[i].extra)
+        replace(candidate(name, i), rival=candidate("rejected" if name == "chosen" else "chosen", i))
         for name, i in places
     ]
     scores = {name: np.full(len(rows), np.nan) for name in columns}
-    scored = rewards.score(candidates, name="evaluation").rewards
-    for (name, i), value in zip(places, scored, strict=True):
+    scored = rewards.score(candidates, name="evaluation")
+    if (exclusions := scored.exclusions()) and distributed.is_main():
+        print(exclusions, file=sys.stderr)
+    for (name, i), value in zip(places, scored.rewards, strict=True):
         scores[name][i] = value
+    duels = (its for i in range(len(rows)) for its in scored.judged.get(i, {}).values())
+    wins = [(its[0]["met"], its[1]["met"]) for its in duels if tuple(one["criterion"] for one in its) == ORDERS]
     pairs = ScoredPairs(
         chosen=scores.pop("chosen"),
         rejected=scores.pop("rejected"),
         chosen_length=np.array([len(row.chosen or "") for row in rows], dtype=np.float64),
         rejected_length=np.array([len(row.rejected or "") for row in rows], dtype=np.float64),
         margin=np.array([np.nan if row.margin is None else row.margin for row in rows], dtype=np.float64),
+        wins=wins,
     )
     return pairs, scores
 

@@ -30,6 +30,7 @@ from raft.models.adapter_settings import adapter_base, as_base_of
 from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.loading import DTYPES, cast
 from raft.models.lora import adapter_task, load_adapter, num_labels, refuse_headless_adapter
+from raft.models.modelfile import write_modelfile
 from raft.models.portable import complete_config
 from raft.models.pretrained import is_adapter, load_tokenizer, silence_libraries
 from raft.models.scoring import ScoringModel, skip_padding
@@ -142,6 +143,8 @@ def merge(
         cast(model, dtype).save_pretrained(directory)
         complete_config(model, directory)
         export_tokenizer(tokenizer, directory)
+        if not is_reward:
+            write_modelfile(model, tokenizer, directory)
         if contract is not None:
             # Rounded weights change the recorded scores as much as computing in that precision does.
             body = contract.body_dtype if dtype == torch.float32 else "bf16"

@@ -120,6 +120,9 @@ def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
     """Load everything and make the trials, on all ranks; return them with the prompts that were tried."""
     algorithm_of(config)  # it refuses flags as raft align does
     check_signal(config)
+    for spec in (*config.reward.specs(), *config.held_out.judges()):
+        advice = "Probe with a rating or a rubric, and measure this judge with raft evaluate-reward"
+        require(not spec.compares, f"{spec.flag}: ranks always differ, so they do not predict a gain. {advice}.")
     agent = load_run_agent(config)
     check_discarding(config, agent)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)

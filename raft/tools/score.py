@@ -13,6 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import redirect_stdout
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate, compress, count
 from pathlib import Path
@@ -51,8 +52,10 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
         rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
         if default := describe_default(config.reward, rewards):
             _log(default)
-        checking = [one for one in rewards.sources if hasattr(getattr(one.source, "rule", None), "check_prompts")]
+        checking = [one for one in rewards.sources if hasattr(getattr(one.source, "rule", one.source), "check_prompts")]
         Rewards(checking).check_prompts([own[0] for own in by_row])
+        if rewards.compares:  # the sides of a pair are ranked against each other
+            by_row = [as_rivals(*own) if own[1:] else own for own in by_row]
         scored = rewards.score([candidate for own in by_row for candidate in own], name="score")
     if exclusions := scored.exclusions():
         _log(exclusions)
@@ -102,6 +105,11 @@ def candidates(row: Row) -> list[Candidate]:
     return [Sample.from_json({**own, **stored}, row.source).as_candidate()]
 
 
+def as_rivals(one: Candidate, other: Candidate) -> list[Candidate]:
+    """Make two candidates each other's rival."""
+    return [replace(one, rival=other), replace(other, rival=one)]
+
+
 def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:
     """An output row: source, plain columns such as IDs, texts and scores."""
     output: dict[str, Any] = {"source": row.source}
@@ -140,6 +148,9 @@ def add_verdicts(output: Sequence[dict[str, Any]], rows: Sequence[Row], scored: 
             written.pop("verdict", None)  # of the reward that scored it before
         if row.kind != "preference":
             written |= verdict_as_json(scored.correct.get(i), scored.failures.get(i, {}))
+            written |= {"judged": scored.judged[i]} if i in scored.judged else {}
+        elif i in scored.judged and i + 1 in scored.judged:
+            written |= {"judged": {"chosen": scored.judged[i], "rejected": scored.judged[i + 1]}}
     if verdicts := [*scored.correct.values()]:
         failures = "".join(f"; {n} x {why}" for why, n in count_failures(scored.failures.values()).most_common())
         _log(

@@ -39,6 +39,8 @@ def main(config: ServeRewardConfig) -> None:
     check_token_for_remote_hosts(config.server.host, token)
     if "batch" in config.reward.normalizations():
         raise UserError("--reward_normalization: got batch, which a server does not support. Set it in raft align.")
+    for spec in filter(lambda spec: spec.compares, config.reward.specs()):
+        raise UserError(f"{spec.flag}: a server gets no whole groups to rank. Pass this reward to raft align.")
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
 
     def score(candidates: Sequence[Candidate]) -> Scores:

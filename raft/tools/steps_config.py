@@ -14,7 +14,7 @@ from raft.data.reading import ReadingConfig
 from raft.environments.config import OWN_PROMPTS, ActingConfig
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
-from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept
+from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept, thoughts_argument
 from raft.rewards.rules import DiscardConfig
 from raft.rollout.backend_config import BackendConfig
 from raft.rollout.kinds import HELP
@@ -44,6 +44,7 @@ class SampleOptions(StepOptions):
 
     num_samples_per_prompt: int = argument(8, "k, responses to each prompt; with top, one to each of b*k prompts.")
     endpoint_requests: int = argument(4, "Concurrent requests to an endpoint.")
+    teacher_thoughts: bool | None = thoughts_argument()
     eval_dataset_path: str | None = argument(None, "As in raft align: with it, no row of dataset_path is held out.")
     validation_split_percentage: float | None = argument(
         None,

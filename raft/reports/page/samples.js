@@ -151,7 +151,16 @@ function response(row, search) {
         isNumber(row.tokens) ? [count(row.tokens, "token")] : null,
         row.finish ? [ENDINGS[row.finish] ? ENDINGS[row.finish] : visible(String(row.finish))] : null,
       ].filter(Boolean).flatMap((one, i) => [i ? " · " : "", one]))),
-    block(row.response, search), omission(row.omitted));
+    block(row.response, search), omission(row.omitted), verdicts(row.judged));
+}
+
+// What LLM judges said about each criterion. A criterion with a negative weight is a fault.
+function verdicts(judged) {
+  if (!judged) return null;
+  const several = new Set(judged.map(([name]) => name)).size > 1;
+  return el("ul", { class: "verdicts" }, judged.map(([name, criterion, weight, met]) =>
+    el("li", { class: met === weight > 0 ? "" : "against" }, el("b", {}, met ? "yes" : "no"),
+      el("span", {}, several ? [visible(name), ": "] : null, visible(criterion), weight === 1 ? null : ` (weight ${weight})`))));
 }
 
 // Groups rows by prompt, in order of first appearance.

@@ -38,7 +38,7 @@ class Group:
     @property
     def size(self) -> int:
         """Size in characters, with 40 for the numbers of a sample."""
-        return sum(len(text) for _, text in self.prompt) + sum(len(text_of(sample)) + 40 for sample in self.samples)
+        return sum(len(text) for _, text in self.prompt) + sum(map(_size, self.samples))
 
 
 @dataclass
@@ -125,7 +125,8 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
         prompts: collects the prompts.
 
     Returns:
-        ``iteration, prompt, id, response, omitted, reward, scores, tokens, finish, discarded, selected, failure``;
+        ``iteration, prompt, id, response, omitted, reward, scores, tokens, finish, discarded, selected, failure,
+        judged``;
         ``omitted`` is the number of characters omitted from the response.
     """
     table: dict[str, list[Any]] = {name: [] for name in _COLUMNS}
@@ -144,6 +145,12 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
                 sample.discarded,
                 sample.selected,
                 "; ".join(sample.failures.values()) or None,
+                [
+                    [name, clipped(str(one["criterion"]), 300)[0], number(one["weight"]), bool(one["met"])]
+                    for name, verdicts in sample.judged.items()
+                    for one in verdicts
+                ]
+                or None,
             )
             for name, value in zip(_COLUMNS, values, strict=True):
                 table[name].append(value)
@@ -152,7 +159,7 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
 
 _COLUMNS = (
     "iteration", "prompt", "id", "response", "omitted", "reward", "scores", "tokens", "finish", "discarded", "selected",
-    "failure",
+    "failure", "judged",
 )  # fmt: skip
 
 
@@ -184,6 +191,11 @@ def number(value: Any) -> float | None:
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) <= sys.float_info.max:
         return None
     return round(value, 4)
+
+
+def _size(sample: Sample) -> int:
+    criteria = (str(one["criterion"]) for verdicts in sample.judged.values() for one in verdicts)
+    return len(text_of(sample)) + 40 + sum(min(len(text), 300) for text in criteria)
 
 
 def _shuffled(prompt: Prompt) -> bytes:

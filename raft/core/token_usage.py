@@ -1,0 +1,85 @@
+"""Counts the tokens that endpoints report, since users pay for them. Does not import torch."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from raft.core.terminal import visible
+
+GROUP = "endpoints/"
+Usage = dict[str, Counter[str]]  # by model: requests, lost, prompt_tokens, completion_tokens, reasoning_tokens, cost
+
+_lock = threading.Lock()
+_total: Usage = {}
+_unlogged: Usage = {}
+_num_commands = 0  # a reward function may call raft.score
+
+
+def count(model: str, **amounts: Any) -> None:
+    """Add to a model's usage in this process. All ranks call this without amounts when they load an endpoint."""
+    with _lock:
+        for usage in (_total, _unlogged):
+            usage.setdefault(model, Counter()).update(amounts)
+
+
+def new_metrics(prefix: str = "") -> dict[str, float]:
+    """Return what all ranks have used since they last called this together."""
+    usage = _of_all_ranks(_unlogged)
+    for amounts in _unlogged.values():
+        amounts.clear()
+    return {f"{prefix}{GROUP}{model}_{kind}": n for model, its in usage.items() for kind, n in its.items() if n}
+
+
+def tokens_in(metrics: Mapping[str, Any]) -> int:
+    """Sum up the tokens of all endpoints in the result of :func:`new_metrics`."""
+    counted = ("_prompt_tokens", "_completion_tokens")
+    return sum(n for name, n in metrics.items() if name.startswith(GROUP) and name.endswith(counted))
+
+
+@contextmanager
+def showing_usage() -> Iterator[None]:
+    """Print what a command has used when it ends. If it fails, each rank prints its own share."""
+    global _num_commands
+    if not _num_commands:
+        _total.clear()
+        _unlogged.clear()
+    _num_commands += 1
+    usage, share = _total, f" on rank {os.environ['RANK']}" if os.environ.get("WORLD_SIZE", "1") != "1" else ""
+    try:
+        yield
+        if _num_commands == 1:
+            usage, share = _of_all_ranks(_total), ""
+            usage = usage if os.environ.get("RANK", "0") == "0" else {}
+    finally:
+        _num_commands -= 1
+        for model, amounts in usage.items() if not _num_commands else ():
+            if amounts["requests"] or amounts["lost"]:
+                print(visible(f"used at the endpoint of {model}{share}: {_described(amounts)}"), file=sys.stderr)
+
+
+def _of_all_ranks(usage: Usage) -> Usage:
+    distributed = sys.modules.get("raft.core.distributed")
+    if not (usage and distributed and distributed.dist.is_initialized()):
+        return {model: amounts.copy() for model, amounts in usage.items()}
+    total: Usage = {}
+    for part in distributed.all_gather(usage):
+        for model, amounts in part.items():
+            total.setdefault(model, Counter()).update(amounts)
+    return total
+
+
+def _described(amounts: Counter[str]) -> str:
+    text = f"{amounts['requests']:,} request{'s' * (amounts['requests'] != 1)}"
+    if amounts["prompt_tokens"] or amounts["completion_tokens"]:
+        text += f", {amounts['prompt_tokens']:,} prompt tokens, {amounts['completion_tokens']:,} completion tokens"
+    elif amounts["requests"]:
+        text += ", for which it reported no tokens"
+    text += f" ({amounts['reasoning_tokens']:,} of them for reasoning)" if amounts["reasoning_tokens"] else ""
+    text += f", cost {amounts['cost']:.4g} by its own count" if amounts["cost"] else ""
+    return text + (f"; {amounts['lost']:,} got no answer" if amounts["lost"] else "")

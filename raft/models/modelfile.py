@@ -1,0 +1,129 @@
+"""The Modelfile of an export, with which Ollama writes prompts and ends responses as training did.
+
+Ollama does not run Jinja templates. It guesses a similar one of its own, and so drops a default system message, for
+example. Does not import torch.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.data.templates import ConversationTemplate
+from raft.data.turns import PROBE, SYSTEM, stop_strings
+
+FILE, GGUF = "Modelfile", "model.gguf"
+_SYSTEM, _USER, _ANSWER, _NEXT = (PROBE + letter for letter in "SUAN")
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The texts that a chat template writes around messages.
+
+    Attributes:
+        start: before the first user message, if there is no system message.
+        to_system, from_system: around a system message, up to the first user message.
+        to_answer, from_answer: around an earlier answer.
+        end: after the last user message.
+    """
+
+    start: str
+    to_system: str
+    from_system: str
+    to_answer: str
+    from_answer: str
+    end: str
+
+    def render(self, system: str | None, turns: Sequence[str]) -> str:
+        """Write a prompt whose turns start and end with the user's, as the result of :meth:`in_go` does."""
+        text = self.start if system is None else self.to_system + system + self.from_system
+        gaps = [(self.to_answer, self.from_answer)[i % 2] for i in range(len(turns) - 1)]
+        return text + "".join(turn + gap for turn, gap in zip(turns, [*gaps, self.end], strict=True))
+
+    def in_go(self, system: str | None) -> str:
+        """Write it in Go's template language; ``system`` is the message of conversations that have none."""
+        start = self.start if system is None else self.to_system + system + self.from_system
+        return f"""{{{{ if .System }}}}{_go(self.to_system)}{{{{ .System }}}}{_go(self.from_system)}
+{{{{- else }}}}{_go(start)}{{{{ end }}}}
+{{{{- range $i, $message := .Messages }}}}
+{{{{- if eq .Role "assistant" }}}}{{{{ .Content }}}}
+{{{{- if gt (len (slice $.Messages $i)) 1 }}}}{_go(self.from_answer)}{{{{ end }}}}
+{{{{- else if ne .Role "system" }}}}{{{{ .Content }}}}
+{{{{- if gt (len (slice $.Messages $i)) 1 }}}}{_go(self.to_answer)}{{{{ else }}}}{_go(self.end)}{{{{ end }}}}
+{{{{- end }}}}
+{{{{- end }}}}"""
+
+
+def write_modelfile(model: Any, tokenizer: Any, directory: Path) -> None:
+    """Add the Modelfile to the directory of a saved language model."""
+    ends = model.generation_config.eos_token_id
+    tokens = [tokenizer.decode([one]) for one in (ends if isinstance(ends, list) else [ends]) if one is not None]
+    (directory / FILE).write_text("\n".join(_lines(tokenizer, tokens)) + "\n", encoding="utf-8", newline="\n")
+
+
+def _lines(tokenizer: Any, end_tokens: Sequence[str]) -> Iterator[str]:
+    tokenizer = copy(tokenizer)
+    tokenizer.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
+    system, layout = getattr(tokenizer, "init_kwargs", {}).get(SYSTEM), layout_of(tokenizer)
+    yield "# For Ollama. In this directory:"
+    yield f"#   python llama.cpp/convert_hf_to_gguf.py . --outtype q8_0 --outfile {GGUF}"
+    yield "#   ollama create NAME"
+    yield f"FROM ./{GGUF}"
+    if layout:
+        yield f'TEMPLATE """{layout.in_go(None if _can_quote(system or "") else system)}"""'
+    elif tokenizer.chat_template:
+        yield "# The chat template could not be translated, so Ollama chooses one. Check it with raft compare."
+    else:
+        yield "TEMPLATE {{ .Prompt }}"
+    if system and _can_quote(system):
+        yield f'SYSTEM """{system}"""'
+    elif system and not layout:
+        yield f"# Send this system message, which a Modelfile cannot express: {json.dumps(system)}"
+    for text in filter(None, dict.fromkeys([*end_tokens, *stop_strings(tokenizer)])):
+        if _can_quote(text):
+            yield f'PARAMETER stop """{text}"""'
+        else:
+            yield f"# Send this stop string, which a Modelfile cannot express: {json.dumps(text)}"
+    yield "PARAMETER repeat_penalty 1"
+
+
+def layout_of(tokenizer: Any) -> Layout | None:
+    """Find the layout of a tokenizer's chat template; None if it has none that gives the same prompts."""
+    if not tokenizer.chat_template:
+        return None
+    template = ConversationTemplate(tokenizer)
+    adds_bos = tokenizer.bos_token and tokenizer("a").input_ids[:1] == [tokenizer.bos_token_id]
+
+    def render(system: str | None, turns: Sequence[str]) -> str:
+        messages = [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(turns)]
+        text = template.render_prompt([{"role": "system", "content": system}, *messages] if system else messages)
+        return text.removeprefix(tokenizer.bos_token) if adds_bos else text  # Ollama adds it
+
+    with suppress(UserError, ValueError):
+        to_system, rest = render(_SYSTEM, [_USER]).split(_SYSTEM)
+        start, rest_without = render(None, [_USER, _ANSWER, _NEXT]).split(_USER)
+        to_answer, later = rest_without.split(_ANSWER)
+        layout = Layout(start, to_system, rest.partition(_USER)[0], to_answer, *later.split(_NEXT, 1))
+        cases = [(system, ["One", "Two", "Three", "Four", "Five"][:n]) for system in (None, "Zero") for n in (1, 5)]
+        return layout if all(layout.render(*case) == render(*case) for case in cases) else None
+    return None
+
+
+def _go(text: str) -> str:
+    """Write a text as a string of Go, with escapes for all that a Modelfile would change."""
+    escaped = (
+        {"\n": "\\n", "\\": "\\\\", '"': "\\x22"}.get(one, one if one.isprintable() else f"\\U{ord(one):08x}")
+        for one in text
+    )
+    return '{{ "' + "".join(escaped) + '" }}'
+
+
+def _can_quote(text: str) -> bool:
+    """Whether a text stays the same between triple quotes: a Modelfile has no escapes, and drops unusual spaces."""
+    return '"""' not in text and all(one.isprintable() or one in "\n\t" for one in text)
