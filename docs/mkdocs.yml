@@ -52,11 +52,13 @@ nav:
   - Rewards:
       - docs/rewards.md
       - docs/checkers.md
+      - docs/judges.md
       - docs/reward_models.md
       - docs/reward_contract.md
       - docs/evaluate_reward.md
   - Methods:
       - docs/rejection_sampling.md
+      - docs/endpoints.md
       - docs/tools.md
       - docs/algorithms.md
       - docs/ppo.md
