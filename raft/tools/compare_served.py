@@ -23,6 +23,7 @@ from raft.data.turns import end_tokens
 from raft.environments.agent import Agent, load_agent, with_schemas
 from raft.environments.episodes import acting
 from raft.functional.statistics import describe_interval
+from raft.onpolicy.candidates import encode_turns
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.scoring import assign_rewards, with_rivals
 from raft.reports.changes import paired
@@ -66,6 +67,9 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         findings = [*filter(None, [template_finding(endpoint, template, checked[:NUM_CHECKED])])]
         draw = Draw(config.answers.seed, "held_out", attempt=name)
         answered = acting(endpoint, agent).sample(prompts, 1, sampling, draw)
+        for sample in answered:  # rewards may count tokens
+            tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
+            sample.response_tokens = tokens[: len(tokens) - (sample.finish_reason == "length")]
         served = samples[name] = score(one_each(answered, prompts), name)
         findings += [f"{len(prompts) - len(answered)} prompts got no answer."] * (len(answered) < len(prompts))
         findings += ending_findings(trained, served, ends)
