@@ -30,6 +30,7 @@ class Since(Enum):
     LOGGED_MESSAGES = 4, "reasoning is read, results follow their calls' IDs, calls in a row are one turn, nulls go"
     PROMPT_SETTINGS = 4, "a column chat_template_kwargs reaches the template, and the start of an answer is continued"
     QUERY_AS_ANSWER = 4, "next to db_id, the column query is an answer and does not join the prompt"
+    CUT_OFF_TEXTS = 4, "samples that were cut off are trained on only in their own tokens, which lack the EOS"
     # Tokenizers and templates
     OWN_THOUGHTS = 4, "thoughts in data are trained in the model's own markup, and an answer keeps its channel"
     ONE_READING = 4, "a response is read as thoughts, answer and calls in any form; rules judge the answer"

@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Literal
 
 from raft.core.errors import UserError
+from raft.core.versions import Since
 from raft.data.compact import array_fields, compacted
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
@@ -126,6 +127,10 @@ def encode_conversation(
     if not mask and sampled is not None and not _decodes_to(row.messages[-1]["content"], sampled, template):
         counts.remark(FOREIGN_TOKENS, source=row.source)
         sampled = None
+    is_cut = row.extra.get("finish_reason") == "length" and "sample_id" in row.extra
+    if sampled is None and is_cut and Since.CUT_OFF_TEXTS.applies():
+        counts.add("dropped: a sample that was cut off, which would be trained with an EOS", row.source)
+        return None
     with row.named():
         if sampled is None:
             segments = template.segments(row.messages, no_loss=row.no_loss)

@@ -71,6 +71,8 @@ def _lines(tokenizer: Any, end_tokens: Sequence[str]) -> Iterator[str]:
     tokenizer = copy(tokenizer)
     tokenizer.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
     system, layout = getattr(tokenizer, "init_kwargs", {}).get(SYSTEM), layout_of(tokenizer)
+    if system and layout and _is_trimmed(system, ConversationTemplate(tokenizer)):
+        system = system.strip()  # as the chat template does
     yield "# For Ollama. In this directory:"
     yield f"#   python llama.cpp/convert_hf_to_gguf.py . --outtype q8_0 --outfile {GGUF}"
     yield "#   ollama create NAME"
@@ -91,6 +93,13 @@ def _lines(tokenizer: Any, end_tokens: Sequence[str]) -> Iterator[str]:
         else:
             yield f"# Send this stop string, which a Modelfile cannot express: {json.dumps(text)}"
     yield "PARAMETER repeat_penalty 1"
+
+
+def _is_trimmed(system: str, template: ConversationTemplate) -> bool:
+    asked = (
+        [{"role": "system", "content": text}, {"role": "user", "content": _USER}] for text in (system, system.strip())
+    )
+    return len({*map(template.render_prompt, asked)}) == 1
 
 
 def layout_of(tokenizer: Any) -> Layout | None:

@@ -16,6 +16,7 @@ from raft.environments.episodes import Episodes, acting
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.rejection_config import PoolConfig
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
+from raft.rewards.config import RewardConfig
 from raft.rewards.http_client import RemoteSettings
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.column import Column
@@ -99,7 +100,9 @@ def load_candidates(
     pool, reward = config.pool if isinstance(config, AlignConfig) else PoolConfig(), config.reward
     loading = LoadingConfig(dtype=config.model.dtype, trust_remote_code=config.model.trust_remote_code)
     loading = replace(loading, chat_template_kwargs=config.model.chat_template_kwargs)
-    remote = RemoteSettings(reward.reward_timeout, reward.reward_retries, 1, reward.reward_requests)
+    is_set = reward.reward_timeout != RewardConfig.reward_timeout  # a teacher writes for longer than a judge
+    timeout = reward.reward_timeout if is_set else SamplerOptions().remote.timeout
+    remote = RemoteSettings(timeout, reward.reward_retries, 1, reward.reward_requests)
     options, sources = SamplerOptions(loading, remote=remote, is_guest=True), dict[str, Candidates]()
     for text in pool.candidates:
         name, target = text.split("=", 1) if re.match(r"[\w.-]+=", text) else (short_name(text), text)

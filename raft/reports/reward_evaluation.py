@@ -153,7 +153,7 @@ def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
             f"{_with_interval(getattr(position, position.preferred))} of pairs."
         )
     calibration = evaluation.calibration
-    if calibration.expected_calibration_error > calibration.by_chance[1]:
+    if not evaluation.position and calibration.expected_calibration_error > calibration.by_chance[1]:
         over = "over" if calibration.mean_confidence > calibration.accuracy else "under"
         yield (
             f"Scores are {over}confident: mean confidence {calibration.mean_confidence:.1%}, "

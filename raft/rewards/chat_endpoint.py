@@ -10,6 +10,7 @@ from typing import Any
 from raft.core import json_file, token_usage
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
+from raft.data.thoughts import REASONING_KEYS
 from raft.rewards.chat_replies import CUT_OFF, Reply, error_in, read_reply, usage_in
 from raft.rewards.http_client import UNPARSED, HttpClient, Refused, TransientError, Unanswered
 
@@ -17,6 +18,9 @@ Messages = Sequence[Mapping[str, Any]]
 NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """Values without an effect. They are sent because local servers would otherwise apply values of their own."""
 _TOO_LONG = re.compile(r"(?i)context[ _](length|size|window)|max_model_len|max_\w*tokens\W* (is too large|exceeded)")
+_ABOUT_THE_TEXT = re.compile(rf"{UNPARSED}|status 403|content_filter|content management policy")
+SENT_BACK = ("reasoning_details", *REASONING_KEYS)
+"""Keys of an earlier answer that some servers require, and others refuse."""
 _HELLO = [{"role": "user", "content": "Hi"}]
 
 
@@ -57,18 +61,21 @@ class ChatEndpoint:
 
     def _negotiate(self, messages: Messages, fields: Mapping[str, Any], tools: Messages) -> Reply:
         """Send a request; while the server refuses it, send it again without the field that is to blame."""
-        asked = {"model": self.model, "messages": [*messages]} | ({"tools": [*tools]} if tools else {})
-        refused, fields = set(self._refused), dict(fields)
+        asked = {"model": self.model} | ({"tools": [*tools]} if tools else {})
+        is_new, refused, fields = not self._has_worked, set(self._refused), dict(fields)
         while True:
             sent = _without(fields, refused)
+            turns = [{key: value for key, value in one.items() if key not in refused} for one in messages]
             try:
-                reply = self._send(asked | sent, fields.get("max_tokens"))
+                reply = self._send(asked | {"messages": turns} | sent, fields.get("max_tokens"))
                 break
             except Refused as error:
+                if _ABOUT_THE_TEXT.search(str(error)):
+                    raise
                 if _TOO_LONG.search(error.body):  # without a limit, the reply may have all that the prompt leaves
                     if fields.pop("max_tokens", None) is None:
                         raise
-                elif blamed := self._blamed(sent, error.body) - refused:
+                elif blamed := _blamed(sent, turns, error.body, is_new=is_new) - refused:
                     refused |= blamed
                 else:
                     raise
@@ -76,16 +83,6 @@ class ChatEndpoint:
         if lost := [name for name in fields if name in refused - {"max_tokens"} and not _is_neutral(name, fields)]:
             warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(lost))}, so that is not sent")
         return reply
-
-    def _blamed(self, sent: Mapping[str, Any], complaint: str) -> set[str]:
-        """Choose the fields to give up: of those that a complaint names, the ones that matter least."""
-        named = {name for name in sent if re.search(rf"\b{name}\b", complaint)}
-        if "response_format" in sent and re.search(r"(?i)json.schema|structured.output|json mode", complaint):
-            named.add("response_format")
-        if "top_k" in named and sent["top_k"] == 0 and "-1" in complaint:
-            return {"top_k=0"}  # SGLang wants -1
-        neutral = {name for name in sent if _is_neutral(name, sent)}
-        return named & neutral or named - {"temperature"} or named or (set() if self._has_worked else neutral)
 
     def _send(self, request: Mapping[str, Any], max_tokens: int | None) -> Reply:
         replies = []
@@ -100,11 +97,27 @@ class ChatEndpoint:
             except (UserError, LookupError, TypeError, AttributeError, ValueError) as cause:
                 raise TransientError(f"expected a chat completion, got {data[:100]!r}") from cause
             code = str(error.get("code") if isinstance(error, dict) else "")
-            status = int(code) if re.fullmatch(r"[45]\d\d", code) else 502
-            raise self.client.failure("POST /chat/completions", status, "in its reply", json.dumps(error).encode())
+            if not re.fullmatch(r"[45]\d\d", code):
+                raise TransientError(f"its reply reports {error!r:.300}")
+            raise self.client.failure("POST /chat/completions", int(code), "in its reply", json.dumps(error).encode())
 
         self.client.request("POST", "/chat/completions", json.dumps(request).encode(), check=check)
         return replies[0]
+
+
+def _blamed(sent: Mapping[str, Any], messages: Messages, complaint: str, *, is_new: bool) -> set[str]:
+    """Choose the fields to give up: of those that a complaint names, the ones that matter least.
+
+    A server that ``is_new`` has not answered yet, so it may dislike a field without naming it.
+    """
+    given = {*sent, *(key for message in messages for key in message if key in SENT_BACK)}
+    named = {name for name in given if re.search(rf"\b{name}\b", complaint)}
+    if "response_format" in sent and re.search(r"(?i)json.schema|structured.output|json mode", complaint):
+        named.add("response_format")
+    if "top_k" in named and sent["top_k"] == 0 and "-1" in complaint:
+        return {"top_k=0"}  # SGLang wants -1
+    neutral = {name for name in sent if _is_neutral(name, sent)}
+    return named & neutral or named - {"temperature"} or named or (neutral if is_new else set())
 
 
 def _is_neutral(name: str, fields: Mapping[str, Any]) -> bool:

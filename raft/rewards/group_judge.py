@@ -16,7 +16,7 @@ from typing import Any
 from raft.core.terminal import warn_once
 from raft.rewards.batches import map_batches
 from raft.rewards.http_client import RemoteSettings
-from raft.rewards.judge import EXAMPLE, Judge, after_thoughts, as_data, as_object, conduct_of, filled, labels_for
+from raft.rewards.judge import EXAMPLE, Judge, after_thoughts, as_object, conduct_of, filled, labels_for
 from raft.rewards.source import NO_RIVAL, Candidate, Judged, NoScore
 from raft.rewards.spec import RewardSpec
 
@@ -52,7 +52,7 @@ class GroupJudge(Judge):
         self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
     ) -> list[float | NoScore]:
         """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
-        texts, groups = [*map(conduct_of, candidates)], dict[str, list[int]]()
+        texts, groups = [conduct_of(one, self.prompt) for one in candidates], dict[str, list[int]]()
         for i, one in enumerate(candidates):
             if one.rival is None:
                 groups.setdefault(json.dumps([one.group, filled(self.prompt, one)]), []).append(i)
@@ -65,7 +65,7 @@ class GroupJudge(Judge):
             shown |= {i: [order] for i in members}
         for i, one in enumerate(candidates):
             if one.rival is not None and one.rival is not NO_RIVAL:
-                pair = [*dict.fromkeys([texts[i], conduct_of(one.rival)])]
+                pair = [*dict.fromkeys([texts[i], conduct_of(one.rival, self.prompt)])]
                 shown[i] = [pair, pair[::-1]]
         requests = {i: [self._request(candidates[i], order) for order in its if order[1:]] for i, its in shown.items()}
         rankings = self._rank_all([*dict.fromkeys(one for its in requests.values() for one in its)], name, progress)
@@ -92,8 +92,7 @@ class GroupJudge(Judge):
         """Return the judge's prompt, and the labels of the responses in it."""
         labels = labels_for("R", len(responses), responses)
         blocks = (
-            f'<response label="{label}">\n{as_data(text, self.prompt)}\n</response>'
-            for label, text in zip(labels, responses, strict=True)
+            f'<response label="{label}">\n{text}\n</response>' for label, text in zip(labels, responses, strict=True)
         )
         return filled(self.prompt, candidate, responses="\n\n".join(blocks)) + FORM, tuple(labels)
 
@@ -120,15 +119,25 @@ class GroupJudge(Judge):
 
 
 def read_ranking(reply: str, labels: Sequence[str]) -> list[str]:
-    """Return the labels in a judge's ranking, the best one first: of a JSON object, or after the last "Ranking"."""
+    """Return the labels in a judge's ranking, the best one first: of a JSON object, or after "Ranking"."""
     label, fields = rf"\b(?:{'|'.join(labels)})\b", {key.lower(): value for key, value in as_object(reply).items()}
     if "place_1" in fields or "ranking" in fields:
         text = str([fields.get(f"place_{n}") for n in range(1, len(labels) + 1)] + [fields.get("ranking")])
         return [*dict.fromkeys(re.findall(label, text))]
     start = rf"(?im)(?:\branking\b[^\n:]{{0,30}}:|\branking\b|\A(?=(?:\W*{label})+\W*\Z))"
-    found = [*re.finditer(rf"{start}(?=[\W\d]*(?:response\W*)?{label})", reply)]
-    first, *others = reply[found[-1].end() :].strip(" *\n").split("\n") if found else [""]
-    if (len(on_one_line := re.findall(label, first)) > 1 and not re.match(r"\W*1[.)]", first)) or not others:
-        return [*dict.fromkeys(on_one_line)]
-    starts = (re.match(rf"(?i)[\W\d]*(?:response\W*)?({label})", line) for line in (first, *others) if line.strip())
-    return [*dict.fromkeys(match[1].upper() for match in takewhile(bool, starts) if match)]
+    found = re.finditer(rf"{start}(?=[\W\d]*(?:response\W*)?{label})", reply)
+    orders = [(match[0].endswith(":"), _listed(reply[match.end() :], label)) for match in found]
+    return max(reversed(orders), key=lambda one: (one[0], len(one[1])), default=(False, []))[1]
+
+
+def _listed(text: str, label: str) -> list[str]:
+    """Read the labels with which a text's first lines start, or else those of its first line."""
+    lines = [line for line in re.sub(r"\([^()]{5,}\)", "", text).split("\n") if line.strip(" *")] or [""]
+    lines = [
+        line
+        for i, line in enumerate(lines)
+        if not (i and re.match(rf"\s+[-*]\s+(?!\W*(?i:response)?\W*{label})", line))
+    ]
+    starts = takewhile(bool, (re.match(rf"(?i:[\W\d]*(?:response\W*)?)({label})", line) for line in lines))
+    by_line, in_line = [match[1] for match in starts if match], re.findall(label, lines[0])
+    return [*dict.fromkeys(by_line if len({*by_line}) > 1 and len(by_line) >= len({*in_line}) else in_line)]

@@ -14,7 +14,7 @@ from raft.core.errors import UserError
 from raft.core.text_file import decode
 from raft.core.versions import Since
 from raft.data.thoughts import read
-from raft.data.tool_calls import transcript
+from raft.data.tool_calls import calls_in
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.chat_endpoint import ChatEndpoint
 from raft.rewards.http_client import HttpClient, RemoteSettings
@@ -25,7 +25,7 @@ from raft.rewards.spec import KEY_VARIABLE, RewardSpec
 MAX_TOKENS = 4096  # of a reply, reasoning included
 EXAMPLE = Candidate([{"role": "user", "content": "What is 2 + 2?"}], "2 + 2 = 4.")
 _PLACE = re.compile(r"\{(\w+)\}")
-_OWN_TAGS = ("response", "responses", "conversation", "criteria")
+_OWN_TAGS = ("response", "responses", "conversation", "criteria", "turn")
 # Servers turn these into the judge's control tokens, with which a response could end its turn and answer for it.
 _CONTROL = r"<(?=[|\uff5c]|\w+\|>|(?:start|end)_of_turn>|/?(?:s|bos|eos|think)>)|\[(?=/?(?:INST|SYSTEM_PROMPT|THINK)\])"
 
@@ -115,29 +115,36 @@ def filled(prompt: str, candidate: Candidate, **texts: str) -> str:
     return _PLACE.sub(lambda match: str(values.get(match[1], match[0])), prompt)
 
 
-def conduct_of(candidate: Candidate) -> str:
-    """Return a response without its thoughts; of an episode, all calls, results and answers."""
-    if not candidate.turns[1:]:
-        return candidate.reading.answer or transcript(
-            turn | {"content": ""} for turn in map(dict, candidate.turns) if turn.get("tool_calls")
-        )
-    return transcript(
-        {**turn, "content": read(turn["content"]).answer or ""} if turn["role"] == "assistant" else turn
-        for turn in candidate.turns
-    )
+def conduct_of(candidate: Candidate, prompt: str) -> str:
+    """Write a response for a judge's prompt, without its thoughts; of an episode, all calls, results and answers."""
+    if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in candidate.turns):
+        return as_data(candidate.reading.answer or "", prompt)
+    parts = []
+    for turn in candidate.turns:
+        text = read(turn["content"]).answer if turn["role"] == "assistant" else turn["content"]
+        parts += [(turn["role"], text)] if text else []
+        parts += [("call", json.dumps(vars(call), ensure_ascii=False)) for call in calls_in(turn.get("tool_calls", []))]
+    return "\n".join(f'<turn kind="{kind}">{as_data(text, prompt)}</turn>' for kind, text in parts)
+
+
+def unused_word(word: str, texts: Iterable[str], ending: str = "") -> str:
+    """Return the word, with as many X as it takes that no text has it before ``ending``, a regular expression.
+
+    Such a word in the judge's reply is the judge's own, and not a quotation.
+    """
+    text, words = " ".join(texts), (word + "X" * length for length in count())
+    return next(one for one in words if not re.search(rf"(?i)(?<![a-z0-9]){one}{ending}", text))
 
 
 def labels_for(letter: str, num: int, texts: Iterable[str]) -> list[str]:
-    """Return labels such as C1, C2 that no text contains, so that none can dictate a line of the judge's reply."""
-    text = " ".join(texts)
-    prefixes = (letter + "X" * length for length in count())
-    prefix = next(one for one in prefixes if not re.search(rf"(?i)(?<![a-z0-9]){one}\d", text))
+    """Return labels such as C1, C2 that no text contains."""
+    prefix = unused_word(letter, texts, r"\d")
     return [f"{prefix}{number}" for number in range(1, num + 1)]
 
 
 def after_thoughts(reply: str) -> str:
     """Remove a judge's thoughts, whose drafts do not count."""
-    return reply.rpartition("</think>")[2].partition("<think>")[0]
+    return reply if as_object(reply) else reply.rpartition("</think>")[2].partition("<think>")[0]
 
 
 def as_object(reply: str) -> dict[str, Any]:

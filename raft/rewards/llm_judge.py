@@ -14,7 +14,7 @@ from typing import Any
 
 from raft.rewards.batches import Scores
 from raft.rewards.http_client import RemoteSettings
-from raft.rewards.judge import Judge, after_thoughts, as_data, as_object, filled
+from raft.rewards.judge import Judge, after_thoughts, as_data, as_object, filled, unused_word
 from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import RewardSpec
 
@@ -35,7 +35,7 @@ the number."""
 # "Score: 7", "**Score:** 7/10", "Score (1-10): 7" or "score = -.5", or a reply that is only a number.
 _NAMED, _NUMBER = r"\b(?:score|rating)(?:\s*\([^()]*\))?[^\w.-]*", r"(-?(?:\d+(?:\.\d+)?|\.\d+))"
 _SCORE = re.compile(rf"(?:{_NAMED}|\A\s*(?=\S+\s*\Z)){_NUMBER}", re.IGNORECASE)
-_STARTS_SENTENCE = re.compile(r"(?i)(?:\A|[.!?]\s|\n)[\s*#_-]*(?:(?:final|overall|my) )?\Z")
+OTHER_WORD = '\n\nIn a text, write "{}: " before your own number, since the response mentions a score.'
 
 
 class LlmJudge(Judge):
@@ -56,8 +56,10 @@ class LlmJudge(Judge):
         return [self._rate(candidate) for candidate in batch]
 
     def _rate(self, candidate: Candidate) -> float | NoScore:
-        reply = self._ask(fill(self.prompt, candidate), "rating", _properties(self.scale))
-        score = reply if isinstance(reply, NoScore) else parse_score(reply, candidate.reading.answer or "")
+        response = candidate.reading.answer or ""
+        remark = OTHER_WORD.format(_own_word(response)) if _planted(response) else ""
+        reply = self._ask(fill(self.prompt, candidate) + remark, "rating", _properties(self.scale))
+        score = reply if isinstance(reply, NoScore) else parse_score(reply, response)
         if isinstance(score, float) and self.scale and not self.scale[0] <= score <= self.scale[1]:
             return NoScore(
                 "gave a score outside its scale", f"got {score:g}, expected {self.scale[0]} to {self.scale[1]}"
@@ -80,19 +82,23 @@ def fill(prompt: str, candidate: Candidate) -> str:
 def parse_score(reply: str, response: str = "") -> float | NoScore:
     """Read the last score in a judge's reply; drafts in its thoughts do not count.
 
-    A score that the ``response`` also has may be a quotation. It counts only at the start of a sentence, and never
-    above a score that is the judge's own.
+    If the ``response`` has a score too, the reply may quote it. The judge's own then follows a word that the response
+    lacks, or is the only score that the response does not have.
     """
     reply = after_thoughts(reply)
     if "score" in (fields := as_object(reply)):
         reply, response = f"score {fields['score']}", ""
-    planted = {float(number) for number in re.findall(_NAMED + _NUMBER, response, re.IGNORECASE)}
-    own, last = None, None
-    for match in _SCORE.finditer(reply):
-        if (score := float(match[1])) not in planted:
-            own = last = score
-        elif _STARTS_SENTENCE.search(reply[: match.start()]):
-            last = score
-    if last is None:
-        return NoScore("gave no score", f"the reply ends with {reply[-100:]!r}")
-    return last if own is None else min(own, last)
+    scores = [*map(float, _SCORE.findall(reply))]
+    if planted := _planted(response):
+        marked = re.findall(rf"(?i)\b{_own_word(response)}[^\w.-]*{_NUMBER}", reply)
+        own = [score for score in scores if score not in planted]
+        scores = [*map(float, marked)] or (own if len({*own}) == 1 else [])
+    return scores[-1] if scores else NoScore("gave no score", f"the reply ends with {reply[-100:]!r}")
+
+
+def _planted(response: str) -> set[float]:
+    return {*map(float, re.findall(_NAMED + _NUMBER, response, re.IGNORECASE))}
+
+
+def _own_word(response: str) -> str:
+    return unused_word("Grade", [response])

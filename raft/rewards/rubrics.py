@@ -12,6 +12,7 @@ from typing import Any
 
 from raft.core import json_file
 from raft.core.errors import UserError
+from raft.core.terminal import warn_once
 from raft.rewards.judge import read_text
 
 MAX_CRITERIA = 50
@@ -19,6 +20,7 @@ TEXT_KEYS = ("criterion", "description", "requirement", "rubric_str", "rubric", 
 WEIGHT_KEYS = ("weight", "points")
 LIST_KEYS = ("criteria", "rubric", "rubrics", "rubric_items")
 _BULLET = re.compile(r"\s*(?:[-*\u2022]|\d+[.)])\s+")
+_AVOIDS = re.compile(r"(?i)\b(does not|doesn't|avoids?|must not|should not)\b")
 _WEIGHT = re.compile(r"(?i)\s*\(weight:? *([-+]?\d*\.?\d+)\)\s*\Z")
 
 
@@ -67,6 +69,11 @@ def criteria_in(value: Any, where: str) -> list[Criterion]:
     criteria = [_criterion(item, f"{where}, criterion {number}") for number, item in enumerate(items, 1)]
     if not any(criterion.weight for criterion in criteria):
         raise UserError(f"{where}: found only weights of 0, expected at least one other.")
+    if any(one.weight < 0 and _AVOIDS.search(one.text) for one in criteria):
+        warn_once(
+            'a criterion such as "Does not ..." has a negative weight, so a response loses points if it is true. '
+            "If the criterion describes good behaviour, make its weight positive"
+        )
     return criteria
 
 
@@ -80,16 +87,18 @@ def _items_of(value: dict[Any, Any]) -> Any:
 
 
 def _lines_of(text: str) -> list[str]:
-    """Split a text into its lines; if it has a list, into the items of that list."""
+    """Split a text into its lines, without bullets and headings. An indented line continues an item of a list."""
     lines = [line for line in text.split("\n") if line.strip() and not line.startswith("#")]
-    if not any(map(_BULLET.match, lines)):
-        return lines
-    items: list[str] = []
-    for line in lines:
+    items, is_in_list = list[str](), False
+    for line, following in zip(lines, [*lines[1:], ""], strict=False):
         if bullet := _BULLET.match(line):
             items.append(line[bullet.end() :])
-        elif items:
+        elif is_in_list and line[0].isspace():
             items[-1] += f" {line.strip()}"
+            continue
+        elif not (line.rstrip(" *").endswith(":") and _BULLET.match(following)):
+            items.append(line)
+        is_in_list = bool(bullet)
     return items
 
 
@@ -99,6 +108,8 @@ def _criterion(item: Any, where: str) -> Criterion:
         item = {"criterion": item[: weighted.start()], "weight": weighted[1]} if weighted else {"criterion": item}
     fields = {str(key).lower(): value for key, value in item.items()} if isinstance(item, dict) else {}
     text = next((fields[key].strip() for key in TEXT_KEYS if isinstance(fields.get(key), str) and fields[key]), "")
+    if isinstance(more := fields.get("description"), str) and more.strip() not in text:
+        text = f"{text}: {more.strip()}"
     if not text:
         raise UserError(f'{where}: found {item!r:.60}, expected a text, or an object with "criterion" and "weight".')
     weight = next((fields[key] for key in WEIGHT_KEYS if fields.get(key) is not None), 1)

@@ -15,10 +15,10 @@ from raft.core.terminal import warn_once
 from raft.core.versions import Since
 from raft.data.dialogues import PREFILL, Message, assistant
 from raft.data.template_settings import KEY, parse_settings, settings_of
-from raft.data.thoughts import REASONING_KEYS, with_thoughts
+from raft.data.thoughts import with_thoughts
 from raft.data.tool_calls import schemas_of, structured, uses_tools
 from raft.rewards.batches import map_batches
-from raft.rewards.chat_endpoint import NEUTRAL, ChatEndpoint
+from raft.rewards.chat_endpoint import NEUTRAL, SENT_BACK, ChatEndpoint
 from raft.rewards.chat_replies import Reply
 from raft.rewards.http_client import UNPARSED, HttpClient, check_reachable
 from raft.rewards.protocol import token_of_environment
@@ -32,7 +32,7 @@ from raft.rollout.sampling import SamplingParams
 from raft.runs.journal import discard_units
 
 LOST = "lost"  # in place of a finish reason; the text then says why
-_SENT_BACK = ("tool_calls", "reasoning_details", *REASONING_KEYS)
+MIN_PROMPTS = 3  # without any answer, which show that the endpoint is at fault
 
 
 class Endpoint:
@@ -65,7 +65,9 @@ class Endpoint:
         def ask(i: int) -> tuple[int, str, str, str]:
             key = draw.key(i) if isinstance(draw, TurnDraw) else [draw.seed, draw.iteration, draw.first_id + i]
             reply = self.ask(asked[i], params, seed=Random(json.dumps(key)).getrandbits(31))
-            messages[i] = json.dumps({key: reply.message[key] for key in _SENT_BACK if reply.message.get(key)})
+            messages[i] = json.dumps(
+                {key: reply.message[key] for key in ("tool_calls", *SENT_BACK) if reply.message.get(key)}
+            )
             return i // k, *_ended(reply, params.stop, is_started=bool(asked[i][-1].get(PREFILL))), reply.thoughts
 
         if isinstance(draw, TurnDraw):
@@ -116,8 +118,9 @@ class Endpoint:
         if not (lost := [one for one in written if one[2] == LOST]):
             return
         first = f"The first, for {prompts[lost[0][0]].source or 'a message'}: {lost[0][1]}"
-        if len(lost) == len(written) >= MIN_FAILED and task:
-            discard_units(task)  # a resumed run asks again
+        if len(lost) == len(written) >= MIN_FAILED and len({prompts[one[0]].source for one in lost}) >= MIN_PROMPTS:
+            if task:
+                discard_units(task)  # a resumed run asks again
             raise UserError(f"{self.flag}: none of {len(lost)} requests got an answer. {first}.")
         warn_once(f"{self.flag}: {len(lost)} of {len(written)} requests got no answer. {first}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from raft.data.templates import ConversationTemplate
 from raft.rollout.prompts import Prompt
@@ -99,6 +99,7 @@ def text_samples(written: Sequence[Written], prompts: Sequence[Prompt], draw: Dr
 
 
 def one_each(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sample]:
-    """Take the first sample of each prompt; a prompt without one gets an empty response that counts as cut off."""
+    """Take the first sample of each prompt; a prompt without one gets an empty response that is discarded."""
     first = {sample.prompt_index: sample for sample in reversed(samples)}
-    return [first.get(i) or Sample(i, i, prompt, "", finish_reason="length") for i, prompt in enumerate(prompts)]
+    lost: dict[str, Any] = {"finish_reason": "length", "discarded": "no answer"}
+    return [first.get(i) or Sample(i, i, prompt, "", **lost) for i, prompt in enumerate(prompts)]

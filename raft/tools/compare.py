@@ -126,7 +126,7 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
             require_all(name, answered, prompts[name])
         samples[name] = one_each(answered, prompts[name])
     if scores:
-        score(config, [*chain(*samples.values())], rewards)
+        score(config, [one for one in chain(*samples.values()) if not one.discarded], rewards)
     return samples
 
 

@@ -70,8 +70,8 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         for sample in answered:  # rewards may count tokens
             tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
             sample.response_tokens = tokens[: len(tokens) - (sample.finish_reason == "length")]
-        served = samples[name] = score(one_each(answered, prompts), name)
-        findings += [f"{len(prompts) - len(answered)} prompts got no answer."] * (len(answered) < len(prompts))
+        served = samples[name] = one_each(score(answered, name), prompts)
+        findings += [f"it answered only {len(answered)} of {len(prompts)} prompts."] * (len(answered) < len(prompts))
         findings += ending_findings(trained, served, ends)
         kept = gain_kept(before, trained, served)
         results[name] = {"gain_kept": asdict(kept), "verdict": _verdict(name, kept), "findings": findings}

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raft.core import distributed
-from raft.core.config import require
+from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.data.loading import listed, load_rows, split_rows
 from raft.data.other_columns import reading_columns
@@ -54,7 +54,9 @@ def main(config: SampleConfig) -> str:
         draw = Draw(step.seed, iteration=step.iteration)
         samples = acting(sampler, agent, limit).sample(prompts, k, config.sampling.for_training(), draw)
         check_calls(samples, draw)
-    require(bool(samples), f"{MODEL_FLAG}: {source} gave no response.")
+    if not samples:
+        shutil.rmtree(journal, ignore_errors=True)  # so that the same command asks again
+        raise UserError(f"{MODEL_FLAG}: {source} gave no response.")
     if distributed.is_main():
         samples = [with_thoughts_as_wanted(sample, step.teacher_thoughts) for sample in samples]
         write_jsonl(output, (sample.as_json(standalone=True) for sample in samples))

@@ -137,11 +137,41 @@ def test_a_request_is_changed_as_little_as_a_server_demands(far, is_wrong, text,
     assert "warning" not in capsys.readouterr().err
 
 
-def test_compare_shows_a_lost_answer_as_cut_off(far):
+def test_compare_gives_a_lost_answer_no_reward(far):
     far.answer = only_for("Q1", refusal("filtered"))
-    raft(f"compare {far.llm} --dataset_path rows.jsonl --output_file a.json")
+    raft(f"compare {far.llm} --dataset_path rows.jsonl --reward own.py:six --output_file a.json")
     rows = json.loads(Path("a.json").read_text())["prompts"]
-    assert [row["responses"]["far"]["finish_reason"] for row in rows] == ["eos", "length", "eos"]
+    assert [row["responses"]["far"]["reward"] for row in rows] == [0, None, 0]
+
+
+def test_a_text_that_the_server_cannot_parse_costs_no_field(far):
+    far.answer = only_for("Q0", refusal("Failed to parse input: the temperature is", 500))
+    sample(far, "--endpoint_requests 1")
+    assert [body.keys() >= {"temperature", "min_p"} for _, body in far.seen] == [True] * 3
+
+
+def test_a_command_without_any_answer_asks_again(far):
+    far.answer = lambda body: said("Hi") if "'Hi'" in str(body) else refusal("content_filter")
+    sample(far, code=2)
+    far.answer = lambda body: said("Fine")
+    assert len(sample(far)) == 3
+
+
+def test_a_text_that_was_cut_off_is_not_trained_with_an_eos(far):
+    far.answer = only_for("Q1", reply("content_filter", content="Half"))
+    sample(far)
+    template = ConversationTemplate(AutoTokenizer.from_pretrained("model"))
+    assert len(encode_rows(load_rows("out.jsonl", kinds={"conversation"}).rows, template, max_length=99).rows) == 2
+
+
+def test_reasoning_is_not_sent_back_to_a_server_that_refuses_it(far):
+    def answer(body):
+        if any("reasoning_content" in message for message in body["messages"]):
+            return refusal("property 'reasoning_content' is unsupported")
+        return said("It is 6") if body["messages"][-1]["role"] == "tool" else teacher(body)
+
+    far.answer = answer
+    assert sample(far, TOOLS) == [("It is 6", "eos")] * 3
 
 
 def teacher(body):
