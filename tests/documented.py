@@ -38,6 +38,7 @@ EXCLUDED = {
     "hf download": "the Internet",
     "tensorboard --logdir": "a server that runs until it is stopped",
     "bash benchmarks/dpo.sh": "three full runs of commands that docs/dpo.md has",
+    "benchmarks/teacher.py": "a teacher that solves questions; tests/tools/test_endpoints.py has its steps",
     "raft watch": "a server that runs until it is stopped; tests/tools/test_watch.py",
     "vllm serve": "vLLM, which is optional",
     "convert_hf_to_gguf": "llama.cpp; tests/test_real_servers.py",

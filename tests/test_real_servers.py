@@ -136,7 +136,7 @@ def test_ollama_adds_the_system_message_of_a_merged_adapter():
 
 def test_vllm():
     assert_is_the_trained_model(
-        measured("vLLM, bf16", block("--served-model-name").replace("vllm serve", "vllm serve --dtype bfloat16"))
+        measured("vLLM", block("--served-model-name"))
     )
 
 

@@ -150,7 +150,8 @@ def assert_same_files(one: Path, other: Path) -> None:
 def test_the_files_of_a_run(first_run: tuple[Path, str]) -> None:
     run, output = first_run
     model = {
-        "README.md", "chat_template.jinja", "config.json", "generation_config.json", "model.safetensors", "reward.png",
+        "Modelfile", "README.md", "chat_template.jinja", "config.json", "generation_config.json", "model.safetensors",
+        "reward.png",
         "tokenizer.json", "tokenizer_config.json",
     }  # fmt: skip
     expected = {"config.yaml", "environment.json", "metrics.jsonl", "summary.json", "before_after.md", "report.html"}

@@ -32,7 +32,7 @@ OF_A_RUN = {
     "plots/preferences.png", "tensorboard/events", "final/loss.png",
 }  # fmt: skip
 TOKENIZER = {"final/README.md", "final/tokenizer.json", "final/tokenizer_config.json", "final/chat_template.jinja"}
-WHOLE_MODEL = {"final/config.json", "final/generation_config.json", "final/model.safetensors"}
+WHOLE_MODEL = {"final/config.json", "final/generation_config.json", "final/model.safetensors", "final/Modelfile"}
 ADAPTER = {"final/adapter_config.json", "final/adapter_model.safetensors", "final/raft_adapter.json"}
 ADAPTER |= {"final/generation_config.json"}
 NUM_STEPS = 10  # two epochs over 18 pairs in steps of 4, the last one of 2

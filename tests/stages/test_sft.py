@@ -27,6 +27,7 @@ OF_A_RUN = {
 }  # fmt: skip
 TOKENIZER = {"final/tokenizer.json", "final/tokenizer_config.json", "final/chat_template.jinja"}
 WHOLE_MODEL = {"final/README.md", "final/config.json", "final/generation_config.json", "final/model.safetensors"}
+WHOLE_MODEL |= {"final/Modelfile"}
 ADAPTER = {
     "final/generation_config.json",
     "final/README.md",
