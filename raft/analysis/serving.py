@@ -1,4 +1,4 @@
-"""How much of a run's gain a served model keeps, and whether its responses end as they did in training."""
+"""Measures how much of a run's gain a served model keeps, and whether its responses end as in training."""
 
 from __future__ import annotations
 

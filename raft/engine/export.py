@@ -185,7 +185,7 @@ def _write(
     if (directory / "config.json").is_file():
         complete_config(model, directory)
     export_tokenizer(tokenizer, directory)
-    if not hasattr(model, "peft_config") and model.can_generate():
+    if (directory / "config.json").is_file() and model.can_generate():
         write_modelfile(model, tokenizer, directory)
 
 

@@ -68,7 +68,7 @@ def mean_interval(differences: ArrayLike) -> tuple[float, float] | None:
 def ratio_interval(numerators: ArrayLike, denominators: ArrayLike) -> tuple[float, float] | None:
     """Estimate the 95% bootstrap interval of the ratio of two means over the same pairs; None for too few pairs.
 
-    The mean of the denominators must be significantly positive: the few resamples in which it is not are left out.
+    The mean of the denominators must be significantly positive: the few resamples in which it is not are skipped.
     """
     upper, lower = (np.asarray(values, dtype=np.float64) for values in (numerators, denominators))
     if upper.size < MIN_PAIRS:

@@ -114,7 +114,7 @@ def layout_of(tokenizer: Any) -> Layout | None:
         text = template.render_prompt([{"role": "system", "content": system}, *messages] if system else messages)
         return text.removeprefix(tokenizer.bos_token) if adds_bos else text  # Ollama adds it
 
-    with suppress(UserError, ValueError):
+    with suppress(UserError, ValueError, TypeError):  # it rejects these messages, or repeats or omits one
         to_system, rest = render(_SYSTEM, [_USER]).split(_SYSTEM)
         start, rest_without = render(None, [_USER, _ANSWER, _NEXT]).split(_USER)
         to_answer, later = rest_without.split(_ANSWER)

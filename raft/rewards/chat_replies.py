@@ -18,7 +18,7 @@ CUT_OFF = ("length", "max_tokens", "model_length", "content_filter", "refusal", 
 
 @dataclass(frozen=True)
 class Reply:
-    """What an endpoint has answered.
+    """The answer of an endpoint.
 
     Attributes:
         text: followed by the calls.

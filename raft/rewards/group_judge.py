@@ -114,7 +114,7 @@ class GroupJudge(Judge):
             return reply
         if not (order := read_ranking(after_thoughts(reply), labels)):
             return NoScore("gave no ranking", f"the reply ends with {reply[-100:]!r}")
-        num_others, last = len(labels) - 1, (len(order) + len(labels) - 1) / 2  # those that it leaves out tie
+        num_others, last = len(labels) - 1, (len(order) + len(labels) - 1) / 2  # those that it omits tie
         return [1 - (order.index(label) if label in order else last) / num_others for label in labels]
 
 

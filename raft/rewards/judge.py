@@ -1,4 +1,4 @@
-"""What all LLM judges share: their endpoint, their prompt, and the way in which texts enter that prompt."""
+"""The parts that all LLM judges share: their endpoint, their prompt, and how texts enter that prompt."""
 
 from __future__ import annotations
 

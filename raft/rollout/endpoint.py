@@ -39,7 +39,7 @@ class Endpoint:
     """A model at ``/chat/completions``. Each response is a request, since llama.cpp limits ``n`` to its slots.
 
     Attributes:
-        sends_stop: whether the server is told the stop strings. Responses end at them in any case.
+        sends_stop: whether the server gets the stop strings. Responses end at them in any case.
     """
 
     template = None

@@ -90,6 +90,7 @@ def test_files_of_a_full_model(
 ) -> None:
     directory = export_directory(engine_directory, name, world_size)
     assert {path.name for path in directory.iterdir()} == TOKENIZER | {
+        "Modelfile",
         "README.md",
         "config.json",
         "generation_config.json",
@@ -236,7 +237,7 @@ def test_generation_settings_of_every_kind_are_saved_and_load(
     assert try_saving(model, tokenizer, trial, where="--model") == ([change] if change else [])
     save_pretrained(model, tokenizer, tmp_path / "final", card="", base_model=tiny_model)
     written = {path.name for path in (tmp_path / "final").iterdir()}
-    assert {path.name for path in trial.iterdir()} == written - {"README.md"}
+    assert {path.name for path in trial.iterdir()} == written - {"README.md", "Modelfile"}
     log = BufferingHandler(capacity=1000)
     monkeypatch.setattr(logging.get_logger("transformers"), "handlers", [log])
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "final").generation_config
