@@ -155,6 +155,7 @@ RUN_ELSEWHERE = {"kill_test.py": "test_kill.py", "compare_commits.py": "test_com
 NOT_RUN = {
     "peers.sh": "it installs TRL from the Internet",
     "dpo.sh": "three full runs of commands that docs/dpo.md has",
+    "teacher.py": "a tiny teacher writes no correct query to train on",
 }
 README = BENCHMARKS / "README.md"
 
