@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Run the commands of docs/using.md against real servers on 127.0.0.1, and print what each format keeps of the gain.
-# Installs llama.cpp and Ollama from conda-forge (needs micromamba, mamba or conda), and vLLM's CPU build: 5 GB in all.
+# Installs llama.cpp and Ollama from conda-forge (needs micromamba, mamba or conda), and vLLM's CPU build.
 # Trains output_models/first_run and output_models/sql if they are missing. Arguments go to pytest.
 #     bash tests/serving.sh
 set -euo pipefail

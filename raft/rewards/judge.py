@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
@@ -30,7 +31,7 @@ _OWN_TAGS = ("response", "responses", "conversation", "criteria", "turn")
 _CONTROL = r"<(?=[|\uff5c]|\w+\|>|(?:start|end)_of_turn>|/?(?:s|bos|eos|think)>)|\[(?=/?(?:INST|SYSTEM_PROMPT|THINK)\])"
 
 
-class Judge:
+class Judge(ABC):
     """A language model behind an endpoint as a reward source. Subclasses ask it in their own ways.
 
     Args:
@@ -69,9 +70,9 @@ class Judge:
         options: dict[str, Any] = {"batch_size": 1, "num_threads": self.settings.requests, "progress": progress}
         return score_in_batches(candidates, self.score_batch, name=name, **options)
 
+    @abstractmethod
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Judge each response in a request of its own; raise UserError if the server does not work."""
-        raise NotImplementedError
 
     def _try_example(self) -> object:
         return self.score_batch([EXAMPLE])[0]

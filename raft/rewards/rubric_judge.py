@@ -1,4 +1,4 @@
-"""An LLM judge that gives a verdict on each criterion of a rubric (arXiv 2507.17746): ``rubric=COLUMN`` or a file.
+"""An LLM judge that gives a verdict on each criterion of a rubric: ``rubric=COLUMN`` or a file.
 
 The score is the sum of the weights of the criteria that are met, divided by the sum of the positive weights.
 """

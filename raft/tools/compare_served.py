@@ -1,6 +1,6 @@
 """`raft compare RUN llm:URL,model=NAME`: does a served model answer as the trained one did?
 
-The run's own answers are read from its ``held_out/``, so no model is loaded.
+The run's own answers are read from its ``held_out/``, so the trained model is not loaded.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import warn_once
-from raft.data.loading import load_split
+from raft.data.loading import load_rows, load_split
+from raft.data.locations import HELD_OUT
 from raft.data.other_columns import reading_columns
 from raft.data.turns import end_tokens
 from raft.environments.agent import Agent, load_agent, with_schemas
@@ -89,11 +90,16 @@ def _recorded(
     ]
     require(bool(pairs), f"{FLAG}: {files[0]} and {last} have no prompt in common.")
     held_out = HeldOutConfig(run.data("eval_dataset_path"), run.settings["validation_split_percentage"])
+    path = held_out.eval_dataset_path or run.data("dataset_path") or ""
     try:
         with reading_columns(lambda column: True):
             reading = config.acting.reading(config.reading)
-            path = held_out.eval_dataset_path or run.data("dataset_path") or ""
-            rows = load_split(path, held_out, kinds={"prompt"}, reading=reading).held_out
+            if held_out.eval_dataset_path:
+                rows = load_rows(
+                    path, kinds={"prompt"}, reading=reading, flag="--eval_dataset_path", splits=HELD_OUT
+                ).rows
+            else:
+                rows = load_split(path, held_out, kinds={"prompt"}, reading=reading).held_out
     except UserError as error:
         raise UserError(
             f"{run.path} reads its prompts again; start in the directory that it ran in: {error}"
