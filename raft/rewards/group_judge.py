@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 from random import Random
 from typing import Any
 
 from raft.core.terminal import warn_once
-from raft.rewards.batches import map_batches
+from raft.rewards.batches import Scores, map_batches
 from raft.rewards.http_client import RemoteSettings
 from raft.rewards.judge import EXAMPLE, Judge, after_thoughts, as_object, conduct_of, filled, labels_for
 from raft.rewards.source import NO_RIVAL, Candidate, Judged, NoScore
@@ -52,6 +54,15 @@ class GroupJudge(Judge):
         self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
     ) -> list[float | NoScore]:
         """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
+        return self._score(candidates, partial(self._rank_all, name=name, progress=progress))
+
+    def score_batch(self, batch: Sequence[Candidate]) -> Scores:
+        """Score whole groups on this rank."""
+        return self._score(batch, lambda requests: {request: self._rank(*request) for request in requests})
+
+    def _score(
+        self, candidates: Sequence[Candidate], rank_all: Callable[[list[Any]], dict[Any, Ranking]]
+    ) -> list[float | NoScore]:
         texts, groups = [conduct_of(one, self.prompt) for one in candidates], dict[str, list[int]]()
         for i, one in enumerate(candidates):
             if one.rival is None:
@@ -68,7 +79,7 @@ class GroupJudge(Judge):
                 pair = [*dict.fromkeys([texts[i], conduct_of(one.rival, self.prompt)])]
                 shown[i] = [pair, pair[::-1]]
         requests = {i: [self._request(candidates[i], order) for order in its if order[1:]] for i, its in shown.items()}
-        rankings = self._rank_all([*dict.fromkeys(one for its in requests.values() for one in its)], name, progress)
+        rankings = rank_all([*dict.fromkeys(one for its in requests.values() for one in its)])
 
         def score_of(i: int) -> float | NoScore:
             if i not in shown:
@@ -86,7 +97,7 @@ class GroupJudge(Judge):
         return [*map(score_of, range(len(candidates)))]
 
     def _try_example(self) -> object:
-        return self._rank(*self._request(EXAMPLE, ["2 + 2 = 5.", EXAMPLE.response]))
+        return self.score_batch([EXAMPLE, replace(EXAMPLE, response="2 + 2 = 5.")])[0]
 
     def _request(self, candidate: Candidate, responses: Sequence[str]) -> tuple[str, tuple[str, ...]]:
         """Return the judge's prompt, and the labels of the responses in it."""
