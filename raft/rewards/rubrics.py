@@ -21,7 +21,7 @@ WEIGHT_KEYS = ("weight", "points")
 LIST_KEYS = ("criteria", "rubric", "rubrics", "rubric_items")
 _BULLET = re.compile(r"\s*(?:[-*\u2022]|\d+[.)])\s+")
 _AVOIDS = re.compile(r"(?i)\b(does not|doesn't|avoids?|must not|should not)\b")
-_WEIGHT = re.compile(r"(?i)\s*\(weight:? *([-+]?\d*\.?\d+)\)\s*\Z")
+_WEIGHT = re.compile(r"(?i)\s*\(\s*weight[\s:=]*([^\sa-z()][^()]*)\)[\s.]*\Z")
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ def _lines_of(text: str) -> list[str]:
 
 def _criterion(item: Any, where: str) -> Criterion:
     if isinstance(item, str):
-        weighted = _WEIGHT.search(item)
+        weighted = _WEIGHT.search(item.replace("\N{MINUS SIGN}", "-"))
         item = {"criterion": item[: weighted.start()], "weight": weighted[1]} if weighted else {"criterion": item}
     fields = {str(key).lower(): value for key, value in item.items()} if isinstance(item, dict) else {}
     text = next((fields[key].strip() for key in TEXT_KEYS if isinstance(fields.get(key), str) and fields[key]), "")

@@ -69,6 +69,7 @@ def answering(far, text):
         (None, None),
         ("r.txt", "\ufeffhas a (weight 5)\r\n\r\nhas b (weight 2)\r\nhas z (weight -5)"),
         ("r.md", "# Rubric\nA good answer:\n1. has a (weight 5)\n2. has\n   b (weight 2)\n- has z (weight -5)\n"),
+        ("typed.txt", "has a (weight\xa05)\nhas b (Weight = 2).\nhas z (weight \u22125)"),
         ("r.json", json.dumps({"criteria": RUBRIC})),
         ("r.jsonl", "\n".join(map(json.dumps, RUBRIC))),
         ("r.yaml", "has a: 5\nhas b: 2\nhas z: -5"),
@@ -85,6 +86,7 @@ def test_a_rubric_weighs_its_verdicts(far, name, content):
     ("value", "message"),
     [
         ([], "found 0 criteria, expected 1 to 50"),
+        (["a (weight 2,5)"], "found the weight '2,5', expected a number"),
         (["a"] * 51, "found 51 criteria"),
         ([{"criterion": "a", "weight": "high"}], "criterion 1: found the weight 'high', expected a number"),
         ([{"weight": 1}], "criterion 1: found {'weight': 1}, expected a text"),
