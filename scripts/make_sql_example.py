@@ -1,4 +1,4 @@
-"""Write data/sql: three databases of one schema, and questions about them with their queries."""
+"""Write data/sql: three databases of one schema, and questions about them with their queries or their rows."""
 
 from __future__ import annotations
 
@@ -172,8 +172,14 @@ def interleaved(patterns: dict[str, tuple[str, str]], databases: list[sqlite3.Co
     return [row for rows in zip_longest(*by_pattern) for row in rows if row]
 
 
+def expected_rows(query: str, databases: list[sqlite3.Connection]) -> dict[str, list[object]]:
+    """The result of a query on each database; a row of one column is written as its value."""
+    results = {f"shop_{number}": one.execute(query).fetchall() for number, one in enumerate(databases, 1)}
+    return {name: [row if row[1:] else row[0] for row in rows] for name, rows in results.items()}
+
+
 def main() -> None:
-    """Write the databases and three files of questions. No query of training is that of a held-out question."""
+    """Write the databases and the files of questions. No query of training is that of a held-out question."""
     (FOLDER / "databases").mkdir(parents=True, exist_ok=True)
     databases = [sqlite3.connect(":memory:") for _ in range(NUM_DATABASES)]
     for number, connection in enumerate(databases, 1):
@@ -189,8 +195,12 @@ def main() -> None:
         ("held_out", held_out),
         ("unseen_patterns", interleaved(UNSEEN, databases)[:NUM_UNSEEN]),
     ):
-        numbered = ({"prompt_id": f"{name}-{i:03d}"} | row for i, row in enumerate(part))
+        numbered = [{"prompt_id": f"{name}-{i:03d}"} | row for i, row in enumerate(part)]
         (FOLDER / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in numbered))
+        if name != "unseen_patterns":
+            with_rows = (row | {"answer": expected_rows(row["answer"], databases)} for row in numbered)
+            lines = (json.dumps(row, separators=(",", ":")) + "\n" for row in with_rows)
+            (FOLDER / f"{name}_rows.jsonl").write_text("".join(lines))
 
 
 if __name__ == "__main__":

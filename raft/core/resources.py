@@ -28,6 +28,8 @@ FILES = {
     "held_out_sql_questions": "data/sql/held_out.jsonl",
     "unseen_patterns": "data/sql/unseen_patterns.jsonl",
     "sql_examples": "data/sql/examples.jsonl",
+    "sql_rows": "data/sql/train_rows.jsonl",
+    "held_out_sql_rows": "data/sql/held_out_rows.jsonl",
     "shop": "data/sql/databases",
     "episodes": "data/episodes/train.jsonl",
     "held_out_episodes": "data/episodes/held_out.jsonl",

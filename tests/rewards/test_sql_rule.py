@@ -218,3 +218,107 @@ def test_the_example_holds_out_its_queries_and_patterns(capsys):
     pairs = [(row["answer"], row["answer"].replace(" > ", " >= ")) for row in held_out if row["pattern"] == "dearer"]
     assert {*reasons(pairs, "database=raft:shop")} == {"other rows"}
     assert "warning" not in capsys.readouterr().err
+
+
+def test_expected_rows_stand_for_a_query():
+    both = "SELECT name, age FROM pets WHERE kind = 'cat'"
+    cases = [
+        (["Cy", "Ash"], CATS, ""),
+        (["Ash"], CATS, "other rows"),
+        (["Ash", "Cy", "Cy"], CATS, "other rows"),
+        (["ash", "cy"], CATS, "other rows"),
+        ([[5, "Cy"], [3, "Ash"]], both, ""),
+        ([[3, "Cy"], [5, "Ash"]], both, "other rows"),
+        ([{"n": "Ash", "a": 3}, {"a": 5, "n": "Cy"}], both, ""),
+        ({"n": "Ash", "a": 3}, both + " AND age = 3", ""),
+        (["Ash", 3], both + " AND age = 3", ""),
+        ([["Ash"], [3]], both + " AND age = 3", "other rows"),
+        ({"pets.db": ["Ash", "Cy"], "other": None}, CATS, ""),
+        ("[('Ash',), ('Cy',)]", CATS, ""),
+        (15, "SELECT SUM(age) FROM pets", ""),
+        ("Bo", "SELECT name FROM pets WHERE age = 7", ""),
+        ("Letters from Iwo Jima", "SELECT 'Letters from Iwo Jima'", ""),
+        (["SELECT 1"], "SELECT 'SELECT 1'", ""),
+        ("5", "SELECT AVG(age) FROM pets", ""),
+        (5, "SELECT '5'", ""),
+        ("05", "SELECT 5", "other rows"),
+        (True, "SELECT 1 < 2", ""),
+        (33.33, "SELECT 100 / 3.0", ""),
+        (33.3, "SELECT 100 / 3.0", "other rows"),
+        (33, "SELECT 100 / 3.0", "other rows"),
+        (33.334, "SELECT 100 / 3.0", "other rows"),
+        (0.13, "SELECT 0.125", ""),
+        ([None], "SELECT NULL", ""),
+        ([None], "SELECT 0", "other rows"),
+        ([], CATS + " AND 0", ""),
+        ([], "SELECT NULL", "other rows"),
+    ]
+    rows = scored(case[:2] for case in cases)
+    assert [row.get("failures", {}).get("sql", "").partition(":")[0] for row in rows] == [case[2] for case in cases]
+    assert all("verdict" in row for row in rows)
+
+
+def test_expected_rows_are_read_from_the_cells_of_a_table():
+    Path("rows.csv").write_text(
+        f'prompt,rows,response\nQ,"[""Ash"", ""Cy""]",{CATS}\nQ,7,SELECT MAX(age) FROM pets\nQ,7,SELECT 8\n'
+    )
+    rows = raft.score(dataset_path="rows.csv", reward="rule:sql,database=pets.db,column=rows")
+    assert [row["verdict"] for row in rows] == ["correct", "correct", "wrong"]
+
+
+def test_the_order_of_expected_rows_counts_on_request():
+    pairs = [(["Cy", "Ash"], CATS + " ORDER BY age"), (["Cy", "Ash"], CATS + " ORDER BY age DESC")]
+    assert reasons(pairs, "database=pets.db,ordered=true") == ["other order", ""]
+    assert reasons(pairs, "database=pets.db,ordered=sorted", sorted="TRUE") == ["other order", ""]
+    assert reasons(pairs, "database=pets.db,ordered=sorted", sorted=False) == ["", ""]
+    with pytest.raises(UserError, match="the column sorted: found 'maybe', expected true or false"):
+        scored(pairs, "database=pets.db,ordered=sorted", sorted="maybe")
+
+
+def test_several_databases_need_rows_for_each():
+    create("older.db", age=9)
+    options, oldest = "database=pets.db,database=older.db", "SELECT MAX(age) FROM pets"
+    pairs = [({"pets": 7, "older.db": [9]}, response) for response in (oldest, "SELECT 7")]
+    assert reasons(pairs, options) == ["", "other rows"]
+    with pytest.raises(UserError, match=r'found one result, \[7\], for 2 databases.*{"pets.db": \[...\], "older.db"'):
+        scored([*pairs, ([7], oldest)], options)
+    with pytest.raises(UserError, match=r"found no rows for older\.db"):
+        scored([({"pets": 7, "oldr": 9}, oldest)], options)
+
+
+@pytest.mark.parametrize(
+    ("reference", "message"),
+    [
+        ("SELEC name FROM pets", "cannot run.*syntax error"),
+        ("slect name from pets", "cannot run.*syntax error"),
+        ("name from pets where age = 3", "cannot run.*syntax error"),
+        ("SELECT name FORM pets", "cannot run.*syntax error"),
+        ("", "cannot run"),
+        ('[["Ash"], ["Cy"', "expected valid JSON"),
+        ([["Ash", 3], ["Cy"]], "found rows of 1 and 2 values"),
+        ({"columns": ["name"], "rows": [["Ash"]]}, "column=NAME.FIELD"),
+    ],
+)
+def test_a_broken_reference_does_not_become_a_value(reference, message):
+    with pytest.raises(UserError, match=message):
+        scored([(reference, CATS)])
+
+
+def test_a_bare_text_among_queries_is_reported(capsys):
+    scored([(CATS, CATS), ("name of pets", CATS)])
+    assert "1 are read as the expected value, such as 'name of pets'" in capsys.readouterr().err
+
+
+def test_the_rows_of_the_example_give_the_verdicts_of_its_queries(capsys):
+    for name in ("sql_", "held_out_sql_"):
+        queries, rows = (read_jsonl(Path(located(f"raft:{name}{kind}"))) for kind in ("questions", "rows"))
+        assert [row["prompt"] for row in rows] == [row["prompt"] for row in queries]
+        assert "SELECT" not in str(rows)
+    responses = [row["answer"].replace(" < ", " <= ") for row in queries[:30]]
+    by_query, by_rows = (
+        reasons(zip([row["answer"] for row in part], responses, strict=False), "database=raft:shop")
+        for part in (queries, rows)
+    )
+    assert by_rows == by_query
+    assert {*by_rows} == {"", "other rows"}
+    assert "warning" not in capsys.readouterr().err
