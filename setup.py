@@ -37,6 +37,7 @@ EXTRAS = {
     "language": ["py3langid>=0.4"],  # rule:language
     "math": ["math-verify[antlr4_13_2]>=0.9"],  # rule:math
     "json": ["jsonschema>=4.20"],  # rule:json with a schema
+    "instructions": ["langdetect>=1.0.9", "nltk>=3.9"],  # rule:instructions
     "monty": ["pydantic-monty>=1.7,<2; python_version >= '3.11'"],  # rule:code,sandbox=monty
     "vllm": ["vllm>=0.32,<0.33"],  # --rollout_backend vllm
     "dev": [
@@ -48,6 +49,8 @@ EXTRAS = {
         "math-verify[antlr4_13_2]>=0.9",
         "jsonschema>=4.20",
         "pydantic-monty>=1.7,<2; python_version >= '3.11'",
+        "langdetect>=1.0.9",
+        "immutabledict>=4",  # the tests compare rule:instructions with the IFEval of lm-eval
         "hypothesis>=6.100",
         "nltk>=3.9",  # the tests compare metrics with nltk, statistics with scipy and statsmodels
         "scipy>=1.13",

@@ -90,7 +90,7 @@ def score_from_json(value: float | list[Any]) -> float | NoScore:
     if not isinstance(value, list):
         return value
     kind: Any = Wrong if value[2:] else NoScore if isinstance(value[0], str) else Judged
-    score: float | NoScore = kind(*value[:2])
+    score: float | NoScore = kind(*value)
     return score
 
 

@@ -20,6 +20,7 @@ from raft.functional.text_features import split_words
 from raft.functional.tokens import tokenize
 from raft.rewards.answer_rules import Exact, Json, Math
 from raft.rewards.code_rule import Code
+from raft.rewards.instruction_rule import Instructions
 from raft.rewards.source import Candidate, NoScore
 from raft.rewards.sql_rule import Sql
 
@@ -239,6 +240,7 @@ RULES: dict[str, Callable[..., Rule]] = {
     "json": Json,
     "code": Code,
     "sql": Sql,
+    "instructions": Instructions,
 }
 
 
@@ -278,6 +280,10 @@ def _value(kind: Any, text: str, where: str) -> Any:
     """Convert an option to the type of its field, whose annotation is a string here."""
     if kind == "str":
         return text
+    if kind == "bool":
+        if text.lower() not in ("true", "false"):
+            raise UserError(f"{where}: got {text!r}, expected true or false.")
+        return text.lower() == "true"
     convert, expected = (float, "a number >= 0") if kind == "float" else (int, "an integer >= 0")
     try:
         number = convert(text)

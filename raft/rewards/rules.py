@@ -12,6 +12,7 @@ from raft.core.config import check_at_least
 from raft.core.errors import UserError
 from raft.rewards.builtin_rules import Regex, Rule, load_rule, start_rule
 from raft.rewards.code_rule import Code
+from raft.rewards.instruction_rule import Instructions
 from raft.rewards.registered import load_function
 from raft.rewards.source import Candidate, NoScore, check_prompts
 from raft.rewards.spec import FUNCTION, rule_options
@@ -111,9 +112,9 @@ def check_functions(config: DiscardConfig) -> None:
 
 
 def check_discard_rules(config: DiscardConfig, prompts: Sequence[Any]) -> None:
-    """Raise UserError if a rule for code or SQL cannot work with these prompts."""
+    """Raise UserError if a rule for code, SQL or instructions cannot work with these prompts."""
     for text in config.discard_rule:
-        if isinstance(rule := load_discard_rule(text), Code | Sql):
+        if isinstance(rule := load_discard_rule(text), Code | Sql | Instructions):
             check_prompts(rule, prompts, f"--discard_rule {text}")
 
 

@@ -119,7 +119,7 @@ class NoScore:
 
 
 class Wrong(float):
-    """The score -1 of a checker, with the reason why.
+    """The score of a wrong response, -1 unless the checker gives partial credit, with the reason why.
 
     Attributes:
         reason: a few words, the same for equal failures, which are counted by it: ``timeout``.
@@ -129,13 +129,13 @@ class Wrong(float):
     reason: str
     detail: str
 
-    def __new__(cls, reason: str, detail: str = "") -> Wrong:
-        score = super().__new__(cls, -1.0)
+    def __new__(cls, reason: str, detail: str = "", value: float = -1.0) -> Wrong:
+        score = super().__new__(cls, value)
         score.reason, score.detail = reason, detail
         return score
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Wrong, (self.reason, self.detail)
+        return Wrong, (self.reason, self.detail, float(self))
 
     @property
     def text(self) -> str:
