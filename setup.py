@@ -38,6 +38,8 @@ EXTRAS = {
     "math": ["math-verify[antlr4_13_2]>=0.9"],  # rule:math
     "json": ["jsonschema>=4.20"],  # rule:json with a schema
     "instructions": ["langdetect>=1.0.9", "nltk>=3.9"],  # rule:instructions
+    # --dataset_path reasoning-gym:TASK. Not in dev: it pins an older tabulate than constraints.txt.
+    "reasoning-gym": ["reasoning-gym>=0.1.25,<0.2"],
     "monty": ["pydantic-monty>=1.7,<2; python_version >= '3.11'"],  # rule:code,sandbox=monty
     "vllm": ["vllm>=0.32,<0.33"],  # --rollout_backend vllm
     "dev": [

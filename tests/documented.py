@@ -34,6 +34,7 @@ EXCLUDED = {
     "bash tests/vllm.sh": "vLLM, which is optional",
     "llm:http": "a language model behind an endpoint; tests/test_real_servers.py, and fake ones in other tests",
     "--reward rule:code": "bubblewrap; tests/rewards/test_code_rule.py",
+    "reasoning-gym:": "reasoning-gym, which is optional; tests/rewards/test_task_libraries.py",
     "bash benchmarks/peers.sh": "the Internet: installs TRL",
     "hf download": "the Internet",
     "tensorboard --logdir": "a server that runs until it is stopped",

@@ -12,6 +12,7 @@ from typing import Any
 from raft.core.errors import UserError, nearest
 
 PREFIX = "raft:"
+GYM = "reasoning-gym:"  # prompts that raft.data.gym_tasks generates
 FILES = {
     "prompts": "data/prompts/train.jsonl",
     "held_out_prompts": "data/prompts/held_out.jsonl",
@@ -79,7 +80,9 @@ ROOT = _PACKAGED if _PACKAGED.is_dir() else Path(__file__).parents[2]
 
 
 def held_out_of(path: str) -> str | None:
-    """The held-out counterpart of included prompts (one name, or several with commas); None for other files."""
+    """The held-out counterpart of included or generated prompts (one name, or several with commas); None for files."""
+    if path.startswith(GYM) and all(part.strip().startswith(GYM) or "=" in part for part in path.split(",")):
+        return ",".join(f"{GYM}{task.strip(', ')},split=test" for task in path.split(GYM)[1:])
     names = [part.strip().replace(PREFIX, f"{PREFIX}held_out_") for part in path.split(",")]
     return ",".join(names) if all(name.removeprefix(PREFIX) in FILES for name in names) else None
 

@@ -7,8 +7,10 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 
 from raft.core.errors import UserError
+from raft.core.resources import GYM
 from raft.data.arrow import arrow_rows
 from raft.data.columns import NAMES
+from raft.data.gym_tasks import gym_rows
 from raft.data.json_rows import json_document, json_lines
 from raft.data.streams import COMPRESSIONS, TextFile, compression_of
 from raft.data.tables import csv_rows, excel_rows, find_header
@@ -22,8 +24,8 @@ in_memory: dict[str, Iterable[object]] = {}
 
 
 def is_local(path: str) -> bool:
-    """Whether a file, a directory or rows in memory have this name."""
-    return path in in_memory or os.path.exists(path)
+    """Whether a file, a directory, rows in memory or generated rows have this name."""
+    return path in in_memory or path.startswith(GYM) or os.path.exists(path)
 
 
 def suffix_of(path: str) -> str:
@@ -46,6 +48,8 @@ def iter_values(
     try:
         if path in in_memory:
             yield from ((f"{path}[{i}]", row) for i, row in enumerate(in_memory[path]))
+        elif path.startswith(GYM):
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(gym_rows(path)))
         elif suffix_of(path) in (".parquet", ".arrow"):
             yield from ((f"{path}[{i}]", row) for i, row in enumerate(arrow_rows(path, suffix_of(path)[1:])))
         elif suffix_of(path) == ".xlsx":

@@ -12,10 +12,12 @@ from raft.core import hub
 from raft.core.errors import UserError, nearest_path, reason_of
 from raft.core.folders import is_leftover
 from raft.core.requirements import install_libraries
+from raft.core.resources import GYM
 from raft.core.terminal import note, warn_once
 from raft.core.versions import Since
 from raft.data.columns import plain_name
 from raft.data.files import FORMATS, SUFFIXES, in_memory, is_local, iter_values, suffix_of
+from raft.data.gym_tasks import task_of
 from raft.data.reading import ReadingConfig
 from raft.data.streams import COMPRESSIONS, compression_of, refuse_foreign
 
@@ -118,12 +120,21 @@ def _names(dataset_path: str, flag: str) -> list[str]:
     names = [dataset_path] if os.path.exists(dataset_path) else [part.strip() for part in dataset_path.split(",")]
     if not all(names):
         raise UserError(f'{flag}: got an empty path in "{dataset_path}", expected files or hub data sets')
+    for i in reversed(range(1, len(names))):  # the options of a generated task belong to it
+        if "=" in names[i] and next((name for name in names[i::-1] if "=" not in name), "").startswith(GYM):
+            names[i - 1] += f",{names.pop(i)}"
     return names
 
 
 def _files_of(name: str, flag: str) -> list[str]:
     """The data files of a directory; the name itself of a file, of a hub data set, or of rows in memory."""
     if name in in_memory:
+        return [name]
+    if name.startswith(GYM):
+        try:
+            task_of(name)
+        except UserError as error:
+            raise UserError(f"{flag}: {error}") from error
         return [name]
     if os.path.isdir(name):
         return _files_under(name, flag)

@@ -17,7 +17,7 @@ from raft.core.config import (
     require,
 )
 from raft.core.inputs import HasInputs, Inputs
-from raft.core.resources import held_out_of
+from raft.core.resources import GYM, held_out_of
 from raft.data.reading import ReadingConfig
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS, ActingConfig
 from raft.onpolicy.algorithm_config import (
@@ -369,6 +369,8 @@ class OnPolicyConfig(HasInputs):
         data: dict[str, Any] = {"dataset_path": OWN_PROMPTS} if given.get("environment") else {}
         if path := given.get("dataset_path") or data.get("dataset_path"):
             data["eval_dataset_path"] = held_out_of(path)
+        if str(path or given.get("eval_dataset_path")).startswith(GYM) and not given.get("reward_model_or_path"):
+            data["reward"] = ["rule:reasoning_gym"]
         if "discard_below" in given and given["discard_below"] is None:  # as released programs ask for every answer
             data["discard_wrong"] = False
         return data | ({"reward": [ENVIRONMENT_REWARD]} if is_own else {})

@@ -20,6 +20,7 @@ from raft.functional.text_features import split_words
 from raft.functional.tokens import tokenize
 from raft.rewards.answer_rules import Exact, Json, Math
 from raft.rewards.code_rule import Code
+from raft.rewards.gym_rule import ReasoningGym
 from raft.rewards.instruction_rule import Instructions
 from raft.rewards.source import Candidate, NoScore
 from raft.rewards.sql_rule import Sql
@@ -241,6 +242,7 @@ RULES: dict[str, Callable[..., Rule]] = {
     "code": Code,
     "sql": Sql,
     "instructions": Instructions,
+    "reasoning_gym": ReasoningGym,
 }
 
 
