@@ -10,10 +10,10 @@ from raft.core import moves
 moves.install()
 
 __version__ = "0.3.0.dev0"
-__all__ = ["Run", "align", "dpo", "merge", "ppo", "probe", "reward_model", "score", "sft"]
+__all__ = ["Run", "align", "dpo", "evaluate", "merge", "ppo", "probe", "reward_model", "score", "sft"]
 
 if TYPE_CHECKING:
-    from raft.api.commands import Run, align, dpo, merge, ppo, probe, reward_model, score, sft
+    from raft.api.commands import Run, align, dpo, evaluate, merge, ppo, probe, reward_model, score, sft
 
 
 def __getattr__(name: str) -> Any:

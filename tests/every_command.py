@@ -30,6 +30,7 @@ LINES = {  # command line: a file that it writes, or a text that it prints
     f"align {SMALL} --output_dir default": "default/report.html",
     f"align {SMALL} {REWARD} --deepspeed raft:zero3 --output_dir run": "run/final/model.safetensors",
     f"probe {SMALL} {REWARD} --probe_dir probe": "probe/probe.png",
+    "evaluate run --output_dir evaluated": "evaluated/evaluation.json",
     f"ppo {SMALL} {REWARD} --output_dir ppo": "ppo/final",
     "pairs run --output_file sampled.jsonl": "sampled.jsonl",
     f"preview {MODEL} --dataset_path chats.jsonl": "assistant",

@@ -85,6 +85,20 @@ def probe(config: AlignConfig | None = None, **flags: Any) -> dict[str, Any]:
     return _call("probe", config, flags)
 
 
+def evaluate(*models: str | os.PathLike[str] | Run, config: str | Path | None = None, **flags: Any) -> dict[str, Any]:
+    """Measure models on a task, like ``raft evaluate``, and return the content of evaluation.json.
+
+    Args:
+        models: models, adapters, runs, endpoints or ``column:NAME``. Differences are relative to the first.
+        config: a config file of a training command, such as ``"raft:sql"``, which the flags override.
+        flags: those of the command. ``reward`` and ``judge`` also take functions, and paths of data also rows.
+    """
+    if not isinstance(config, str | Path | None):
+        raise UserError(f"raft.evaluate: config: got {type(config).__name__}, expected the path of a config file.")
+    named = {"models": [model.path if isinstance(model, Run) else model for model in models]} if models else {}
+    return _call("evaluate", config, flags | named)
+
+
 def merge(config: MergeConfig | None = None, **flags: Any) -> Path:
     """Merge a LoRA adapter into its base model, like ``raft merge``, and return the new model's directory."""
     return Path(_call("merge", config, flags))
@@ -148,8 +162,9 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     """The settings of a call, after the checks that need no model."""
     environment.set_defaults()
     config_class, _ = COMMANDS[name].load(())
-    settings = _changed(config) if config else {}
-    config = from_dict(config_class, settings | {flag: _as_text(flag, value) for flag, value in flags.items()})
+    files = [str(config)] if isinstance(config, str | Path) else []
+    settings = _changed(config) if config and not files else {}
+    config = from_dict(config_class, settings | {flag: _as_text(flag, value) for flag, value in flags.items()}, files)
     check_inputs(config)
     return config
 

@@ -76,6 +76,8 @@ _TABLE = (
      "raft.onpolicy.config"),
     ("probe", "raft.tools.probe", "ProbeConfig", "find out before a run whether RAFT will help",
      "raft.tools.probe_config"),
+    ("evaluate", "raft.tools.evaluate", "EvaluateConfig", "measure models on a task, with 95% intervals",
+     "raft.tools.evaluate_config"),
     ("ppo", "raft.stages.ppo", "PpoRunConfig", "PPO with a critic, in the same run as align",
      "raft.algorithms.ppo_config"),
     ("pairs", "raft.tools.pairs", "PairsConfig", "preference pairs from a run or from raft score"),

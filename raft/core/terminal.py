@@ -57,6 +57,19 @@ def side_by_side(titles: Sequence[str], texts: Sequence[str], width: int, *, nar
     return "\n".join(_GAP.join(set_cell_size(cell, column) for cell in row).rstrip() for row in rows)
 
 
+def table(rows: Sequence[Sequence[str]]) -> str:
+    """Lay rows out as plain text, the first column on the left and the others on the right; a cell is one line."""
+    from rich.cells import cell_len
+
+    cells = [[visible(cell).replace("\n", "\\n").replace("\t", "\\t") for cell in row] for row in rows]
+    widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
+    lines = []
+    for first, *others in cells:
+        padded = (" " * (width - cell_len(cell)) + cell for cell, width in zip(others, widths[1:], strict=True))
+        lines.append("  ".join([first + " " * (widths[0] - cell_len(first)), *padded]).rstrip())
+    return "\n".join(lines)
+
+
 def note(text: str) -> None:
     """Print a remark on rank 0, to stderr: stdout may be JSON."""
     if os.environ.get("RANK", "0") == "0":

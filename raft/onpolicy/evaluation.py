@@ -1,8 +1,13 @@
-"""The held-out evaluation of a run. It uses the same random numbers every time, and no discard rules or penalties."""
+"""The held-out evaluation of a run and of ``raft evaluate``.
+
+It uses the same random numbers every time, and no discard rules or penalties.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -25,9 +30,96 @@ from raft.rollout.samples import Sample
 from raft.runs.run_directory import RunDirectory
 
 
+@dataclass(frozen=True)
+class Evaluation:
+    """One measurement of a sampler on held-out prompts and benchmarks.
+
+    Attributes:
+        progress: its ``iteration`` numbers the evaluation, and its ``scales`` are those of the first one.
+        sampler: with its agent, if it has one.
+        unaided: the sampler without the agent, which answers benchmarks.
+        rivals: gets samples, and returns the responses that a comparing judge ranks them against.
+        model: lends the model to the tasks of lm-eval; None if the sampler has none.
+    """
+
+    config: OnPolicyConfig
+    progress: Progress
+    prompts: Sequence[Prompt]
+    sampler: Sampler
+    unaided: Sampler
+    scorer: Scorer
+    benchmarks: Benchmarks
+    rivals: Callable[[Sequence[Sample]], Sequence[Sample]]
+    model: Callable[[], AbstractContextManager[Any]] | None
+
+    def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:
+        """Sample and score one response to each prompt; ``check`` gets them before they are scored."""
+        early = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), None)
+        with self.progress.timed("evaluation"), early as on_ended:
+            params = self.config.sampling.at(self.config.held_out.eval_temperature)
+            samples = self.sampler.sample(self.prompts, 1, params, replace(self.draw(), on_ended=on_ended))
+            samples = _per_prompt(samples, 1)
+            check(samples)
+        self.score(samples, with_judges=True)
+        return samples
+
+    def metrics(self, samples: Sequence[Sample]) -> dict[str, Any]:
+        """Compute the metrics of :meth:`responses`, and measure pass@k and benchmarks."""
+        metrics = held_out_metrics(samples) | source_metrics(samples, "held_out_")
+        return metrics | episode_metrics(samples, "held_out/") | self._pass_at() | self._benchmarks()
+
+    def draw(self, first_id: int = 0) -> Draw:
+        """Return the random numbers of held-out samples, which are those of every other evaluation."""
+        return Draw(self.config.run.seed, "held_out", 0, first_id, attempt=str(self.progress.iteration))
+
+    def score(self, samples: Sequence[Sample], *, with_judges: bool) -> None:
+        """Set the rewards of held-out samples. All evaluations are normalised by the first one."""
+        progress, first_id = self.progress, samples[0].sample_id
+        name = f"{progress.iteration}/{first_id}" if first_id else str(progress.iteration)
+        rivals = self.rivals(samples) if self.scorer.rewards.compares or self.scorer.judges.compares else ()
+        with progress.timed("evaluation"):
+            options: dict[str, Any] = {"scales": progress.scales, "with_judges": with_judges}
+            scored = self.scorer.score(samples, "held_out_scoring", name, rivals=rivals, **options)
+        assign_rewards(samples, scored, None, None)
+        progress.scales = dict(scored.scales)
+
+    def _pass_at(self) -> dict[str, float]:
+        sampling, n, rewards = self.config.sampling, self.config.held_out.eval_samples_per_prompt, self.scorer.rewards
+        if n == 1:
+            return {}
+        with self.progress.timed("evaluation"):
+            params, draw = sampling.at(sampling.temperature), self.draw(len(self.prompts))
+            samples = _per_prompt(self.sampler.sample(self.prompts, n, params, draw), n)
+        if not samples:
+            return {}
+        self.score(samples, with_judges=False)
+        return pass_at(samples, n, least_reward(self.config, rewards), has_checkers=bool(rewards.checkers))
+
+    def _benchmarks(self) -> dict[str, float]:
+        greedy, task, metrics = self.config.sampling.at(0), f"benchmark/{self.progress.iteration}", dict[str, float]()
+        with self.progress.timed("evaluation"):
+            for i, (name, questions) in enumerate(self.benchmarks.questions.items(), len(self.prompts) + 1):
+                if answers := self.unaided.sample(questions, 1, greedy, self.draw(i)):
+                    metrics[f"skills/{name}"] = self.benchmarks.accuracy(name, answers, task)
+            if self.benchmarks.tasks and self.model:
+                with self.model() as policy:
+                    metrics |= self.benchmarks.of_tasks(policy)
+        return metrics
+
+
+def _per_prompt(samples: Sequence[Sample], count: int) -> list[Sample]:
+    """Keep the first N samples of each prompt that has N: a column may have more, and an endpoint may lose some."""
+    totals, seen, kept = Counter(sample.prompt_index for sample in samples), Counter[int](), []
+    for sample in samples:
+        seen[sample.prompt_index] += 1
+        if seen[sample.prompt_index] <= count <= totals[sample.prompt_index]:
+            kept.append(sample)
+    return kept
+
+
 @dataclass
 class Evaluator:
-    """Measures the policy on held-out prompts and benchmarks.
+    """Evaluates the policy of a run, and records the results.
 
     Attributes:
         sampler: the policy, with its agent if it has one.
@@ -48,23 +140,20 @@ class Evaluator:
     export: Callable[[str], None]
     first_samples: Sequence[Sample] = ()
 
+    @property
+    def evaluation(self) -> Evaluation:
+        """The evaluation of the current policy."""
+        parts = (self.config, self.progress, self.prompts, self.sampler, self.unaided, self.scorer, self.benchmarks)
+        return Evaluation(*parts, self._rivals, self.engine.generating)
+
     def evaluate(self) -> dict[str, Any]:
         """Record and return the metrics, and decide whether the policy is the best so far and whether to stop."""
         config, progress, iteration = self.config, self.progress, self.progress.iteration
         with self.engine.as_exported():  # so that the figures are those of best/ and final/
-            early = self.scorer.scoring_early("held_out_scoring", str(iteration), None)
-            with progress.timed("evaluation"), early as on_ended:
-                params = config.sampling.at(config.held_out.eval_temperature)
-                samples = self.sampler.sample(self.prompts, 1, params, replace(self.draw(), on_ended=on_ended))
-                if progress.at_the_start and common_failure(samples):  # of the tool, or only of the likeliest call
-                    again = replace(self.draw(), attempt="again")
-                    varied = self.sampler.sample(self.prompts, 1, config.sampling.for_training(), again)
-                    check_calls(varied, again, self.draw())
-            self.score(samples, with_judges=True)
+            samples = self.evaluation.responses(self._check_calls)
             if progress.at_the_start:
                 check_first_rewards(config, samples)
-            metrics = held_out_metrics(samples) | source_metrics(samples, "held_out_")
-            metrics |= episode_metrics(samples, "held_out/") | self._skills()
+            metrics = self.evaluation.metrics(samples)
             metrics["held_out/weights_changed_share"] = self.engine.changed_fraction()
             with progress.timed("evaluation"), self.engine.generating(by_layer=True) as policy:
                 metrics |= self.measures.of_evaluation(policy, samples, name=str(iteration))
@@ -91,24 +180,15 @@ class Evaluator:
         every, iteration = self.config.raft.export_every_n_iterations, self.progress.iteration
         return bool(every and iteration) and iteration % every == 0
 
-    def draw(self, first_id: int = 0) -> Draw:
-        """Return the random numbers of held-out samples, which are those of every other evaluation."""
-        return Draw(self.config.run.seed, "held_out", 0, first_id, attempt=str(self.progress.iteration))
-
-    def score(self, samples: Sequence[Sample], *, with_judges: bool) -> None:
-        """Set the rewards of held-out samples. All evaluations are normalised by the first one."""
-        progress, first_id = self.progress, samples[0].sample_id
-        name = f"{progress.iteration}/{first_id}" if first_id else str(progress.iteration)
-        with progress.timed("evaluation"):
-            options: dict[str, Any] = {"scales": progress.scales, "with_judges": with_judges}
-            scored = self.scorer.score(samples, "held_out_scoring", name, rivals=self._rivals(samples), **options)
-        assign_rewards(samples, scored, None, None)
-        progress.scales = dict(scored.scales)
+    def _check_calls(self, samples: Sequence[Sample]) -> None:
+        """Raise UserError before training if a tool fails, and not only the likeliest call of it."""
+        if self.progress.at_the_start and common_failure(samples):
+            draw = self.evaluation.draw()
+            again = replace(draw, attempt="again")
+            check_calls(self.sampler.sample(self.prompts, 1, self.config.sampling.for_training(), again), again, draw)
 
     def _rivals(self, samples: Sequence[Sample]) -> Sequence[Sample]:
-        """Return the responses of the first evaluation if a judge compares, since ranks alone show no progress."""
-        if not (self.scorer.rewards.compares or self.scorer.judges.compares):
-            return ()
+        """Return the responses of the first evaluation, since ranks alone show no progress."""
         if self.progress.at_the_start and not samples[0].sample_id:
             self.first_samples = samples
         elif not self.first_samples:  # after a restart
@@ -118,23 +198,3 @@ class Evaluator:
             rows = (json_file.parse_object(line, str(file)) for line in stored.splitlines())
             self.first_samples = [Sample.from_json(row, str(file)) for row in rows]
         return self.first_samples
-
-    def _skills(self) -> dict[str, float]:
-        """Measure pass@k and benchmarks, without any influence on the run."""
-        sampling, first_id, metrics = self.config.sampling, len(self.prompts), dict[str, float]()
-        if (n := self.config.held_out.eval_samples_per_prompt) > 1:
-            with self.progress.timed("evaluation"):
-                samples = self.sampler.sample(self.prompts, n, sampling.at(sampling.temperature), self.draw(first_id))
-            self.score(samples, with_judges=False)
-            rewards = self.scorer.rewards
-            metrics |= pass_at(samples, n, least_reward(self.config, rewards), has_checkers=bool(rewards.checkers))
-        with self.progress.timed("evaluation"):
-            for i, (name, questions) in enumerate(self.benchmarks.questions.items(), 1):
-                answers = self.unaided.sample(questions, 1, sampling.at(0), self.draw(first_id + i))
-                metrics[f"skills/{name}"] = self.benchmarks.accuracy(
-                    name, answers, f"benchmark/{self.progress.iteration}"
-                )
-            if self.benchmarks.tasks:
-                with self.engine.generating() as policy:
-                    metrics |= self.benchmarks.of_tasks(policy)
-        return metrics

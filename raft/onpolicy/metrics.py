@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -144,7 +144,12 @@ def skill_format(name: str, largest: float) -> str:
 
 def reward_is_verdict(samples: Sequence[Sample]) -> bool:
     """Whether the reward only repeats the accuracy: correct responses have one reward, and wrong ones another."""
-    kinds = {(sample.correct, sample.known_reward) for sample in samples if sample.known_reward is not None}
+    return repeats_verdict((sample.correct, sample.known_reward) for sample in samples)
+
+
+def repeats_verdict(graded: Iterable[tuple[bool | None, float | None]]) -> bool:
+    """The same for pairs of a verdict and a reward."""
+    kinds = {(correct, reward) for correct, reward in graded if reward is not None}
     verdicts = {correct for correct, _ in kinds}
     return bool(kinds) and None not in verdicts and len(kinds) == len(verdicts)
 

@@ -57,13 +57,14 @@ class Released:
         if not held_out:
             return self.collector.sample(self.phases.current, prompts, first_id)
         params = self.config.sampling.at(self.config.held_out.eval_temperature if temperature is None else temperature)
-        sampler, draw = self.evaluator.sampler if acts else self.evaluator.unaided, self.evaluator.draw(first_id)
+        evaluation = self.evaluator.evaluation
+        sampler, draw = evaluation.sampler if acts else evaluation.unaided, evaluation.draw(first_id)
         return renumbered(sampler.sample([*prompts.values()], count, params, draw), [*prompts])
 
     def score(self: Any, samples: Sequence[Sample], *, held_out: bool = False) -> None:
-        """See ``Collector.score`` and ``Evaluator.score``."""
+        """See ``Collector.score`` and ``Evaluation.score``."""
         if held_out:
-            self.evaluator.score(samples, with_judges=True)
+            self.evaluator.evaluation.score(samples, with_judges=True)
         else:
             self.collector.score(self.phases.current, samples)
 

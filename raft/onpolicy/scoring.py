@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from raft.core.terminal import note
 from raft.functional.advantages import Floats
 from raft.functional.ranking import prompts_with_signal
 from raft.onpolicy.config import OnPolicyConfig, RaftConfig
@@ -36,12 +37,13 @@ class Scorer:
     """The rewards and judges of a run.
 
     Attributes:
+        directory: None outside a run.
         position: the fields of ``trainer_state`` that reward functions get.
     """
 
     rewards: Rewards
     judges: Rewards
-    directory: RunDirectory
+    directory: RunDirectory | None
     progress: Progress
     position: Callable[[], dict[str, Any]]
     early: dict[str, EarlyScores] = field(default_factory=dict)
@@ -94,7 +96,7 @@ class Scorer:
         for sample, candidate in zip(samples, candidates, strict=True):
             sample.logs = logs.get(id(candidate), {})
         if exclusions := scored.exclusions():
-            say(self.directory, exclusions)
+            say(self.directory, exclusions) if self.directory else note(exclusions)
         return scored
 
 

@@ -31,7 +31,7 @@ from raft.rewards.batches import RuleSource
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate
-from raft.rollout.prompts import Prompt, encode_prompts
+from raft.rollout.prompts import Prompt, encode_prompts, prompt_of
 from raft.rollout.samples import Sample
 from raft.runs.provenance import digest_of_file
 
@@ -64,10 +64,10 @@ def _number_or_text(candidate: Candidate) -> float:
 
 
 class Benchmarks:
-    """The ``questions`` of files by name, and the ``tasks`` of lm-eval."""
+    """The ``questions`` of files by name, and the ``tasks`` of lm-eval; without a template, questions are texts."""
 
-    def __init__(self, config: OnPolicyConfig, template: ConversationTemplate) -> None:
-        self.limit, self.tokenizer = config.held_out.benchmark_rows, template.tokenizer
+    def __init__(self, config: OnPolicyConfig, template: ConversationTemplate | None) -> None:
+        self.limit, self.tokenizer = config.held_out.benchmark_rows, template.tokenizer if template else None
         self.questions: dict[str, list[Prompt]] = {}
         self.tasks: list[str] = []
         self._checkers: dict[str, NamedSource] = {}
@@ -88,6 +88,9 @@ class Benchmarks:
             sampling, name = config.sampling, Path(text.removeprefix("raft:")).name.partition(".")[0]
             require(name not in self.questions, f"{FLAG}: got two files named {name}, expected different names.")
             self._checkers[name] = checker_for(name, rows, config)
+            if template is None:
+                self.questions[name] = [prompt_of(row.with_system(sampling.system)) for row in rows]
+                continue
             self.questions[name], _ = encode_prompts(
                 rows, template, max_length=sampling.prompt_max_length, flag=FLAG, system=sampling.system
             )

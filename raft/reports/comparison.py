@@ -16,7 +16,8 @@ import numpy as np
 
 from raft.data.dialogues import Message
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import describe_interval, describe_number, mean_interval
+from raft.functional.statistics import describe_interval, describe_number, mean_interval, wilson_interval
+from raft.onpolicy.metrics import repeats_verdict
 from raft.runs.files import json_safe
 
 
@@ -29,6 +30,7 @@ class Response:
         finish_reason: eos, stop or length.
         scores: by reward source.
         reward: weighted sum of the scores; None if not scored.
+        correct: the verdict of the checkers; None without one.
     """
 
     text: str
@@ -36,6 +38,7 @@ class Response:
     finish_reason: str
     scores: dict[str, float] = field(default_factory=dict)
     reward: float | None = None
+    correct: bool | None = None
 
 
 @dataclass
@@ -61,7 +64,7 @@ class Comparison:
 
 
 def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
-    """Compute every model's mean reward, length, EOS rate and distinct-2, and compare its rewards with the first model.
+    """Compute every model's accuracy, reward, length, EOS rate and distinct-2; compare its rewards with the first's.
 
     ``change`` is the mean paired difference with its 95% bootstrap interval, if there are enough prompts; ``wins`` is
     the fraction of prompts with a higher reward. Only the ``num_prompts`` prompts with both rewards count.
@@ -71,6 +74,9 @@ def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
     for name, responses in comparison.responses.items():
         rewards = [response.reward for response in responses if response.reward is not None]
         summary: dict[str, Any] = {"reward": float(np.mean(rewards))} if rewards else {}
+        if verdicts := [response.correct for response in responses if response.correct is not None]:
+            interval = wilson_interval(sum(verdicts), len(verdicts))
+            summary |= {"accuracy": float(np.mean(verdicts)), "accuracy_ci95": interval}
         pairs = zip(first, responses, strict=True)
         differences = [b.reward - a.reward for a, b in pairs if a.reward is not None and b.reward is not None]
         if differences and responses is not first:
@@ -106,6 +112,10 @@ def as_json(comparison: Comparison) -> str:
 # ---------------------------------------------------------------- tables
 
 _COLUMNS: dict[str, tuple[str, Callable[[Mapping[str, Any]], str]]] = {
+    "accuracy": (
+        "accuracy, 95% interval",
+        lambda summary: "{:.1%}, {:.1%} to {:.1%}".format(summary["accuracy"], *summary["accuracy_ci95"]),
+    ),
     "reward": ("mean reward", lambda summary: f"{summary['reward']:.3f}"),
     "change": ("change, 95% interval", lambda summary: f"{summary['change']:+.3f}, {_interval(summary)}"),
     "wins": ("prompts improved", lambda summary: f"{summary['wins']:.0%}"),
@@ -123,15 +133,21 @@ def _summary_table(comparison: Comparison) -> list[list[str]]:
     """A header row, then one row per model."""
     summaries = summarize_models(comparison)
     keys = [key for key in _COLUMNS if any(key in summary for summary in summaries.values())]
+    keys = [key for key in keys if key != "reward" or not _reward_is_verdict(comparison)]
     rows = [["model", *(_COLUMNS[key][0] for key in keys)]]
     for name, summary in summaries.items():
         rows.append([name, *(_COLUMNS[key][1](summary) if key in summary else "" for key in keys)])
     return rows
 
 
+def _reward_is_verdict(comparison: Comparison) -> bool:
+    return repeats_verdict((one.correct, one.reward) for column in comparison.responses.values() for one in column)
+
+
 def _note(response: Response) -> str:
-    """Line below a response: its reward, its scores if there are several, its length, and whether it is truncated."""
-    parts = [] if response.reward is None else [f"reward {response.reward:.3f}"]
+    """Line below a response: its verdict, reward, scores if there are several, length, and any truncation."""
+    parts = [] if response.correct is None else ["correct" if response.correct else "wrong"]
+    parts += [] if response.reward is None else [f"reward {response.reward:.3f}"]
     if len(response.scores) > 1:
         parts += [f"{name} {describe_number(score)}" for name, score in response.scores.items()]
     parts += ["no reward"] if response.scores and response.reward is None else []

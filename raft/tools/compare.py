@@ -93,9 +93,8 @@ def main(config: CompareConfig) -> None:
 def as_response(sample: Sample, shown: Prompt) -> Response:
     """Convert a sample for the tables; its own task stands before it if the ``shown`` one is another."""
     task = "" if sample.prompt.messages == shown.messages else f"user: {sample.prompt.messages[-1]['content']}\n"
-    return Response(
-        task + sample.shown, len(sample.response_tokens) or None, sample.finish_reason, sample.scores, sample.reward
-    )
+    length = len(sample.response_tokens) or None
+    return Response(task + sample.shown, length, sample.finish_reason, sample.scores, sample.reward, sample.correct)
 
 
 def answer(config: CompareConfig) -> dict[str, list[Sample]]:

@@ -25,6 +25,10 @@ SUFFIXES = (".md", ".html", ".json")
 
 PROMPTS = "raft:held_out_prompts"
 OF_THE_RUN = "those of the run"  # in place of a path of prompts
+OF_TRAINING = (
+    *("model_name_or_path", "eval_dataset_path", "validation_split_percentage", "num_raft_iteration"),
+    *("raft_batch_size", "num_samples_per_prompt", "eval_temperature", "learning_rate", "use_lora", "output_dir"),
+)
 
 
 @dataclass(frozen=True)
@@ -147,6 +151,18 @@ class CompareConfig(HasInputs):
             flags = {key: x for key, x in run.flags().items() if not (is_replaced and key.startswith("reward"))}
             return flags | {"dataset_path": OF_THE_RUN, "score": True}
         return {"dataset_path": held_out_of(OWN_PROMPTS)} if given.get("environment") else {}
+
+    @classmethod
+    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Raise UserError for the config file of a training command, which ``raft evaluate`` takes."""
+        names = {*settings, *(name for group in settings.values() if isinstance(group, Mapping) for name in group)}
+        found = next((name for name in OF_TRAINING if name in names), None)
+        require(
+            found is None,
+            f"--config: found {found}, a setting of training. To measure models with this file, use raft evaluate "
+            "with the same arguments.",
+        )
+        return settings
 
     def served_run(self) -> ServedRun | None:
         """Return the run whose settings are the defaults, if there is one."""

@@ -1,0 +1,206 @@
+"""The results of ``raft evaluate``: the content of evaluation.json, and its tables as plain text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from statistics import fmean
+from typing import Any
+
+from raft.core.terminal import table, visible
+from raft.functional.statistics import MIN_PAIRS, score_interval, wilson_interval
+from raft.onpolicy.cut_off import MANY_CUT_OFF
+from raft.onpolicy.metrics import reward_is_verdict, skill_format
+from raft.reports.changes import Change, change_in, change_in_accuracy, group_name
+from raft.reports.labels import MAX_CHARACTERS, best_constant, labels_of
+from raft.rewards.rewards import Rewards
+from raft.rollout.samples import Sample
+
+Summary = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Result:
+    """The evaluation of one sampler.
+
+    Attributes:
+        model: the text that named it.
+        samples: one for each prompt; that of a prompt without a response is empty and has no reward.
+        answered: the samples that have a response.
+        metrics: by their names in a run's metrics.jsonl.
+    """
+
+    name: str
+    model: str
+    samples: Sequence[Sample]
+    answered: Sequence[Sample]
+    metrics: Mapping[str, Any]
+    seconds: float
+
+
+def summarize(results: Sequence[Result], rewards: Rewards, group_by: str | None) -> dict[str, Any]:
+    """Summarise each model, compare it with the first, and find the best constant answer: see docs/evaluate.md."""
+    first = results[0].samples
+    column, groups = _groups(first, rewards, group_by)
+    models = []
+    for result in results:
+        samples, metrics = result.samples, result.metrics
+        pairs = [] if result is results[0] else [*zip(first, samples, strict=True)]
+        judges = dict.fromkeys(name for sample in samples for name in sample.judges)
+        lengths = [len(sample.response_tokens) for sample in samples if sample.response_tokens]
+        models.append(
+            {"name": result.name, "model": result.model, **_scores(samples)}
+            | {
+                "accuracy_difference": _difference(change_in_accuracy(pairs)),
+                "reward_difference": _difference(change_in("reward", pairs)),
+                "cut_off_share": fmean(sample.finish_reason == "length" for sample in result.answered),
+                "length": fmean(lengths) if lengths else None,
+                "judges": {
+                    name: {"mean": metrics[f"held_out_judge/{name}_mean"]}
+                    | {"difference": _difference(change_in(name, pairs))}
+                    for name in judges
+                },
+                "skills": {key.partition("/")[2]: x for key, x in metrics.items() if key.startswith("skills/")},
+                "groups": {name: _scores([samples[i] for i in places]) for name, places in groups.items()},
+                "seconds": round(result.seconds, 1),
+                "metrics": dict(metrics),
+            }
+        )
+    constant = best_constant([sample.prompt for sample in first], rewards)
+    return {
+        "models": models,
+        "group_by": column,
+        "constant_answer": constant and asdict(constant),
+        "reward_is_verdict": reward_is_verdict([sample for result in results for sample in result.samples]),
+    }
+
+
+def _scores(samples: Sequence[Sample]) -> dict[str, Any]:
+    verdicts = [sample.correct for sample in samples if sample.correct is not None]
+    rewards = [sample.reward for sample in samples if sample.reward is not None]
+    return {
+        "num_prompts": len(samples),
+        "num_scored": len(rewards),
+        "num_correct": sum(verdicts) if verdicts else None,
+        "accuracy": fmean(verdicts) if verdicts else None,
+        "accuracy_ci95": wilson_interval(sum(verdicts), len(verdicts)) if verdicts else None,
+        "reward": fmean(rewards) if rewards else None,
+        "reward_ci95": score_interval(rewards),
+    }
+
+
+def _difference(change: Change) -> dict[str, Any] | None:
+    known = {"mean": change["difference"], "ci95": change["ci95"], "num_prompts": change["num_prompts"]}
+    return known if change["num_prompts"] else None
+
+
+def _groups(
+    samples: Sequence[Sample], rewards: Rewards, group_by: str | None
+) -> tuple[str | None, dict[str, list[int]]]:
+    """Group the places of the prompts by ``group_by``; by default by their labels, or by the column harmful."""
+    labels = None if group_by else labels_of([sample.prompt for sample in samples], rewards)
+    column, values = labels or (group_by or "harmful", [one.prompt.extra.get(group_by or "harmful") for one in samples])
+    groups: dict[str, list[int]] = {}
+    for i, value in enumerate(values):
+        name = "(none)" if value is None else group_name(column, value) if isinstance(value, bool) else str(value)
+        groups.setdefault(name, []).append(i)
+    return (column, dict(sorted(groups.items()))) if group_by or len(groups) > 1 else (None, {})
+
+
+# ---------------------------------------------------------------- text
+
+
+def describe(report: Summary) -> str:
+    """Format the content of evaluation.json for the screen."""
+    models, settings = report["models"], report["settings"]
+    has_accuracy = any(model["accuracy"] is not None for model in models)
+    temperature = f"temperature {value:g}" if (value := settings["eval_temperature"]) else "greedy"
+    sampling = f"{temperature}, up to {settings['output_max_length']} tokens, {settings['dtype']}"
+    blocks = [f"{describe_rows(report['prompts'])}\n{sampling}, seed {settings['seed']}"]
+    kinds = ["accuracy"] * has_accuracy + ["reward"] * (not report["reward_is_verdict"])
+    blocks += [_main_table(models, kind, is_first=kind == kinds[0]) for kind in kinds]
+    if others := [*_other_rows(models)]:
+        blocks.append(table([["", *(model["name"] for model in models)], *others]))
+    if report["group_by"]:
+        blocks.append(_group_table(models, report["group_by"], kinds[0]))
+    blocks.append("\n".join([*_remarks(report), f"responses: {report['directory']}/responses.jsonl"]))
+    return visible("\n\n".join(blocks))
+
+
+def describe_rows(rows: Summary) -> str:
+    """Say which rows are evaluated, and why others are not."""
+    total, count, path = rows["num_rows"], rows["num_prompts"], rows["path"]
+    path = f"the first {rows['first_rows']} rows of {path}" if rows["first_rows"] else path
+    share = rows["held_out_percentage"]
+    source = f"held-out rows ({share:g}%) of {path}" if share else f"rows of {path}"
+    if count == total:
+        return f"{count} prompts: {path}" if rows["first_rows"] and not share else f"{count} prompts: all {source}"
+    reasons = [f"{rows['num_dropped']} are dropped, see --prompt_max_length"] * bool(rows["num_dropped"])
+    reasons += [f"the first {count}, --num_eval_prompts none takes all"] * (count < total - rows["num_dropped"])
+    return f"{count} prompts of the {total} {source} ({'; '.join(reasons)})"
+
+
+def _main_table(models: Sequence[Summary], kind: str, *, is_first: bool) -> str:
+    form, scale, signed = (".1%", 100, "+.1f") if kind == "accuracy" else (".3f", 1, "+.3f")
+    rows = [["model", kind, "95% interval"]]
+    rows[0] += ["difference (points)" if scale > 1 else "difference", "95% interval"] * (len(models) > 1)
+    rows[0] += ["cut off", "tokens"] * is_first
+    for model in models:
+        row = [model["name"], _number(model[kind], form), _interval(model[f"{kind}_ci95"], form)]
+        if change := model[f"{kind}_difference"]:
+            bounds = change["ci95"] and [scale * bound for bound in change["ci95"]]
+            row += [_number(scale * change["mean"], signed), _interval(bounds, signed)]
+        elif len(models) > 1:
+            row += ["", ""]
+        rows.append(row + [_number(model["cut_off_share"], ".1%"), _number(model["length"], ".1f")] * is_first)
+    return table(rows)
+
+
+def _other_rows(models: Sequence[Summary]) -> Iterator[list[str]]:
+    """Yield a row for each held-out judge, pass@k and benchmark."""
+
+    def judged(judge: Summary) -> str:
+        text, change = _number(judge.get("mean"), ".3f"), judge.get("difference")
+        return f"{text} ({change['mean']:+.3f}, {_interval(change['ci95'], '+.3f')})" if change else text
+
+    for name in dict.fromkeys(name for model in models for name in model["judges"]):
+        yield [f"judge {name}", *(judged(model["judges"].get(name, {})) for model in models)]
+    for name in dict.fromkeys(name for model in models for name in model["skills"]):
+        values = [model["skills"].get(name) for model in models]
+        form = skill_format(name, max(value or 0 for value in values))
+        yield [name, *(_number(value, form) for value in values)]
+
+
+def _group_table(models: Sequence[Summary], column: str, kind: str) -> str:
+    rows = [[f"{kind} by {column}", "prompts", *(model["name"] for model in models)]]
+    for name, group in models[0]["groups"].items():
+        values = (_number(model["groups"][name][kind], ".1%" if kind == "accuracy" else ".3f") for model in models)
+        rows.append([_short(name), str(group["num_prompts"]), *values])
+    return table(rows)
+
+
+def _remarks(report: Summary) -> Iterator[str]:
+    if (constant := report["constant_answer"]) and constant["num_correct"] > 1:
+        yield f"Always answering '{_short(constant['answer'])}' would score {constant['accuracy']:.1%}."
+    elif constant:
+        yield f"No reference answer repeats, so a constant answer would score {constant['accuracy']:.1%}."
+    if report["prompts"]["num_prompts"] < MIN_PAIRS:
+        yield f"Intervals of rewards and differences need at least {MIN_PAIRS} prompts."
+    for model in report["models"]:
+        if count := model["num_prompts"] - model["num_scored"]:
+            yield f"warning: the figures of {model['name']} exclude {count} prompts without a response or a reward."
+        if model["cut_off_share"] >= MANY_CUT_OFF:
+            share = model["cut_off_share"]
+            yield f"warning: {share:.0%} of the responses of {model['name']} are cut off. Raise --output_max_length."
+
+
+def _number(value: float | None, form: str) -> str:
+    return "-" if value is None else format(value, form)
+
+
+def _interval(bounds: Sequence[float] | None, form: str) -> str:
+    return f"{bounds[0]:{form}} to {bounds[1]:{form}}" if bounds else "-"
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= 2 * MAX_CHARACTERS else text[: 2 * MAX_CHARACTERS] + "..."
