@@ -126,9 +126,11 @@ def has_recurrent_layers(config: Any) -> bool:
 
 
 def is_stateful(config: Any) -> bool:
-    """Whether transformers marks the models of a configuration as recurrent."""
+    """Whether transformers marks the models of a configuration as recurrent, unless it lists only attention layers."""
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
+    if {*(getattr(config, "layer_types", None) or ())} == {"full_attention"}:  # the dense models of a hybrid family
+        return False
     return bool(getattr(MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None), "_is_stateful", False))
 
 
