@@ -94,6 +94,7 @@ nav:
       - data/prompts/README.md
       - data/reasoning/README.md
       - data/sql/README.md
+      - data/instructions/README.md
       - data/summaries/README.md
       - data/hh_rlhf/README.md
       - data/arithmetic/README.md

@@ -69,6 +69,7 @@ TINY: dict[str, dict[str, object]] = {
     "raft reward": {"max_steps": 1, "per_device_train_batch_size": 2},
     "raft dpo": {"max_steps": 1, "per_device_train_batch_size": 2, "kl_num_responses": 2, "output_max_length": 4},
     "raft evaluate-reward": {"num_probed_pairs": 2},
+    "raft evaluate": {"num_eval_prompts": 2, "output_max_length": 4},
     "raft chat": {"max_new_tokens": 4},
     "raft compare": {"max_new_tokens": 4, "num_rows": 2},
     "raft plan": {},

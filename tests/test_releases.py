@@ -27,7 +27,7 @@ from tests.documented import NO_CURVES
 from tests.processes import ROOT, Forked
 
 RELEASES = ROOT / "tests/releases"
-FIRST, SECOND, THIRD = COMMITS = ("e3029c6", "d79b153", "4e0ae99")
+FIRST, SECOND, THIRD, FOURTH = COMMITS = ("e3029c6", "d79b153", "4e0ae99", "839e3d97")
 STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
 
 
@@ -137,6 +137,19 @@ def test_the_last_checkpoint_of_a_stored_run_exports_as_its_final_model(raft):
     raft("export align_complete --output_dir exported")
     final, exported = (load_file(f"{name}/adapter_model.safetensors") for name in ("align_complete/final", "exported"))
     assert {name: value.tolist() for name, value in final.items()} == {k: v.tolist() for k, v in exported.items()}
+
+
+@pytest.mark.parametrize("commit", [FOURTH])
+def test_stored_runs_keep_their_split(raft):
+    last = [f"prompts.jsonl:{line}" for line in range(len(read_jsonl(Path("prompts.jsonl"))) + 1)[-3:]]
+    assert [row["prompt_id"] for row in read_jsonl(Path("align_complete/held_out/0000.jsonl"))] == last
+    raft("evaluate align_complete/final align_complete --output_dir evaluated")
+    assert [row["prompt_id"] for row in read_jsonl(Path("evaluated/responses.jsonl"))] == last * 2
+    flags = "--dataset_path pairs.jsonl --validation_split_percentage 50 --num_probed_pairs 0 --reward_dtype fp32"
+    raft(f"evaluate-reward --reward reward_lora/final {flags} --output_dir pairs")
+    count = len(read_jsonl(Path("pairs.jsonl")))
+    lines = [int(row["source"].rpartition(":")[2]) for row in read_jsonl(Path("pairs/scores.jsonl"))]
+    assert lines == [*range(count // 2 + 1, count + 1)]
 
 
 @pytest.mark.parametrize("commit", [SECOND])

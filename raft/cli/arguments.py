@@ -22,6 +22,7 @@ from raft.core.errors import UserError, closest, nearest
 from raft.core.resources import located
 from raft.core.versions import Since
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
+from raft.rewards.references import reference_columns
 from raft.runs import formats
 
 C = TypeVar("C")
@@ -44,6 +45,10 @@ def _build(config_class: type[C], schema: Schema, values: Mapping[str, Any]) -> 
     if not Since.ROWS_OF_0_2.applies(values.get("data_rules")):
         values = formats.with_first_prompts(values)
     values = {**_default_run(config_class, schema, values), **defaults_for(values), **values}
+    if "reference_columns" in schema.flags and Since.HIDDEN_REFERENCES.applies(values.get("data_rules")):
+        values["reference_columns"] = [
+            *dict.fromkeys([*values.get("reference_columns", ()), *reference_columns(values)])
+        ]
     given: dict[str, dict[str, Any]] = {group: {} for group in schema.groups}
     for name, flag in schema.flags.items():
         if name != flag.name:  # an alias

@@ -54,6 +54,7 @@ FILES = {
     "assistant": "scripts/configs/assistant.yaml",
     "calculator": "scripts/configs/calculator.yaml",
     "sql": "scripts/configs/sql.yaml",
+    "sql_from_rows": "scripts/configs/sql_from_rows.yaml",
     "follow_instructions": "scripts/configs/follow_instructions.yaml",
     "summaries": "scripts/configs/summaries.yaml",
     "math": "scripts/configs/math.yaml",

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
 
-FORMAT = 4
+FORMAT = 5
 """Recorded in environment.json. Formats 1 (raft 0.1.0) and 2 (0.2.0) are recognised by their settings."""
 
 _FORMAT = ContextVar("format", default=FORMAT)
@@ -31,6 +31,9 @@ class Since(Enum):
     PROMPT_SETTINGS = 4, "a column chat_template_kwargs reaches the template, and the start of an answer is continued"
     QUERY_AS_ANSWER = 4, "next to db_id, the column query is an answer and does not join the prompt"
     CUT_OFF_TEXTS = 4, "samples that were cut off are trained on only in their own tokens, which lack the EOS"
+    SPREAD_SPLIT = 5, "held-out rows come from the whole file, not from one end"
+    HIDDEN_REFERENCES = 5, "the columns that a reward checks against are not part of the prompt"
+    TEXT_AS_PROMPT = 5, "a column text is the prompt if --columns names a response"
     # Tokenizers and templates
     OWN_THOUGHTS = 4, "thoughts in data are trained in the model's own markup, and an answer keeps its channel"
     ONE_READING = 4, "a response is read as thoughts, answer and calls in any form; rules judge the answer"

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from fractions import Fraction
 from heapq import nlargest
-from itertools import chain, dropwhile
+from itertools import chain
 from typing import NoReturn, Protocol
 
 from raft.core.environment import growing_heap
@@ -16,14 +14,18 @@ from raft.core.errors import UserError
 from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
 from raft.core.versions import Since, following, rules
+from raft.data.columns import REPLIES, format_of
 from raft.data.dialects import standardized
+from raft.data.dialogues import user
 from raft.data.files import is_local, iter_values
 from raft.data.formats import instances_of, parse_row
 from raft.data.locations import HELD_OUT, find_files, iter_hub_values
 from raft.data.other_columns import QUALITY_TAGS, OtherColumns, label_of
 from raft.data.pairs import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWANTED
+from raft.data.prompt_template import PromptTemplate
 from raft.data.reading import ReadingConfig, reason
 from raft.data.rows import Row
+from raft.data.split import split_rows as split_rows
 from raft.data.tally import Tally, listed
 
 SKIPPED_NO_RESPONSE = "prompt without a response"
@@ -42,6 +44,8 @@ _TAKEN_BY = {
     "preference": "raft reward trains on preference pairs",
     "prompt": "raft align takes prompts",
 }
+OF_THE_TASK = ("--dataset_path", "--eval_dataset_path")
+_WITH_TURNS = ("messages", "conversations", "prompt", "chosen")
 AS_IT_IS = ReadingConfig()
 MAX_ROW = 10_000_000  # characters; a tokenizer needs over 100 bytes for each
 MAX_INVALID = 1000
@@ -56,6 +60,7 @@ class Dataset:
     files: list[str]  # paths and hub names that were read
     skipped: Tally  # skipped rows, and remarks on kept ones
     held_out: list[Row] = field(default_factory=list)  # of load_split
+    doubt: str = ""  # a warning that the rows may have been meant otherwise
 
 
 class HeldOutConfig(Protocol):
@@ -76,7 +81,7 @@ def load_rows(
     max_rows: int | None = None,
     splits: Sequence[str] = ("train",),
     say: Callable[[str], object] = note,
-    start: str = "",
+    only: Collection[str] = (),
 ) -> Dataset:
     """Load a file, a directory, a hub data set (``owner/name[:config[:split]]``), or several of them between commas.
 
@@ -85,18 +90,19 @@ def load_rows(
             prompts without a response, turns after the last answer and conversations with an empty answer are skipped
             and counted.
         reading: renames columns, and decides about invalid rows.
-        flag: the flag that named the path, for errors.
+        flag: the flag that named the path, for errors. Only the data of the task gets the prompt template.
         max_rows: stop reading after this many rows.
         splits: in order of preference. The first one that exists is read from a hub data set, or from a directory
             whose files are named after splits; a directory without any is read completely.
         say: gets the notes on columns that join the prompt or are not used.
-        start: the ``source`` of a row in data that was loaded before; earlier lines are not parsed again.
+        only: the sources of rows in data that was loaded before; the others are not parsed again.
 
     Raises:
         UserError: for a missing path, an invalid row, a row of another kind, or if no row is usable.
     """
     if max_rows is not None and max_rows < 1:
         raise UserError(f"--num_rows: got {max_rows}, expected an integer >= 1.")
+    reading = reading if flag in OF_THE_TASK else replace(reading, prompt_template=None, reference_columns=[])
     files: list[str] = []
     rows: list[Row] = []
     skipped, invalid, columns = Tally(), dict[str, UserError](), set[str]()
@@ -104,16 +110,19 @@ def load_rows(
 
     remaining = ROWS_AFTER_INVALID
     others = OtherColumns(trains="prompt" not in kinds)
-    documents = others.trains and "text" in kinds
+    documents = others.trains and "text" in kinds and not reading.template
     with following(min(rules(), reading.data_rules)), growing_heap():
         values = _values(find_files(dataset_path, flag, splits, reading), flag, splits, reading, documents, files)
-        for source, raw in dropwhile(lambda one: start and not f"{start}[".startswith(f"{one[0]}["), values):
+        for number, (source, raw) in enumerate(values):
+            if only and source not in only:
+                continue
             if reading.columns and isinstance(raw, dict):
                 columns |= reading.found_in(raw)
                 examples = {name: value for name, value in raw.items() if value not in (None, "")} | examples
             try:
                 parsed = _rows_of(raw, source, reading, others, skipped, others.trains or "preference" in kinds)
-                rows += filter(None, [_as_kind(row, kinds, skipped) for row in parsed])
+                usable = filter(None, [_as_kind(row, kinds, skipped) for row in parsed])
+                rows += [replace(row, number=number).with_system(reading.system_message) for row in usable]
             except UserError as error:
                 if reading.invalid_rows == "skip":
                     skipped.add(reason(error, source), source)
@@ -123,7 +132,7 @@ def load_rows(
             if not remaining or len(invalid) > MAX_INVALID or (max_rows is not None and len(rows) >= max_rows):
                 break
         else:
-            if flag == "--dataset_path" and not start:  # other data may have other columns
+            if flag == "--dataset_path" and not only:  # other data may have other columns
                 reading.check_found(columns, dataset_path, examples)
     if invalid:
         _refuse(invalid, has_valid=bool(rows))
@@ -132,13 +141,19 @@ def load_rows(
     rows = [
         row if Since.ROWS_OF_0_2.applies(reading.data_rules) else _as_in_first_release(row) for row in rows[:max_rows]
     ]
-    for line in others.notes(is_included=all(part.startswith(PREFIX) for part in named(dataset_path).split(","))):
+    is_included = all(part.startswith(PREFIX) for part in named(dataset_path).split(","))
+    may_doubt = documents and not (is_included or reading.names("text")) and any(row.kind == "text" for row in rows)
+    doubt = others.two_readings(named(dataset_path)) if may_doubt else ""
+    for line in others.notes(is_included=is_included or bool(doubt)):
         say(f"{named(dataset_path)}: {line}")
+    if doubt:
+        say(doubt)
     if not rows:
         found = f"only skipped rows ({listed(skipped)})" if skipped else "no rows"
         hint = f"; {_TAKEN_BY['prompt']}" if skipped[SKIPPED_NO_RESPONSE] else ""
+        hint += ", and --columns response=COLUMN names the column with the responses" * bool(hint)
         raise UserError(f"{flag} {dataset_path}: found {found}, expected {_wanted(kinds)}{hint}")
-    return Dataset(rows, files, skipped)
+    return Dataset(rows, files, skipped, doubt=doubt)
 
 
 def _rows_of(
@@ -147,23 +162,45 @@ def _rows_of(
     """Parse a raw value; nothing if it is skipped."""
     if isinstance(raw, UserError):
         raise raw
-    raw = reading.posed(reading.renamed(raw))
-    if not Since.OTHER_COLUMNS.applies(reading.data_rules) or not isinstance(raw, dict):
+    own, template = raw, reading.template
+    raw = reading.renamed(raw) if template else reading.posed(reading.renamed(raw))
+    if not (Since.OTHER_COLUMNS.applies(reading.data_rules) or template) or not isinstance(raw, dict):
         yield from parse_row(raw, source, skipped)
         return
     ranked = raw.get("output")
     if takes_pairs and isinstance(ranked, list) and [*map(type, ranked)] == [str, str] and "chosen" not in raw:
         raw = {k: v for k, v in raw.items() if k != "output"} | {"chosen": ranked[0], "rejected": ranked[1]}
     _check_size(raw, source)
-    aside = {name: raw[name] for name in reading.outranked(raw)}
-    columns, origins = standardized({k: v for k, v in raw.items() if k not in aside}, source, trains=others.trains)
+    aside = {name: raw[name] for name in (*reading.outranked(raw), *reading.references(raw))}
+    kept, named = {k: v for k, v in raw.items() if k not in aside}, (own if isinstance(own, dict) else {}) | raw
+    columns, origins = standardized(kept, source, trains=others.trains)
+    has_turns = any(isinstance(columns.get(name), list) for name in _WITH_TURNS)
+    if template and not has_turns:
+        columns, origins = standardized(kept | {"prompt": template.filled(named, source)}, source, trains=others.trains)
+    elif Since.TEXT_AS_PROMPT.applies() and reading.names(*REPLIES) and _is_text(columns) and others.trains:
+        columns["prompt"] = columns.pop("text")
+        columns, origins = standardized(columns, source, trains=True)
     for row in parse_row(columns, source, skipped):
+        if template and has_turns:
+            row = _with_template(row, template, named)
         # Only the whole data set shows what its labels mean.
         is_unwanted = any(str(columns.get(name)).strip().lower() in ("false", "0", "0.0") for name in QUALITY_TAGS)
         row = replace(
             row, extra={**row.extra, **aside}, is_unwanted=is_unwanted, may_skip=reading.invalid_rows == "skip"
         )
-        yield others.completed(row, raw, origins, used=reading.joined)
+        yield others.completed(row, raw, origins, reading)
+
+
+def _is_text(columns: Mapping[str, object]) -> bool:
+    layout = format_of(frozenset(name for name, value in columns.items() if value is not None))
+    return bool(layout and layout.prompt == "text" and any(columns.get(name) is not None for name in REPLIES))
+
+
+def _with_template(row: Row, template: PromptTemplate, columns: Mapping[str, object]) -> Row:
+    """Replace the last user message of a conversation; in the template, ``{prompt}`` is its text."""
+    last = max(i for i, message in enumerate(row.messages) if message["role"] == "user")
+    text = template.filled({**columns, "prompt": row.messages[last]["content"]}, row.source)
+    return replace(row, messages=(*row.messages[:last], row.messages[last] | user(text), *row.messages[last + 1 :]))
 
 
 def _check_size(raw: object, source: str) -> None:
@@ -234,7 +271,7 @@ def load_split(
     reading: ReadingConfig = AS_IT_IS,
     max_rows: int | None = None,
 ) -> Dataset:
-    """Load rows to train on, and held-out ones: those of ``eval_dataset_path``, else the last ones of ``dataset_path``.
+    """Load rows to train on, and held-out ones: those of ``eval_dataset_path``, else a part of ``dataset_path``.
 
     Args:
         kinds, reading: as in :func:`load_rows`.
@@ -245,8 +282,8 @@ def load_split(
     """
     data, flag = load_rows(dataset_path, kinds=kinds, reading=reading, max_rows=max_rows), "--eval_dataset_path"
     if held_out.eval_dataset_path is None:
-        rows, last_rows = split_rows(data.rows, held_out.validation_split_percentage)
-        return replace(data, rows=rows, held_out=last_rows)
+        rows, others = split_rows(data.rows, held_out.validation_split_percentage, reading.data_rules)
+        return replace(data, rows=rows, held_out=others)
     evaluation = load_rows(held_out.eval_dataset_path, kinds=kinds, reading=reading, flag=flag, splits=HELD_OUT)
     return replace(data, held_out=evaluation.rows, skipped=data.skipped.merged(evaluation.skipped))
 
@@ -259,22 +296,6 @@ def num_shared(rows: Iterable[Row], held_out: Iterable[Row]) -> int:
 
     evaluated = Counter(map(contents, held_out))
     return sum(evaluated[found] for found in {contents(row) for row in rows} & evaluated.keys()) if evaluated else 0
-
-
-def split_rows(rows: list[Row], validation_split_percentage: float) -> tuple[list[Row], list[Row]]:
-    """Split rows into (train, validation): the last N percent are held out, rounded up to at least one row."""
-    flag = "--validation_split_percentage"
-    if not 0 <= validation_split_percentage < 100:
-        raise UserError(f"{flag}: got {validation_split_percentage}, expected a number in [0, 100).")
-    # Exact: as floats, 1.1 % of 1,000 rows is slightly more than 11 and would round up to 12.
-    num_validation = math.ceil(Fraction(str(validation_split_percentage)) * len(rows) / 100)
-    num_train = len(rows) - num_validation
-    if rows and num_train == 0:
-        raise UserError(
-            f"{flag}: got {validation_split_percentage}, which holds out all {len(rows)} rows. Use a smaller "
-            "percentage or more rows."
-        )
-    return rows[:num_train], rows[num_train:]
 
 
 def _as_kind(row: Row, kinds: Collection[str], skipped: Tally) -> Row | None:

@@ -9,11 +9,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import cache
+from shlex import quote
 from string import ascii_uppercase
-from typing import Any
+from typing import Any, Protocol
 
 from raft.core.versions import Since
-from raft.data.columns import CHOICES, PASSAGES, REPLIES, plain_name
+from raft.data.columns import CHOICES, NAMES, PASSAGES, REPLIES, plain_name
 from raft.data.dialects import structured
 from raft.data.dialogues import raise_field_error, string, user
 from raft.data.rows import Row
@@ -29,17 +31,39 @@ _OF_SAMPLES = {
     *("sample_id", "prompt_index", "prompt_tail", "response_tokens", "response_mask", "as_sampled", "episode"),
     *("finish_reason", "columns", "judges", "reward", "low_reward", "discarded", "selected", "logged"),
 }
-_is_read: ContextVar[Callable[[str], bool]] = ContextVar("is_read", default=lambda name: False)
+_MAY_BE_ANSWERS = ("query", "input", "text")
+"""Columns that join a prompt unless a function reads them. It may read a passage, too, but not as the answer."""
+_ABOUT_A_TEXT = re.compile(
+    r"(.*_)?(id|idx|index|uid|uuid|hash|url|link|path|file|name|title|author|source|origin|domain|dump|set|subset|"
+    r"split|meta|metadata|date|time|timestamp|created|added|version|license|lang|language|score|count|length|size)s?"
+)
+Reads = Callable[[str], bool]
+_readers: ContextVar[tuple[Reads, Reads]] = ContextVar("readers", default=(lambda name: False, lambda name: False))
 
 
 @contextmanager
-def reading_columns(is_read: Callable[[str], bool]) -> Iterator[None]:
-    """Keep the columns that rewards or environments read, by their name, out of the notes on unused columns."""
-    token = _is_read.set(is_read)
+def reading_columns(is_read: Reads, is_named: Reads = lambda name: False) -> Iterator[None]:
+    """Tell the loader who reads a column, within this context.
+
+    Args:
+        is_read: whether anything but the model does; such a column is not noted as unused.
+        is_named: whether a reward asks for it by its name, perhaps as the answer.
+    """
+    token = _readers.set((is_read, cache(is_named)))
     try:
         yield
     finally:
-        _is_read.reset(token)
+        _readers.reset(token)
+
+
+class Reading(Protocol):
+    """The flags that decide about columns: see ``raft.data.reading``."""
+
+    @property
+    def joined(self) -> set[str]: ...
+    @property
+    def template(self) -> Any: ...
+    def references(self, row: Mapping[str, Any]) -> list[str]: ...
 
 
 class OtherColumns:
@@ -48,18 +72,22 @@ class OtherColumns:
     def __init__(self, *, trains: bool) -> None:
         self.trains = trains
         self.joined: dict[str, None] = {}
+        self.withheld: dict[str, None] = {}  # would have joined the prompt, but a reward reads them
+        self.shown: dict[str, None] = {}  # are in the prompt, although a reward reads them
         self.unused: dict[str, str] = {}  # the name in the file -> the name that rewards know
         self._responses: dict[str, set[str]] = defaultdict(set)  # up to two for each label
         self._num_labelled = 0
         self._has_dialogues = False  # whose answers no other column replaces
 
-    def completed(self, row: Row, raw: Mapping[str, Any], origins: Mapping[str, str], *, used: Collection[str]) -> Row:
+    def completed(self, row: Row, raw: Mapping[str, Any], origins: Mapping[str, str], reading: Reading) -> Row:
         """Add what a row's question needs to its prompt. Reward functions still get every column by its own name.
 
         Args:
             raw, origins: the row in its file, and its names there: see ``raft.data.dialects``.
-            used: columns that ``--columns`` has joined.
         """
+        template, references, is_named = reading.template, reading.references(raw), _readers.get()[1]
+        used = {*reading.joined, *(name for name in row.extra if template and template.reads(origins.get(name, name)))}
+        self.shown |= dict.fromkeys(name for name in (*references, *REPLIES) if template and template.reads(name))
         others = {
             name: value
             for name, value in row.extra.items()
@@ -69,8 +97,15 @@ class OtherColumns:
             del others["history"]  # its turns are in the prompt
         if others and row.messages:
             _refuse_media(row, others)
-            row, added, present = _with_needed_text(row, others)
+        if others and row.messages and not template:
+            guards = Since.HIDDEN_REFERENCES.applies()
+            read = {name for name in others if guards and name in NAMES and is_named(origins.get(name, name))}
+            hidden = {*references, *read.intersection(_MAY_BE_ANSWERS)}
+            wanted = (name for names, _, _ in _needed(row, others) for name in names) if hidden else ()
+            self.withheld |= dict.fromkeys(origins.get(name, name) for name in wanted if name in hidden)
+            row, added, present = _with_needed_text(row, {k: v for k, v in others.items() if k not in hidden})
             self.joined |= dict.fromkeys(origins.get(name, name) for name in added)
+            self.shown |= dict.fromkeys(origins.get(one, one) for one in added if one in read and one not in CHOICES)
             others = {name: value for name, value in others.items() if name not in added + present}
         self._has_dialogues |= row.is_dialogue and row.kind == "conversation"
         if row.kind == "conversation" and "label" in others:
@@ -78,7 +113,7 @@ class OtherColumns:
             responses |= {row.messages[-1]["content"]} if len(responses) < 2 else set()
             self._num_labelled += 1
         expected = _UNDERSTOOD if self.trains or row.kind != "prompt" else {*_UNDERSTOOD, "answer"}
-        expected = expected | _own_keys(raw)
+        expected = expected | _own_keys(raw) | {*(() if self.trains else references)}
         self.unused |= {origins.get(name, name): name for name in others if name not in expected}
         own = {
             old: raw[old] for new, old in origins.items() if new not in row.columns or new in (*row.extra, "rejected")
@@ -92,6 +127,21 @@ class OtherColumns:
         is_one_text_each = 1 < len(labels) < self._num_labelled and all(len(texts) == 1 for texts in labels.values())
         return is_one_text_each or bool(labels.keys() - {"0", "1", "true", "false"})
 
+    def two_readings(self, path: str) -> str:
+        """Write a warning if plain texts have a column that may be the response to them."""
+        names = [own for own in self.unused if not is_metadata(own)]
+        if not names:
+            return ""
+        reply = next((name for name in names if plain_name(name) in (*REPLIES, "solution", "label")), names[0])
+        flags = f"--columns prompt=text {quote(f'response={reply}')}"
+        lines = (
+            f"WARNING: {path} is read as plain text. The model learns to continue the column text, and never sees "
+            f"{', '.join(names[:MAX_NAMED])}.",
+            f"  To teach it to answer each text with its {reply}, add: {flags}",
+            "  If plain text is what you want, add: --columns text=text",
+        )
+        return "\n".join(["=" * 80, *lines, "=" * 80])
+
     def notes(self, *, is_included: bool = False) -> Iterator[str]:
         """Yield a line on the columns that joined the prompt, and one on those that nothing reads.
 
@@ -100,12 +150,18 @@ class OtherColumns:
         """
         if self.joined:
             yield f"added to the prompt: {', '.join(self.joined)}"
+        if self.withheld:
+            withheld = ", ".join(self.withheld)
+            yield f"not added to the prompt, because a reward reads it: {withheld} (--prompt_template can add it)"
+        for name in self.shown:
+            remedy = f"--reference_columns {name} hides it" if name in self.joined else "remove it from the template"
+            yield f"warning: the prompt shows the column {name}. If that is the answer, {remedy}"
         if self._num_labelled and not self.labels_are_classes and self.trains:
             self.unused.pop("label", None)  # it selects rows
         unused = (
             []
             if is_included
-            else [own for own, name in self.unused.items() if not any(map(_is_read.get(), {own, name}))]
+            else [own for own, name in self.unused.items() if not any(map(_readers.get()[0], {own, name}))]
         )
         if unused:
             reply = next((name for name in unused if plain_name(name) in (*REPLIES, "solution")), None)
@@ -122,6 +178,11 @@ def _own_keys(raw: Mapping[str, Any]) -> set[str]:
         return _OF_SAMPLES | _OF_SCORES
     is_scored = "source" in raw and ("score" in raw or "chosen_score" in raw)
     return _OF_SCORES | _OF_SCORED_PAIRS if is_scored else set()
+
+
+def is_metadata(column: str) -> bool:
+    """Whether the name of a column says that it describes a row, as ``url`` does, and has no response."""
+    return bool(_ABOUT_A_TEXT.fullmatch(plain_name(column)))
 
 
 def label_of(row: Row) -> str:

@@ -10,11 +10,16 @@ from typing import Any, Literal
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, nearest
+from raft.core.versions import Since
 from raft.data.columns import ASKING, NAMES, REPLIES, plain_name
 from raft.data.dialogues import OWN_PROMPT, user
 from raft.data.nested_fields import MAX_NAMED, describe_missing, field_at
 from raft.data.other_columns import as_text
+from raft.data.prompt_template import PromptTemplate, parse_template
 from raft.runs.formats import FORMAT
+
+_WITH_RESPONSES = ("solution", "messages", "conversations", "conversation", "chosen", "rejected")
+"""Columns whose responses are not part of the prompt anyway."""
 
 
 def data_argument(contents: str) -> Any:
@@ -52,18 +57,51 @@ class ReadingConfig:
     encoding: str | None = encoding_argument()
     data_rules: int = argument(
         FORMAT,
-        "Read rows as an earlier version did: 1 as 0.1.0, 2 as 0.2.0, 3 as 4e0ae99. Nothing else changes.",
+        "Read rows as an earlier version did: 1 as 0.1.0, 2 as 0.2.0, 3 as 4e0ae99, 4 as 839e3d97. Nothing else "
+        "changes.",
+    )
+    prompt_template: str | None = argument(
+        None,
+        'Build each prompt from columns, such as "{text} It must pass {test_list.0}". No other column is added.',
+        metavar="TEXT",
+    )
+    reference_columns: list[str] = argument(
+        [],
+        "Columns that a reward checks against, which stay out of the prompt. Those that rules and rubrics name are "
+        "added.",
+        metavar="COLUMN",
     )
 
     def __post_init__(self) -> None:
         require(1 <= self.data_rules <= FORMAT, f"--data_rules: got {self.data_rules}, expected 1 to {FORMAT}.")
         check_encoding(self.encoding)
+        _ = self.template
         for text in self.columns:
             require(all(text.partition("=")), f"--columns: got {text}, expected NAME=COLUMN, such as prompt=question.")
+
+    @property
+    def template(self) -> PromptTemplate | None:
+        """The parsed ``prompt_template``."""
+        return None if self.prompt_template is None else parse_template(self.prompt_template)
+
+    @property
+    def system_message(self) -> str | None:
+        """That of conversations without one: see :class:`ReadingWithSystem`."""
+        return None
 
     def posed(self, row: object) -> object:
         """The row as it is: see :class:`ForEnvironments`."""
         return row
+
+    def names(self, *columns: str) -> bool:
+        """Whether ``columns`` gives one of these names to a column."""
+        return any(name in columns for name, _ in self._names())
+
+    def references(self, row: Mapping[str, Any]) -> list[str]:
+        """List the reference columns of a row that could be taken for a part of its prompt."""
+        paths = self.reference_columns if Since.HIDDEN_REFERENCES.applies() else ()
+        named = (name for name in map(str, row) if any(f"{path}.".startswith(f"{name}.") for path in paths))
+        return [name for name in named if plain_name(name) not in (*REPLIES, *_WITH_RESPONSES)]
 
     def renamed(self, row: object) -> object:
         """A row with its columns renamed; they replace others of the same name."""
@@ -92,6 +130,7 @@ class ReadingConfig:
     def header_names(self) -> frozenset[str]:
         """The names by which the header of a table is recognised."""
         parts = {part for _, text in self._names() for part in (text, *text.split("+"))}
+        parts |= {*(self.template.paths if self.template else ()), *self.reference_columns}
         return NAMES | {plain_name(name) for part in parts for name in (part, part.partition(".")[0])}
 
     @property
@@ -129,6 +168,18 @@ class ReadingConfig:
     def _names(self) -> list[tuple[str, str]]:
         """Pairs of new and old names."""
         return [(name, column) for name, _, column in (text.partition("=") for text in self.columns)]
+
+
+@dataclass(frozen=True)
+class ReadingWithSystem(ReadingConfig):
+    """Reading data"""
+
+    system: str | None = argument(None, "System message of all conversations that have none.")
+
+    @property
+    def system_message(self) -> str | None:
+        """See :class:`ReadingConfig`. Commands that sample have this flag among those of sampling."""
+        return self.system
 
 
 class ForEnvironments(ReadingConfig):

@@ -35,6 +35,7 @@ class Row:
     may_skip: bool = field(default=False, compare=False)  # if the chat template rejects it
     branches: tuple[tuple[Message, ...], ...] = ((), ())  # turns between the prompt and chosen, and rejected
     prefill: str = ""  # the start of an answer with which the prompt column ends
+    number: int | None = field(default=None, compare=False)  # among all rows that were read, skipped ones included
 
     def sides(self) -> list[tuple[tuple[Message, ...], str]]:
         """Return a pair's chosen and rejected reply, each after all the turns before it."""

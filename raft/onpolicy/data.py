@@ -7,12 +7,13 @@ from functools import partial
 
 from raft.core import distributed
 from raft.core.errors import UserError, nearest
-from raft.core.resources import named
+from raft.core.resources import PREFIX, named
 from raft.data.batching import Batching
 from raft.data.dialogues import OWN_PROMPT
 from raft.data.encoding import TokenRow, encode_rows, refuse_unknown_ids
 from raft.data.loading import Dataset, listed, load_rows, load_split
 from raft.data.rows import Row
+from raft.data.split import is_spread, spread
 from raft.data.templates import ConversationTemplate
 from raft.engine.build import (
     initial_weights,
@@ -60,7 +61,7 @@ def load_prompts(
         data.held_out, template, max_length=limit, flag=flag, system=system, together=True
     )
     num_held_out = len(held_out_prompts)
-    held_out_prompts = held_out_prompts[: held_out.num_eval_prompts]
+    held_out_prompts = limited(held_out_prompts, config)
     check_columns(config, prompts, held_out_prompts)
     if distributed.is_main():
         counts += held_out_counts
@@ -84,11 +85,18 @@ def load_prompts(
     return prompts, held_out_prompts
 
 
+def limited(prompts: Sequence[Prompt], config: OnPolicyConfig) -> list[Prompt]:
+    """Choose ``num_eval_prompts`` of the held-out prompts. Included ones are shuffled, so their first ones will do."""
+    count, path = config.held_out.num_eval_prompts, named(config.held_out.eval_dataset_path or "")
+    takes_first = path.startswith(PREFIX) or not is_spread(config.reading.data_rules)
+    return [*prompts[:count]] if takes_first else spread(prompts, count)
+
+
 def unused_prompts(config: OnPolicyConfig, num_prompts: int, num_held_out: int) -> Iterator[str]:
     """Yield a line if the default limits the held-out prompts, and one if the run reaches few of the user's prompts."""
     raft = config.raft
     if num_held_out > MAX_HELD_OUT == config.held_out.num_eval_prompts:
-        yield f"evaluating the first {MAX_HELD_OUT} of {num_held_out} held-out prompts; --num_eval_prompts none: all"
+        yield f"evaluating {MAX_HELD_OUT} of {num_held_out} held-out prompts; --num_eval_prompts none: all"
     num_used = raft.num_prompts * raft.num_raft_iteration
     if num_used < num_prompts / 2 and not named(raft.dataset_path).startswith("raft:"):
         yield (

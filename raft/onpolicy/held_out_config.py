@@ -18,14 +18,13 @@ class HeldOutConfig:
 
     eval_dataset_path: str | None = argument(
         "raft:held_out_prompts",
-        "Held-out prompts. none: the last validation_split_percentage of dataset_path, the default for prompts of your "
-        "own.",
+        "Held-out prompts. none: validation_split_percentage of dataset_path, the default for prompts of your own.",
         reads="data",
     )
     validation_split_percentage: float = argument(
         5.0, "Percentage of dataset_path to hold out if eval_dataset_path is none."
     )
-    num_eval_prompts: int | None = argument(MAX_HELD_OUT, "Use only the first N held-out prompts; none: all.")
+    num_eval_prompts: int | None = argument(MAX_HELD_OUT, "Use only N held-out prompts, from all over them; none: all.")
     eval_every_n_iterations: int = argument(
         2, "Evaluate every N iterations, plus at start and end; 0: start and end only."
     )

@@ -149,7 +149,7 @@ def load_reference_texts(
                     own_path, kinds=kinds, reading=reading, flag="--eval_dataset_path", splits=HELD_OUT
                 ).rows
             elif held_out:
-                rows = load_rows(path, kinds=kinds, reading=reading, start=held_out[0]).rows[-len(held_out) :]
+                rows = load_rows(path, kinds=kinds, reading=reading, only={*held_out}).rows
             else:
                 rows = load_split(path, config.held_out, kinds=kinds, reading=reading).held_out
     rows = list(_with_response(rows))[: measuring.perplexity_num_texts]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from itertools import starmap
@@ -58,7 +59,7 @@ from raft.onpolicy.sampler_setup import (
     load_sampler,
 )
 from raft.onpolicy.skills import Benchmarks
-from raft.rewards.columns import function_reads, reward_reads, rule_reads, sources_read
+from raft.rewards.columns import function_reads, reward_reads, rule_reads, sources_name, sources_read
 from raft.rewards.loading import describe_default, load_judges, load_rewards
 from raft.rewards.registered import source_code
 from raft.rewards.reward_model import RewardModel
@@ -95,7 +96,7 @@ def load_run(
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
         agent = load_run_agent(config)
         check_discarding(config, agent)
-        with reading_columns(partial(run_reads, config, agent)):
+        with reading_for(config, agent):
             prompts, held_out = load_prompts(config, template, agent, data := read_prompts(config))
             sources = [row.source for row in data.held_out]
             del data
@@ -150,6 +151,12 @@ def load_run_agent(config: OnPolicyConfig) -> Agent | None:
         "--environment: it has no get_reward. Add that method, or pass --reward.",
     )
     return agent
+
+
+def reading_for(config: OnPolicyConfig, agent: Agent | None, *others: str) -> AbstractContextManager[None]:
+    """Read prompts within this context, which knows the columns that the run reads; ``others`` are read as well."""
+    specs = [*config.reward.specs(), *config.held_out.judges()]
+    return reading_columns(lambda name: name in others or run_reads(config, agent, name), partial(sources_name, specs))
 
 
 def run_reads(config: OnPolicyConfig, agent: Agent | None, column: str) -> bool:

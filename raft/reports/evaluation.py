@@ -7,12 +7,12 @@ from dataclasses import asdict, dataclass
 from statistics import fmean
 from typing import Any
 
+from raft.analysis.answers import MAX_CHARACTERS, best_constant, labels_of
 from raft.core.terminal import table, visible
 from raft.functional.statistics import MIN_PAIRS, score_interval, wilson_interval
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format
 from raft.reports.changes import Change, change_in, change_in_accuracy, group_name
-from raft.reports.labels import MAX_CHARACTERS, best_constant, labels_of
 from raft.rewards.rewards import Rewards
 from raft.rollout.samples import Sample
 
@@ -136,7 +136,7 @@ def describe_rows(rows: Summary) -> str:
     if count == total:
         return f"{count} prompts: {path}" if rows["first_rows"] and not share else f"{count} prompts: all {source}"
     reasons = [f"{rows['num_dropped']} are dropped, see --prompt_max_length"] * bool(rows["num_dropped"])
-    reasons += [f"the first {count}, --num_eval_prompts none takes all"] * (count < total - rows["num_dropped"])
+    reasons += ["--num_eval_prompts none takes all"] * (count < total - rows["num_dropped"])
     return f"{count} prompts of the {total} {source} ({'; '.join(reasons)})"
 
 
@@ -203,4 +203,4 @@ def _interval(bounds: Sequence[float] | None, form: str) -> str:
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= 2 * MAX_CHARACTERS else text[: 2 * MAX_CHARACTERS] + "..."
+    return text if len(text) <= MAX_CHARACTERS else text[:MAX_CHARACTERS] + "..."

@@ -12,6 +12,7 @@ from urllib.parse import urljoin
 
 from raft.core import hub, json_file
 from raft.core.precision import EXACT
+from raft.core.shared_files import flattened
 from raft.core.yaml_file import load_yaml
 from raft.models.usage import answering_example, public
 from raft.reports.alignment import describe, summarize
@@ -74,7 +75,7 @@ def model_card(run: Path, name: str, *, published_as: str, figure: str | None = 
         *([f"![Curve of the run]({figure})"] if figure else []),
         "\n".join(f"- {text}" for key, text in LIMITS.items() if key in ("data", *config)),
         "## Use",
-        answering_example(run / name, published_as, system=config.get("sampling", {}).get("system")),
+        answering_example(run / name, published_as, system=flattened(config).get("system")),
         *([ADAPTER_IN_BF16] if is_adapter else [ROUNDED] if (run / name / EXACT).is_dir() else []),
         "## Training",
         *([f"    raft {command_line(arguments)}"] if arguments[:1] and arguments[0] in COMMANDS else []),

@@ -8,10 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from raft.analysis.probe.advice import Advice
 from raft.analysis.probe.findings import FEW_CUT_OFF, Findings, Point, Setting
 from raft.analysis.probe.trials import Trial, Trials
-from raft.analysis.probe.verdict import Verdict
+from raft.analysis.probe.verdict import Proposal
 from raft.core.terminal import visible, without_passwords
 from raft.functional.best_of_n import Estimate
 from raft.functional.statistics import MIN_PAIRS
@@ -23,26 +22,12 @@ EXPECTED = ("answer", "solution", "ground_truth")  # columns
 
 
 def describe(
-    found: Findings,
-    trials: Trials,
-    config: AlignConfig,
-    verdict: Verdict,
-    advice: Advice,
-    command: str | None,
-    directory: Path,
+    found: Findings, trials: Trials, config: AlignConfig, proposals: Sequence[Proposal], directory: Path
 ) -> str:
-    """Return the whole output."""
-    remarks = [*_on_judges(found), *_on_length(found), *_on_the_run(found, config, will_train=verdict.step == "align")]
-    last = _wrapped(f"Verdict: {verdict.sentence} {verdict.remedy}")
-    last += [line for caution in verdict.cautions for line in _wrapped(f"Note: {caution}")]
-    last += ["Changed in the next command:"] * bool(advice.reasons)
-    last += [f"  --{flag} {advice.flags[flag]}: {reason}" for flag, reason in advice.reasons.items()]
-    if "model_name_or_path" in advice.flags:
-        teacher = " The probed one is its teacher; if they are the same, drop --candidates."
-        last += _wrapped("Replace YOUR_MODEL by the model to train." + teacher * ("candidates" in advice.flags))
-    if verdict.step:
-        flags = ", ".join(f"{flag}={value!r}" for flag, value in advice.flags.items())
-        last += ["Next:", "  " + without_passwords(command or f"raft.{verdict.step}(..., {flags})")]
+    """Return the whole output; the first of the ``proposals`` is the recommended one."""
+    best, *others = proposals
+    remarks = [*_on_the_constant(trials), *_on_judges(found), *_on_length(found)]
+    remarks += _on_the_run(found, config, will_train=best.verdict.step == "align")
     parts = (
         [*_examples(examples(trials.main))],
         [*_curve(found)],
@@ -50,9 +35,29 @@ def describe(
         [*_sources(found)],
         [line for remark in remarks for line in _wrapped(remark)],
         [f"All responses and figures, and the picture probe.png: {directory}"],
-        last,
+        *([*_proposal(one, "RAFT alone:", "Its command:")] for one in others),
+        [*_proposal(best, "Verdict:", "Next:")],
     )
     return visible("".join("\n" + "\n".join(lines) + "\n" for lines in parts if lines).rstrip())
+
+
+def _proposal(proposal: Proposal, title: str, then: str) -> Iterator[str]:
+    verdict, advice = proposal.verdict, proposal.advice
+    yield from _wrapped(f"{title} {verdict.sentence} {verdict.remedy}")
+    yield from (line for caution in verdict.cautions for line in _wrapped(f"Note: {caution}"))
+    yield from ["Changed in the next command:"] * bool(advice.reasons)
+    yield from (f"  --{flag} {advice.flags[flag]}: {reason}" for flag, reason in advice.reasons.items())
+    if "model_name_or_path" in advice.flags:
+        teacher = " The probed one is its teacher; if they are the same, drop --candidates."
+        yield from _wrapped("Replace YOUR_MODEL by the model to train." + teacher * ("candidates" in advice.flags))
+    if verdict.step:
+        flags = ", ".join(f"{flag}={value!r}" for flag, value in advice.flags.items())
+        yield from (then, "  " + without_passwords(proposal.command or f"raft.{verdict.step}(..., {flags})"))
+
+
+def _on_the_constant(trials: Trials) -> Iterator[str]:
+    if (constant := trials.constant) and constant.num_correct > 1:
+        yield f"Always answering '{_excerpt(constant.answer, 60)}' would score {constant.accuracy:.0%}."
 
 
 def examples(trial: Trial) -> list[dict[str, Any]]:

@@ -24,6 +24,16 @@ def reward_reads(config: RewardConfig, column: str) -> bool:
     return any(one.name == column for one in config.combination().conditions) or sources_read(config.specs(), column)
 
 
+def sources_name(specs: Iterable[RewardSpec], column: str) -> bool:
+    """Whether one of the sources asks for a column by its name."""
+    return sources_read([spec for spec in specs if spec.kind != "remote"], column)
+
+
+def reward_names(config: RewardConfig, column: str) -> bool:
+    """The same for the sources of a reward."""
+    return sources_name(config.specs(), column)
+
+
 def sources_read(specs: Iterable[RewardSpec], column: str) -> bool:
     """Whether one of the sources reads a column. A remote scorer gets all columns, so it may."""
     return any(_source_reads(spec, column) for spec in specs)

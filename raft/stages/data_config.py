@@ -15,7 +15,7 @@ class DataConfig:
 
     dataset_path: str = data_argument("Rows")
     eval_dataset_path: str | None = argument(
-        None, "Held-out rows. none: the last validation_split_percentage of dataset_path.", reads="data"
+        None, "Held-out rows. none: validation_split_percentage of dataset_path.", reads="data"
     )
     validation_split_percentage: float = argument(
         0.0, "Percentage of dataset_path to hold out if eval_dataset_path is none."

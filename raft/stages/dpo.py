@@ -55,7 +55,7 @@ def main(config: DPOConfig) -> Path:
     template = ConversationTemplate(tokenizer, config.model.template)
     train, held_out = load_pairs(config, template)
     adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
-    record_sampling(tokenizer)  # responses end with their end token now
+    record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     end = partial(end_to_train, lora=config.lora, template=template, has_turns=run.exports_template)
     engine = build_engine(config, train, held_out, end)
     measure_kl = kl_metrics(config, engine, tokenizer, held_out)

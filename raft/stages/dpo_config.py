@@ -11,7 +11,7 @@ from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig,
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.encoding import Overlong
-from raft.data.reading import ReadingConfig
+from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.stages.data_config import PairsConfig
 
 
@@ -60,7 +60,7 @@ class DPOConfig(HasInputs):
 
     model: ModelConfig = field(default_factory=ModelConfig)
     data: PreferenceDataConfig = field(default_factory=PreferenceDataConfig)
-    reading: ReadingConfig = field(default_factory=ReadingConfig)
+    reading: ReadingConfig = field(default_factory=ReadingWithSystem)
     loss: PreferenceLossConfig = field(default_factory=PreferenceLossConfig)
     lora: LoraConfig = field(default_factory=LoraConfig)
     training: DPOTrainingConfig = field(

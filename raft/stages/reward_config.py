@@ -9,7 +9,7 @@ from raft.core.argument import DRY_RUN, argument
 from raft.core.config import HeadInit, LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.encoding import Overlong
-from raft.data.reading import ReadingConfig
+from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.stages.data_config import PairsConfig
 
 
@@ -66,7 +66,7 @@ class RewardModelingConfig(HasInputs):
 
     model: ModelConfig = field(default_factory=ModelConfig)
     data: PreferenceConfig = field(default_factory=PreferenceConfig)
-    reading: ReadingConfig = field(default_factory=ReadingConfig)
+    reading: ReadingConfig = field(default_factory=ReadingWithSystem)
     lora: LoraConfig = field(default_factory=lambda: LoraConfig(use_lora=True))
     training: TrainingConfig = field(
         default_factory=lambda: TrainingConfig(learning_rate=3e-4, lr_scheduler_type="cosine", warmup_ratio=0.03)

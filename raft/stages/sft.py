@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core.terminal import note
 from raft.core.versions import Since
 from raft.data.encoding import Tally, TokenRow, encode_rows, refuse_unknown_ids, unpack
+from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.templates import ConversationTemplate
 from raft.data.turns import record_sampling
@@ -32,6 +34,8 @@ from raft.stages.common import finish_run, open_run
 from raft.stages.sft_config import SFTConfig
 from raft.stages.supervised import SupervisedTrainer, encode_split, load_data_set
 
+KINDS = {"conversation", "text"}
+
 
 @follows_its_rules
 def main(config: SFTConfig) -> Path:
@@ -42,9 +46,11 @@ def main(config: SFTConfig) -> Path:
     """
     config, run = open_run(config, "sft")
     tokenizer = load_tokenizer(config.model)
-    record_sampling(tokenizer)  # responses end with their end token now
+    record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     template = ConversationTemplate(tokenizer, config.model.template)
-    train, held_out = load_data(config, template, run)
+    train, held_out = load_data(config, template, run, data := load_data_set(config, KINDS))
+    doubt = data.doubt
+    del data
 
     def total_steps(module: Any) -> int:
         nonlocal train, held_out
@@ -69,14 +75,16 @@ def main(config: SFTConfig) -> Path:
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
     summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
     finish_run(run, engine, summary | {"num_held_out_rows": len(held_out)})
+    if doubt:  # again, where the terminal stops
+        note(doubt)
     return run.path
 
 
 def load_data(
-    config: SFTConfig, template: ConversationTemplate, run: RunDirectory | None = None
+    config: SFTConfig, template: ConversationTemplate, run: RunDirectory | None = None, data: Dataset | None = None
 ) -> tuple[list[TokenRow], list[TokenRow]]:
-    """Load, split and tokenise the data, and print how many rows were skipped."""
-    data = load_data_set(config, {"conversation", "text"})
+    """Load, split and tokenise the data, and print how many rows were skipped; ``data``: if it was read."""
+    data = data or load_data_set(config, KINDS)
     adopt_template(template, (row.messages for row in data.rows if row.kind == "conversation"), run)
 
     def encode_part(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:

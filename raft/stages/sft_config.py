@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.encoding import Overlong
-from raft.data.reading import ReadingConfig, data_argument
+from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
+from raft.onpolicy.task_file import task_settings
 from raft.stages.data_config import DataConfig
 
 
@@ -36,7 +38,7 @@ class SFTConfig(HasInputs):
 
     model: ModelConfig = field(default_factory=ModelConfig)
     data: SupervisedDataConfig = field(default_factory=SupervisedDataConfig)
-    reading: ReadingConfig = field(default_factory=ReadingConfig)
+    reading: ReadingConfig = field(default_factory=ReadingWithSystem)
     training: TrainingConfig = field(default_factory=TrainingConfig)
     lora: LoraConfig = field(default_factory=LoraConfig)
     run: RunConfig = field(default_factory=RunConfig)
@@ -44,6 +46,11 @@ class SFTConfig(HasInputs):
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
         return Inputs(self.run)
+
+    @classmethod
+    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Take the config file of ``raft align``, too: train on its answers, and hold out the same rows."""
+        return task_settings(cls, settings, trains=True)
 
     also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
     examples: ClassVar[tuple[str, ...]] = (

@@ -32,7 +32,7 @@ from raft.models.pretrained import silence_libraries
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
 from raft.reports.changes import paired
 from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text
-from raft.rewards.columns import reward_reads
+from raft.rewards.columns import reward_names, reward_reads
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
 from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
@@ -104,7 +104,7 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     loaded = [load_sampler(text, FLAG, config.sampler_options()) for text in options.models]
     samplers = dict(zip(sampler_names(options.models, sources), loaded, strict=True))
     max_rows = None if options.blind else options.num_rows
-    with reading_columns(partial(_reads, config, agent)):
+    with reading_columns(partial(_reads, config, agent), partial(reward_names, config.reward)):
         reading = config.acting.reading(config.reading)
         rows = load_rows(options.dataset_path, kinds={"prompt"}, reading=reading, max_rows=max_rows).rows
     rows = with_schemas(draw(rows, options.num_rows, config.answers.seed) if options.blind else rows, agent)

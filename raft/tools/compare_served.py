@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,8 +29,10 @@ from raft.onpolicy.candidates import encode_turns
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.scoring import assign_rewards, with_rivals
 from raft.reports.changes import paired
+from raft.rewards.columns import sources_name
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
+from raft.rewards.spec import parse_specs
 from raft.rollout.endpoint import Endpoint
 from raft.rollout.prompts import Prompt, prompt_of
 from raft.rollout.responder import sampling_of
@@ -91,8 +94,9 @@ def _recorded(
     require(bool(pairs), f"{FLAG}: {files[0]} and {last} have no prompt in common.")
     held_out = HeldOutConfig(run.data("eval_dataset_path"), run.settings["validation_split_percentage"])
     path = held_out.eval_dataset_path or run.data("dataset_path") or ""
+    specs = [*config.reward.specs(), *parse_specs(run.settings.get("judge") or [], "--judge")]
     try:
-        with reading_columns(lambda column: True):
+        with reading_columns(lambda column: True, partial(sources_name, specs)):
             reading = config.acting.reading(config.reading)
             if held_out.eval_dataset_path:
                 rows = load_rows(

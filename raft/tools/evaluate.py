@@ -16,9 +16,12 @@ from raft.core.argument import with_settings
 from raft.core.config import require
 from raft.core.folders import entries
 from raft.core.precision import resolve_dtype
+from raft.core.resources import located
 from raft.core.terminal import note, warn_once, without_passwords
+from raft.core.versions import FORMAT
+from raft.core.yaml_file import load_yaml
 from raft.data import clock
-from raft.data.other_columns import reading_columns
+from raft.data.split import is_spread
 from raft.data.turns import SYSTEM
 from raft.environments.agent import Agent
 from raft.environments.episodes import RESET_TOKENS, acting
@@ -28,7 +31,7 @@ from raft.onpolicy.evaluation import Evaluation
 from raft.onpolicy.metrics import held_out_text
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.scoring import Scorer
-from raft.onpolicy.setup import load_run_agent, load_scorers, run_reads
+from raft.onpolicy.setup import load_run_agent, load_scorers, reading_for
 from raft.onpolicy.skills import Benchmarks
 from raft.reports.evaluation import Result, describe, summarize
 from raft.rollout.answering_config import LoadingConfig
@@ -118,11 +121,7 @@ def _load(config: EvaluateConfig, agent: Agent | None) -> tuple[list[Subject], d
     options = replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
     samplers = [load_sampler(text, FLAG, options) for text in texts]
     names = sampler_names(texts, find_sources([(FLAG, text) for text in texts if names_model(text)]))
-
-    def is_read(column: str) -> bool:
-        return f"column:{column}" in texts or run_reads(config, agent, column)
-
-    with reading_columns(is_read):
+    with reading_for(config, agent, *(text.removeprefix("column:") for text in texts)):
         prompts, rows = load_held_out(config, [sampler.template for sampler in samplers], agent)
         benchmarks = [Benchmarks(config, sampler.template) for sampler in samplers]
     parts = zip(
@@ -131,6 +130,7 @@ def _load(config: EvaluateConfig, agent: Agent | None) -> tuple[list[Subject], d
     subjects = [Subject(*part) for part in parts]
     for subject in subjects:
         _check(config, subject)
+        _check_split(config, subject)
     return subjects, rows
 
 
@@ -150,6 +150,21 @@ def _check(config: EvaluateConfig, subject: Subject) -> None:
     refuse_unknown_tokens((prompt.tokens for prompt in subject.prompts), num_ids, name=path, where=FLAG)
     if tokenizer.init_kwargs.get(SYSTEM) and all(one.messages[0]["role"] != "system" for one in subject.prompts):
         warn_once(f"{subject.name} was trained with a system message, and these prompts have none. Pass --system")
+
+
+def _check_split(config: EvaluateConfig, subject: Subject) -> None:
+    """Warn if a run has trained on the same file, but has not held out the rows that are evaluated."""
+    if not (run := run_of(subject.text)) or config.held_out.eval_dataset_path:
+        return
+    own, percent = EvaluateConfig.flat(load_yaml(run / "config.yaml")), config.held_out.validation_split_percentage
+    if located(own.get("dataset_path")) != config.raft.dataset_path:
+        return
+    own_percent = 0 if own.get("eval_dataset_path") else own.get("validation_split_percentage", 0)
+    is_same_rule = is_spread(own.get("data_rules", FORMAT)) == is_spread(config.reading.data_rules)
+    if own_percent < percent or not is_same_rule:
+        flags = f"--validation_split_percentage {own_percent:g} --data_rules {own.get('data_rules', FORMAT)}"
+        remedy = f"Its own held-out rows: {flags}" if own_percent else "Pass --eval_dataset_path with other rows"
+        warn_once(f"{subject.name} may have trained on these prompts, because it held out others or none. {remedy}")
 
 
 def _scorer(config: EvaluateConfig, agent: Agent | None, prompts: Sequence[Prompt]) -> Scorer:

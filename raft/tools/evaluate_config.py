@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -11,6 +11,7 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.core.argument import argument
 from raft.core.config import RunConfig, check_at_least, require
 from raft.core.inputs import Inputs
+from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.yaml_file import load_yaml
 from raft.onpolicy.config import AlignConfig, SamplingConfig
 from raft.rewards.config import DEFAULT_MODEL
@@ -107,25 +108,15 @@ class EvaluateConfig(AlignConfig):
     @classmethod
     def of_file(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Remove the settings of a config file that only concern training. Unknown keys stay, to be refused."""
-        ours = {name: group for group, name in _flags(cls) if group in _GROUPS or name in _FLAGS}
-        others = {pair for other in (cls, PpoRunConfig, SFTConfig, DPOConfig) for pair in _flags(other)}
-        groups, unused = {group for group, _ in others}, {name for _, name in others} - ours.keys()
-        kept: dict[str, Any] = {}
-        for key, value in formats.upgraded(settings).items():
-            if key in groups and isinstance(value, Mapping):
-                for name in (name for name in value if str(name).replace("-", "_") not in unused):
-                    is_moved = (key, name) in others and ours[name] != key  # such as data.dataset_path of raft sft
-                    (kept if is_moved else kept.setdefault(key, {}))[name] = value[name]
-            elif str(key).replace("-", "_") not in unused and (key not in groups or key in ours or value is not None):
-                kept[key] = value
-        return kept
+        ours = {name: group for group, name in flags_of(cls) if group in _GROUPS or name in _FLAGS}
+        others = {pair for other in (cls, PpoRunConfig, SFTConfig, DPOConfig) for pair in flags_of(other)}
+        return own_settings(formats.upgraded(settings), ours, others)
 
     @classmethod
     def flat(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Return the grouped settings that decide an evaluation, without their groups."""
-        kept, known = cls.of_file(settings), {name for _, name in _flags(cls)}
-        groups = (value if isinstance(value, Mapping) else {key: value} for key, value in kept.items())
-        return {name: value for group in groups for name, value in group.items() if name in known}
+        known = {name for _, name in flags_of(cls)}
+        return {name: value for name, value in flattened(cls.of_file(settings)).items() if name in known}
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -147,7 +138,7 @@ class EvaluateConfig(AlignConfig):
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
         """Settings of ``default_run`` that do not apply: all, if a run has its own."""
-        return {name for _, name in _flags(cls)} if _run_with_settings(given) else set()
+        return {name for _, name in flags_of(cls)} if _run_with_settings(given) else set()
 
     also: ClassVar[tuple[tuple[str, str], ...]] = ()
     first_groups: ClassVar[tuple[str, ...]] = ("evaluate", "raft", "held_out", "reward")
@@ -191,11 +182,3 @@ def _of_run(run: Path, given: Mapping[str, Any]) -> dict[str, Any]:
     if given.keys() & _REWARD:
         settings = {name: value for name, value in settings.items() if not name.startswith("reward")}
     return settings | {"with_initial": len(given["models"]) == 1}
-
-
-def _flags(config_class: Any) -> Iterator[tuple[str, str]]:
-    """Yield the group and the name of every flag, and of its aliases."""
-    for group in fields(config_class):
-        for flag in fields(group.default_factory()):  # type: ignore[misc]  # every group has a factory
-            names: Sequence[str] = (flag.name, *flag.metadata["aliases"])
-            yield from ((group.name, name) for name in names)

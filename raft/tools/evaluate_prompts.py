@@ -14,7 +14,7 @@ from raft.data.locations import HELD_OUT
 from raft.data.rows import Row
 from raft.data.templates import ConversationTemplate
 from raft.environments.agent import Agent, with_schemas
-from raft.onpolicy.data import check_columns
+from raft.onpolicy.data import check_columns, limited
 from raft.rewards.source import with_all_columns
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts, prompt_of
 from raft.tools.evaluate_config import EvaluateConfig
@@ -37,7 +37,7 @@ def load_held_out(
     fitting = [[prompt for prompt in prompts if _key(prompt) in common] for prompts in encoded]
     # A reward may name a column that only training rows have.
     columns = [prompt_of(row) for row in {tuple(row.extra): row for row in data.rows}.values()]
-    kept = [prompts[: held_out.num_eval_prompts] for prompts in fitting]
+    kept = [limited(prompts, config) for prompts in fitting]
     check_columns(config, columns, kept[0])
     return [with_all_columns([*columns, *prompts])[len(columns) :] for prompts in kept], {
         "path": named(",".join(data.files)),

@@ -10,8 +10,10 @@ import os
 import re
 import sys
 from collections.abc import Sequence
+from contextlib import redirect_stderr
 from dataclasses import asdict, replace
 from functools import partial
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -21,15 +23,17 @@ from raft import __version__
 from raft.analysis.reward_evaluation import RewardEvaluation, ScoredPairs, evaluate, measure_probe
 from raft.core import distributed
 from raft.core.errors import UserError
+from raft.core.terminal import note
 from raft.data.loading import load_rows, split_rows
 from raft.data.locations import TEST
 from raft.data.other_columns import reading_columns
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
+from raft.data.split import LAST_AT_THE_END, is_spread
 from raft.functional.probes import PROBES, Probe
 from raft.models.pretrained import silence_libraries
 from raft.reports.reward_evaluation import as_markdown, as_text, with_section
-from raft.rewards.columns import reward_reads
+from raft.rewards.columns import reward_names, reward_reads
 from raft.rewards.group_judge import ORDERS
 from raft.rewards.loading import load_rewards
 from raft.rewards.reward_model import RewardModel
@@ -50,9 +54,14 @@ def main(config: EvaluateRewardConfig) -> None:
     if distributed.world_size() > 1:
         distributed.initialize()
     check(config.report, config.pairs.dataset_path)
-    with reading_columns(partial(reward_reads, config.reward)):
+    readers = partial(reward_reads, config.reward), partial(reward_names, config.reward)
+    with reading_columns(*readers):
         rows = read_pairs(config.pairs, config.reading)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+    if config.pairs.validation_split_percentage and (version := _earlier_split(rewards, config.reading)):
+        note("the reward model is from a version that held out the last rows, so those are evaluated")
+        with reading_columns(*readers), redirect_stderr(StringIO()):
+            rows = read_pairs(config.pairs, replace(config.reading, data_rules=version))
     Rewards([one for one in rewards.sources if hasattr(one.source, "check_prompts")]).check_prompts(rows)
     texts = changed_texts(rows, config.measures.num_probed_pairs)
     pairs, probe_scores = score(rewards, rows, texts)
@@ -99,7 +108,13 @@ def read_pairs(options: PairOptions, reading: ReadingConfig) -> list[Row]:
     splits = ("train",) if percent else TEST  # raft reward holds out rows of train
     limited: dict[str, Any] = {"reading": reading, "max_rows": options.num_rows, "splits": splits}
     rows = load_rows(options.dataset_path, kinds={"preference"}, **limited).rows
-    return split_rows(rows, percent)[1] if percent else rows
+    return split_rows(rows, percent, reading.data_rules)[1] if percent else rows
+
+
+def _earlier_split(rewards: Rewards, reading: ReadingConfig) -> int | None:
+    """Return the rules that hold out the pairs that a reward model has not seen, if those of ``reading`` do not."""
+    formats = [one.source.contract.format for one in rewards.sources if isinstance(one.source, RewardModel)]
+    return LAST_AT_THE_END if is_spread(reading.data_rules) and not all(map(is_spread, formats)) else None
 
 
 def changed_texts(rows: Sequence[Row], num_probed: int | None = None) -> dict[str, list[str | None]]:

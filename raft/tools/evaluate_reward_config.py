@@ -8,7 +8,7 @@ from typing import ClassVar
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.inputs import HasInputs, Inputs
-from raft.data.reading import ReadingConfig, data_argument
+from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.functional.probes import PROBES
 from raft.rewards.config import RemoteCodeConfig, RewardConfig
 
@@ -19,7 +19,7 @@ class PairOptions:
 
     dataset_path: str = data_argument("Preference pairs")
     validation_split_percentage: float = argument(
-        0.0, "Evaluate the last N percent of the rows, as held out by raft reward; 0: all rows."
+        0.0, "Evaluate the N percent of the rows that raft reward holds out; 0: all rows."
     )
     num_rows: int | None = argument(None, "Use only the first N pairs, before the split.")
 
@@ -68,7 +68,7 @@ class EvaluateRewardConfig(HasInputs):
     """Evaluate a reward on preference pairs: accuracy, calibration, length bias, robustness."""
 
     pairs: PairOptions = field(default_factory=PairOptions)
-    reading: ReadingConfig = field(default_factory=ReadingConfig)
+    reading: ReadingConfig = field(default_factory=ReadingWithSystem)
     reward: RewardConfig = field(default_factory=RewardConfig)
     code: RemoteCodeConfig = field(default_factory=RemoteCodeConfig)
     measures: MeasureOptions = field(default_factory=MeasureOptions)

@@ -86,7 +86,7 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     has_turns = saved.environment.get("exports_template", source.template != "raw")
     if has_turns:
         template.add_to_tokenizer()
-    sampling = settings.get("sampling", {})
+    sampling = settings.get("sampling", settings["reading"])
     record_sampling(tokenizer, sampling.get("stop", ()), sampling.get("system"))
     end = partial(end_to_train, lora=lora, template=template, has_turns=has_turns)
     trains_end = any("trainable_tokens" in name for name in saved.weights)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from raft.core.argument import argument
 from raft.core.config import Template, require, template_settings_argument
 from raft.data.encoding import Overlong
-from raft.data.reading import ReadingConfig
+from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.onpolicy.config import SamplingConfig
+from raft.onpolicy.task_file import is_task, task_settings
 from raft.stages.dpo_config import PreferenceDataConfig
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.sft_config import SupervisedDataConfig
@@ -71,7 +73,12 @@ class PreviewConfig:
     """Show the rows that a stage would train on, before it does."""
 
     preview: PreviewOptions = field(default_factory=PreviewOptions)
-    reading: ReadingConfig = field(default_factory=ReadingConfig)
+    reading: ReadingConfig = field(default_factory=ReadingWithSystem)
+
+    @classmethod
+    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Take the config file of ``raft align``, too, whose prompts are then shown."""
+        return {"stage": "align", **task_settings(cls, settings, trains=False)} if is_task(settings) else settings
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft preview chats.jsonl",

@@ -1,4 +1,4 @@
-"""`raft probe`: sample and score like a run, train nothing, and say whether and how to run it."""
+"""`raft probe`: sample and score like a run, train nothing, and say which method to use, and how."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from typing import Any
 
 import yaml
 
-from raft.analysis.probe.advice import Advice, advise, for_next_probe
+from raft.analysis.probe.advice import Advice, advise, for_next_probe, for_sft, is_trainable
 from raft.analysis.probe.findings import Findings, find
+from raft.analysis.probe.known import Known, find_known
 from raft.analysis.probe.trials import Trials
-from raft.analysis.probe.verdict import conclude
+from raft.analysis.probe.verdict import Proposal, conclude, with_known
 from raft.core import distributed
 from raft.core.argument import to_dict
 from raft.core.config import require
@@ -49,24 +50,38 @@ def main(config: ProbeConfig) -> dict[str, Any]:
     with redirect_stdout(sys.stderr) if config.probe.json else nullcontext():
         trials, prompts = run_trials(config)
     found = find(trials, config)
-    advice = advise(found, trials, config, str(directory / RATES))
+    known = find_known(found, trials)
+    best, *others = proposals = _proposals(config, found, trials, known, directory)
+    result: dict[str, Any] = json_safe(
+        best.as_json()
+        | {"raft_alone": others[0].as_json() if others else None, "directory": str(directory), **asdict(found)}
+        | {"known_responses": known and asdict(known), "constant_answer": trials.constant and asdict(trials.constant)}
+        | {"examples": probe_text.examples(trials.main)}
+    )
+    if distributed.is_main():
+        write_json(directory / RESULT, result)
+        write_settings(directory / SETTINGS, config)
+        _write_rows(directory, trials, _pass_rates(found, trials, prompts))
+        probe_picture.draw(found, directory / PICTURE)
+        text = probe_text.describe(found, trials, config, proposals, directory)
+        print(json.dumps(result, indent=2) if config.probe.json else text)
+    return result
+
+
+def _proposals(
+    config: ProbeConfig, found: Findings, trials: Trials, known: Known | None, directory: Path
+) -> list[Proposal]:
+    """Return what to do next; if that is not RAFT, also what to do for RAFT alone."""
+    advice, settings = advise(found, trials, config, str(directory / RATES)), _settings(config)
     verdict = conclude(found, trials, config, advice)
     if verdict.step != "align":
         advice = for_next_probe(verdict.kind, found, trials, config) if verdict.step else Advice({})
     elif not names_model(teacher := config.model.model_name_or_path):  # it cannot be trained, but it can teach
         advice.flags["model_name_or_path"] = "YOUR_MODEL"
         advice.flags |= {"candidates": [*config.pool.candidates, teacher]} if config.needs.pool else {}
-    command = _command(verdict.step, directory, _settings(config), advice)
-    conclusion = {"verdict": asdict(verdict), "command": command, **asdict(advice), "directory": str(directory)}
-    result: dict[str, Any] = json_safe(conclusion | asdict(found) | {"examples": probe_text.examples(trials.main)})
-    if distributed.is_main():
-        write_json(directory / RESULT, result)
-        write_settings(directory / SETTINGS, config)
-        _write_rows(directory, trials, _pass_rates(found, trials, prompts))
-        probe_picture.draw(found, directory / PICTURE)
-        text = probe_text.describe(found, trials, config, verdict, advice, command, directory)
-        print(json.dumps(result, indent=2) if config.probe.json else text)
-    return result
+    best = with_known(verdict, known if is_trainable(config) and not config.pool.candidates else None)
+    steps = [(best, for_sft(known, config)), (verdict, advice)] if known and best.step == "sft" else [(best, advice)]
+    return [Proposal(one, flags, _command(one.step, directory, settings, flags)) for one, flags in steps]
 
 
 def _directory(config: ProbeConfig) -> Path:

@@ -61,7 +61,7 @@ class ProbeOptions:
 
 @dataclass(frozen=True)
 class ProbeConfig(AlignConfig):
-    """Find out whether RAFT will help with a task, and with which settings, without training.
+    """Find out whether RAFT or SFT will help with a task, and with which settings, without training.
 
     Takes the flags and config files of raft align. Samples some prompts many times, and prints what selection gains.
     """

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, cast
 
 import numpy as np
 
 from raft.algorithms.registry import algorithm_of
+from raft.analysis.answers import best_constant
 from raft.analysis.probe.findings import FEW_CUT_OFF
 from raft.analysis.probe.trials import Trial, Trials
 from raft.core import distributed
@@ -20,7 +20,6 @@ from raft.core.config import require
 from raft.core.progress import tqdm
 from raft.core.terminal import note
 from raft.data.loading import load_split
-from raft.data.other_columns import reading_columns
 from raft.environments.agent import Agent, with_schemas
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
@@ -32,7 +31,7 @@ from raft.onpolicy.data import check_columns, load_prompts
 from raft.onpolicy.pass_rates import without_solved
 from raft.onpolicy.refusals import check_discarding, check_first_rewards, check_signal
 from raft.onpolicy.scoring import apply_discard_rules, apply_judges, assign_rewards
-from raft.onpolicy.setup import load_run_agent, load_scorers, run_reads
+from raft.onpolicy.setup import load_run_agent, load_scorers, reading_for
 from raft.rewards.reward_model import RewardModel
 from raft.rewards.rewards import Rewards, Scale
 from raft.rewards.rules import check_discard_rules
@@ -48,6 +47,7 @@ from raft.rollout.samplers import Draw, Sampler, TurnDraw
 from raft.rollout.samples import POLICY, Sample
 from raft.rollout.sampling import SamplingParams
 from raft.rollout.saved_model import SavedModel
+from raft.tools import probe_data
 from raft.tools.probe_config import MOST_PROMPTS, ProbeConfig
 
 LONGER = 4  # times the maximum length, for responses that were cut off
@@ -127,7 +127,7 @@ def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
     check_discarding(config, agent)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
     sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, _options(config))
-    with reading_columns(partial(run_reads, config, agent)):
+    with reading_for(config, agent):
         everything = with_all_columns(_load_prompts(config, sampler, agent))
     rewards, judges = load_scorers(config, None)
     rewards = agent.connect(rewards, judges) if agent else rewards
@@ -152,7 +152,19 @@ def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
         check_first_rewards(config, main.samples)
         length = min(LONGER * shortest, room)
         trials = Trials(main) if isinstance(sampler, Column) else _compared(prober, main, prompts, plain, length)
+    if not agent and _has_verdicts(config, main):
+        checked = [everything[i] for i in order[: probe_data.MOST_PROMPTS].tolist()]
+        of_data = probe_data.score_data(config, checked, rewards, prober.scales)
+        trials = replace(trials, of_data=of_data, num_checked=len(checked))
+    trials = replace(trials, constant=best_constant(everything, rewards))
     return replace(trials, num_prompts=len(everything), room=room, **_about(config, rewards, main)), plain
+
+
+def _has_verdicts(config: ProbeConfig, main: Trial) -> bool:
+    """Whether the reward may say that a response is correct."""
+    is_checked = any(sample.correct is not None for sample in main.samples)
+    num_rewards = len({reward for reward in main.rewards if not np.isnan(reward)})
+    return is_checked or config.discard.discard_below is not None or num_rewards <= 2
 
 
 def _options(config: ProbeConfig) -> SamplerOptions:

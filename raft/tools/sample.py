@@ -75,11 +75,10 @@ def _rows(config: SampleConfig) -> list[Row]:
     data = load_rows(config.step.dataset_path, kinds={"prompt"}, reading=config.acting.reading(config.reading))
     if data.skipped.left_out:
         warn_once(f"skipped: {listed(data.skipped.left_out)}")
-    rows, held_out = split_rows(data.rows, config.step.held_out_percentage if data.rows[1:] else 0)
+    rules = config.reading.data_rules
+    rows, held_out = split_rows(data.rows, config.step.held_out_percentage if data.rows[1:] else 0, rules)
     if held_out and distributed.is_main():
-        print(
-            f"skipping the last {len(held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)"
-        )
+        print(f"skipping {len(held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
     return rows
 
 

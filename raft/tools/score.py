@@ -27,7 +27,7 @@ from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.data.tool_calls import structured
 from raft.models.pretrained import silence_libraries
-from raft.rewards.columns import reward_reads
+from raft.rewards.columns import reward_names, reward_reads
 from raft.rewards.loading import describe_default, load_rewards
 from raft.rewards.rewards import Rewards, Scored, count_failures
 from raft.rewards.source import Candidate
@@ -46,7 +46,7 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     if distributed.world_size() > 1:
         distributed.initialize()
     with redirect_stdout(sys.stderr):  # what a reward function prints must not mix with the rows
-        with reading_columns(partial(reward_reads, config.reward)):
+        with reading_columns(partial(reward_reads, config.reward), partial(reward_names, config.reward)):
             rows = read_rows(config.files, config.reading)
         by_row = [candidates(row) for row in rows]
         rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)

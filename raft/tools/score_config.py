@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from raft.core.argument import argument
 from raft.core.inputs import HasInputs, Inputs
-from raft.data.reading import ReadingConfig
+from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.rewards.config import RemoteCodeConfig, RewardConfig
 
 
@@ -36,7 +36,7 @@ class ScoreConfig(HasInputs):
     """Score texts, responses or preference pairs with a reward model."""
 
     files: FileOptions = field(default_factory=FileOptions)
-    reading: ReadingConfig = field(default_factory=ReadingConfig)
+    reading: ReadingConfig = field(default_factory=ReadingWithSystem)
     reward: RewardConfig = field(default_factory=RewardConfig)
     code: RemoteCodeConfig = field(default_factory=RemoteCodeConfig)
 

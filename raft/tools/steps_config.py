@@ -15,6 +15,7 @@ from raft.environments.config import OWN_PROMPTS, ActingConfig
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept, thoughts_argument
+from raft.onpolicy.task_file import task_settings
 from raft.rewards.rules import DiscardConfig
 from raft.rollout.backend_config import BackendConfig
 from raft.rollout.kinds import HELP
@@ -48,12 +49,12 @@ class SampleOptions(StepOptions):
     eval_dataset_path: str | None = argument(None, "As in raft align: with it, no row of dataset_path is held out.")
     validation_split_percentage: float | None = argument(
         None,
-        "Skip the last rows, which a run holds out. Default: as in raft align if raft_batch_size is set, else none.",
+        "Skip the rows that a run holds out. Default: as in raft align if raft_batch_size is set, else none.",
     )
 
     @property
     def held_out_percentage(self) -> float:
-        """The share of the rows at the end that are not sampled."""
+        """The share of the rows that are not sampled."""
         if self.eval_dataset_path:
             return 0.0
         usual = HeldOutConfig.validation_split_percentage if self.raft_batch_size else 0.0
@@ -93,6 +94,11 @@ class SampleConfig:
     guidance: GuidanceConfig = field(default_factory=GuidanceConfig)
     backend: BackendConfig = field(default_factory=BackendConfig)
     acting: ActingConfig = field(default_factory=ActingConfig)
+
+    @classmethod
+    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Take the config file of ``raft align``, too."""
+        return task_settings(cls, settings, trains=False)
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -337,3 +337,71 @@ def test_two_ranks_find_the_same():
     assert main([*line, "--probe_dir", "one"]) == 0
     run_raft(*line, "--probe_dir", Path.cwd() / "two", num_processes=2)
     assert read_jsonl(Path("one/samples.jsonl")) == read_jsonl(Path("two/samples.jsonl"))
+
+
+def write_answers(**columns):
+    """Rows that ``rule:exact`` checks; each column is a function of the row's number."""
+    write_jsonl(Path("rows.jsonl"), ({name: of(i) for name, of in columns.items()} for i in range(40)))
+
+
+def test_responses_in_the_data_lead_to_sft_with_the_same_config(capsys):
+    write_answers(text=lambda i: f"Ticket {i}", category=lambda i: "fee" if i % 4 else "card")
+    flags = "--reward rule:exact,column=category --system Sort --output_max_length 2 --use_lora --output_dir run"
+    run(f"probe {MODEL} {flags}")
+    result, screen = json.loads(Path("run_probe/probe.json").read_text()), capsys.readouterr().out
+    assert result["known_responses"] == {"column": "category", "passing": 1, "num_prompts": 40, "is_bare": False}
+    assert (result["verdict"]["kind"], result["raft_alone"]["verdict"]["step"] != "sft") == ("sft", True)
+    assert "Always answering 'fee' would score 75%." in screen
+    assert screen.endswith(
+        "raft sft --config run_probe/align.yaml --columns response=category --learning_rate 0.0002\n"
+    )
+    run(result["command"])
+    assert "is read as plain text" not in capsys.readouterr().err
+    assert json.loads(Path("run/summary.json").read_text())["num_train_rows"] == 40
+    assert load_yaml(Path("run/config.yaml"))["reading"]["system"] == "Sort"
+
+
+@pytest.mark.parametrize(
+    ("columns", "known", "kind"),
+    [
+        ({"answer": lambda i: 3 * i}, ("answer", 1, True), "too_hard"),
+        ({"answer": lambda i: 3 * i, "steps": lambda i: f"We want three times the number, and get {3 * i}."},
+         ("steps", 1, False), "sft"),
+        ({"answer": lambda i: 3 * i, "steps": lambda i: f"We want three times the number, and get {i % 2 * 3 * i}."},
+         ("steps", 21 / 40, False), "too_hard"),
+        ({"answer": lambda i: 1000 + i % 2}, ("answer", 1, False), "sft"),
+    ],
+    ids=["bare", "worked", "half wrong", "labels"],
+)  # fmt: skip
+def test_bare_answers_are_told_from_whole_responses(columns, known, kind):
+    write_answers(prompt=lambda i: f"Q{i}", rate=lambda i: 0, id=lambda i: i, **columns)
+    Path("last.py").write_text(
+        "def check(responses, answer): return [x.rstrip('.').split()[-1] == str(a) for x, a in zip(responses, answer)]"
+    )
+    result = probe(reward="last.py:check,correct=1")
+    assert [result["known_responses"][key] for key in ("column", "passing", "is_bare")] == [*known]
+    assert result["verdict"]["kind"] == kind
+    notes = " ".join(result["verdict"]["cautions"])
+    assert ("teach the model to guess" in notes, "--candidates column:steps" in notes) == (known[2], known[1] < 1)
+
+
+def test_the_answers_of_conversations_count_too():
+    def talk(i):
+        return [{"role": "user", "content": f"Q{i}"}, {"role": "assistant", "content": "right, as always"}]
+
+    write_answers(messages=talk, rate=lambda i: 0.5, id=lambda i: i)
+    result = probe()
+    assert (result["known_responses"]["column"], result["command"]) == ("", "raft sft --config probe/align.yaml")
+    assert result["raft_alone"]["command"].startswith("raft align --config probe/align.yaml")
+
+
+def test_help_that_changes_nothing_does_not_excuse_ties():
+    write_rows([0, 1])
+    assert probe(sampling_system="Try")["verdict"]["kind"] == "ties"
+
+
+def test_a_model_that_is_no_better_than_a_constant_answer():
+    write_rows([0.25], answer="7")
+    verdict = probe()["verdict"]
+    assert verdict["kind"] == "unclear"
+    assert "no better than a constant answer" in verdict["remedy"]

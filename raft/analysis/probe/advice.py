@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raft.analysis.probe.findings import FEW_CUT_OFF, Findings
+from raft.analysis.probe.known import Known
 from raft.analysis.probe.trials import Trials
+from raft.onpolicy.algorithm_config import defaults_of
 from raft.onpolicy.config import AlignConfig
 from raft.rollout.kinds import names_model
 
@@ -15,6 +17,7 @@ K = "num_samples_per_prompt"
 ENOUGH_ROWS = 100  # responses to train on in a whole run: a rule of thumb
 MOST_ITERATIONS = 20
 WORTH_SKIPPING = 0.25  # the fraction of all training prompts that are always solved
+SFT_RATE = 2e-4
 SURELY_SOLVED = 8  # responses to a prompt
 
 
@@ -31,6 +34,11 @@ class Advice:
             self.flags[flag], self.reasons[flag] = value, reason
 
 
+def is_trainable(config: AlignConfig) -> bool:
+    """Whether the probed sampler is a model, and not an endpoint or a column."""
+    return names_model(config.model.model_name_or_path)
+
+
 def advise(found: Findings, trials: Trials, config: AlignConfig, pass_rates: str) -> Advice:
     """Choose k, temperature, length and iterations for a run; ``pass_rates`` is the path of the probe's file."""
     sampling, raft = config.sampling, config.raft
@@ -44,7 +52,7 @@ def advise(found: Findings, trials: Trials, config: AlignConfig, pass_rates: str
     if found.solving and found.solving.is_inferred and config.discards_wrong:
         reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
         advice.change("discard_below", found.solving.threshold, reason)
-    if not names_model(config.model.model_name_or_path):  # the other findings are not those of the trained model
+    if not is_trainable(config):  # the other findings are not those of the trained model
         return advice
     if raft.collection_strategy == "local":
         _choose_k(advice, found, config)
@@ -58,6 +66,18 @@ def advise(found: Findings, trials: Trials, config: AlignConfig, pass_rates: str
         count = round(unaided.prompts["always"] * unaided.num_prompts)
         if WORTH_SKIPPING * trials.num_prompts <= count < trials.num_prompts and unaided.prompts["sometimes"]:
             advice.change("skip_solved", pass_rates, f"{count} prompts are always solved")
+    return advice
+
+
+def for_sft(known: Known, config: AlignConfig) -> Advice:
+    """Choose the flags with which ``raft sft`` trains on the known responses."""
+    advice, columns = Advice({}), config.reading.columns
+    renamed = dict(text.partition("=")[::2] for text in columns)
+    if known.column and not (known.column in renamed and known.column == "response"):
+        others = [text for text in columns if not text.startswith("response=")]
+        advice.flags["columns"] = [*others, f"response={renamed.get(known.column, known.column)}"]
+    if config.lora.use_lora and config.training.learning_rate == defaults_of({"use_lora": True})["learning_rate"]:
+        advice.change("learning_rate", SFT_RATE, "the default of raft align is low for one pass of SFT with LoRA")
     return advice
 
 

@@ -11,6 +11,7 @@ from raft.onpolicy.config import AlignConfig
 
 TOO_HARD = 0.05  # the fraction of solved responses
 ENOUGH_RESPONSES = 64
+FREQUENT = 0.25  # the fraction of the prompts that have one answer
 FOLLOWS_LENGTH = 0.5  # a correlation
 
 
@@ -26,6 +27,8 @@ def doubts(found: Findings, trials: Trials) -> Iterator[str]:
         yield f"Only {first.solved.mean:.1%} of the checked responses are solved: read whether that is luck."
     if found.is_binary and found.guessing and not found.headline(first).low > found.guessing:
         yield f"That is not measurably above a random choice, {found.guessing:.0%}."
+    if (constant := trials.constant) and first.solved and constant.accuracy >= max(FREQUENT, first.solved.mean):
+        yield "The model does no better than a constant answer, and training may teach it just that answer."
     if falling := [name for name, gain in gains.items() if gain.high < 0]:
         yield f"The held-out judge {falling[0]} rates the selected responses below random ones."
     elif gains and not any(gain.low > 0 for gain in gains.values()):

@@ -10,6 +10,7 @@ from functools import cached_property
 
 import numpy as np
 
+from raft.analysis.answers import Constant
 from raft.functional.best_of_n import Floats, best_of
 from raft.rollout.samples import Sample
 
@@ -89,6 +90,8 @@ class Trials:
         rates: names of the judges for which lower is better.
         checking_judges: those among them that check answers.
         may_be_checker: whether the reward is one function or server that does not name a correct score.
+        of_data: the responses that the data holds for ``num_checked`` prompts, by their column.
+        constant: the answer that most training prompts accept.
     """
 
     main: Trial
@@ -102,6 +105,9 @@ class Trials:
     rates: Sequence[str] = ()
     checking_judges: Sequence[str] = ()
     may_be_checker: bool = False
+    of_data: Mapping[str, Trial] = field(default_factory=dict)
+    num_checked: int = 0
+    constant: Constant | None = None
 
     def by_name(self) -> dict[str, Trial]:
         """Return the trials that were made."""

@@ -6,11 +6,13 @@ The figures are measured. The thresholds are rules of thumb, which docs/probe.md
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 from raft.analysis.probe.advice import Advice
 from raft.analysis.probe.cautions import TOO_HARD, cautions, doubts
 from raft.analysis.probe.findings import Findings, Setting
+from raft.analysis.probe.known import Known
 from raft.analysis.probe.trials import Trials
 from raft.onpolicy.config import AlignConfig
 from raft.rewards.rules import BELOW, WRONG
@@ -25,7 +27,7 @@ class Verdict:
 
     Attributes:
         kind: its name for programs.
-        step: the command to run next, align or probe; None if the task must change first.
+        step: the command to run next, align, sft or probe; None if the task must change first.
         remedy: what would help.
         cautions: further findings to know before acting on it.
     """
@@ -35,6 +37,19 @@ class Verdict:
     sentence: str
     remedy: str = ""
     cautions: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Proposal:
+    """A verdict with the flags of its step, and its ``command`` unless the settings have Python objects."""
+
+    verdict: Verdict
+    advice: Advice
+    command: str | None
+
+    def as_json(self) -> dict[str, Any]:
+        """Convert to keys of probe.json."""
+        return {"verdict": asdict(self.verdict), "command": self.command, **asdict(self.advice)}
 
 
 def conclude(found: Findings, trials: Trials, config: AlignConfig, advice: Advice) -> Verdict:
@@ -48,6 +63,25 @@ def conclude(found: Findings, trials: Trials, config: AlignConfig, advice: Advic
     )
     verdict = obstacles[0] if obstacles else _promise(found, trials, advice.flags["num_samples_per_prompt"])
     return replace(verdict, cautions=(*cautions(found, trials, config, will_train=verdict.step == "align"),))
+
+
+def with_known(of_raft: Verdict, known: Known | None) -> Verdict:
+    """Put the responses that the data holds before the verdict on RAFT, or beside it."""
+    if known is None or of_raft.kind == "too_easy":
+        return of_raft
+    if known.suffice:
+        return Verdict("sft", "sft", f"Train on the responses that you have. {known.sentence}.", _SFT_FIRST)
+    if known.is_bare:
+        note = f"{known.sentence}, but they show no steps. SFT on them would teach the model to guess."
+    else:
+        note = f"{known.sentence}." + f" --candidates column:{known.column} adds them to a run." * bool(known.column)
+    return replace(of_raft, cautions=(note, *of_raft.cautions))
+
+
+def _help_matters(found: Findings) -> bool:
+    """Whether the help in the prompt improves the responses, so that there is something to learn in spite of ties."""
+    lead = unaided.versus_main if (unaided := found.settings.get("unaided")) else None
+    return bool(lead and (lead.high < 0 or (found.is_binary and lead.mean <= MOSTLY_TIES - 1)))
 
 
 def _is_too_hard(setting: Setting, found: Findings, k: int) -> bool:
@@ -119,7 +153,7 @@ def _of_responses(found: Findings, trials: Trials, config: AlignConfig) -> Itera
         reason = next((one for one in found.discarded if not one.startswith((WRONG, BELOW))), WRONG)
         sentence = f"RAFT has nothing to train on: {1 - first.usable:.0%} of the responses are discarded ({reason})."
         yield Verdict("discarded", None, sentence, "Loosen that rule, or mend the reward if it gives no score.")
-    if _has_ties(main, config) and main.distinct < 0.25 and "unaided" not in found.settings:
+    if _has_ties(main, config) and main.distinct < 0.25 and not _help_matters(found):
         sentence = "RAFT has nothing to choose from: the responses to a prompt are nearly all the same text."
         yield Verdict("no_variety", None, sentence, "Raise --temperature, --top_p or --top_k, and probe again.")
 
@@ -128,7 +162,7 @@ def _of_reward(found: Findings, trials: Trials, config: AlignConfig) -> Iterator
     """Yield the reasons why the reward's choice is not to be trusted."""
     main, gains = found.main, found.judges_gains
     is_confirmed = any(gain.low > 0 for gain in gains.values())
-    if _has_ties(main, config) and not (found.is_binary and "unaided" in found.settings):
+    if _has_ties(main, config) and not (found.is_binary and _help_matters(found)):
         tie = f"for {main.ties:.0%} of the prompts, all responses get the same reward"
         tie = f"every response gets the same reward, {main.rewards[0]:g}" if len(main.rewards) == 1 else tie
         yield Verdict("ties", None, f"RAFT cannot rank: {tie}.", _EASIER if found.is_binary else _FINER)
@@ -162,6 +196,7 @@ def _promise(found: Findings, trials: Trials, k: int) -> Verdict:
     return Verdict("helps", "align", f"RAFT should raise the reward: {gain}.", remedy)
 
 
+_SFT_FIRST = "SFT learns from every one of them, and needs no sampling."
 _MORE = "Raise --probe_samples."
 _FIND_HARDER = "; --probe_prompts all finds them among these"
 _LONGER = "Allow longer responses, or ask for short ones with --system, and probe again."

@@ -1,0 +1,73 @@
+"""The responses that the data already holds: whether they pass the reward, and whether SFT can learn from them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from statistics import median
+
+import numpy as np
+
+from raft.analysis.probe.findings import Findings
+from raft.analysis.probe.trials import Trial, Trials
+
+ENOUGH = 0.8  # the fraction of the prompts with a passing response, from which SFT is recommended
+FEWEST = 0.1  # below it, responses pass by chance
+SHORT = 40  # characters of a bare answer
+MAX_LABELS = 10  # different numbers that are classes, such as ratings
+_QUANTITY = re.compile(r"[^A-Za-z]*\d[^A-Za-z]*|.*\\[a-z]+.*")  # a number, or LaTeX
+
+
+@dataclass(frozen=True)
+class Known:
+    """Responses in the data that pass the reward.
+
+    Attributes:
+        column: where they are; empty for the last answers of conversations and the chosen ones of pairs.
+        passing: the fraction of the ``num_prompts`` that were checked.
+        is_bare: they are only final answers, without the steps that lead to them.
+    """
+
+    column: str
+    passing: float
+    num_prompts: int
+    is_bare: bool
+
+    @property
+    def suffice(self) -> bool:
+        """Whether SFT on them teaches the task."""
+        return self.passing >= ENOUGH and not self.is_bare
+
+    @property
+    def sentence(self) -> str:
+        """Say where they are, and how many pass."""
+        where = f"in the column {self.column}" if self.column else "in the data"
+        what = "final answers" if self.is_bare else "responses"
+        return f"The {what} {where} pass the reward for {self.passing:.0%} of {self.num_prompts} prompts"
+
+
+def find_known(found: Findings, trials: Trials) -> Known | None:
+    """Choose the best responses in the data: whole ones before bare answers, then those that pass most often."""
+    if (solving := found.solving) is None:
+        return None
+
+    def passing(trial: Trial) -> list[str]:
+        return [one.response for one, solved in zip(trial.samples, solving.of(trial), strict=True) if solved == 1]
+
+    own, known = passing(trials.main), []
+    for column, trial in trials.of_data.items():
+        texts = passing(trial)
+        total = trials.num_checked - int(np.isnan(trial.rewards).sum()) * (len(texts) > 0)  # broken references
+        if len(texts) >= max(1, FEWEST * trials.num_checked):
+            known.append(Known(column, len(texts) / total, trials.num_checked, _are_bare(texts, own)))
+    return max(known, key=lambda one: (one.suffice, not one.is_bare, round(one.passing, 1)), default=None)
+
+
+def _are_bare(texts: list[str], own: list[str]) -> bool:
+    """Whether short texts are results of a computation, or much shorter than the model's ``own`` correct responses."""
+    length = median(map(len, texts))
+    if length > SHORT:
+        return False
+    is_label = len({*texts}) <= min(MAX_LABELS, len(texts) / 4)
+    is_computed = not is_label and sum(bool(_QUANTITY.fullmatch(text)) for text in texts) > len(texts) / 2
+    return is_computed or (bool(own) and median(map(len, own)) > length + SHORT)

@@ -1,0 +1,78 @@
+"""Build a prompt from the columns of a row: ``--prompt_template``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+from raft.core.config import require
+from raft.core.errors import UserError, nearest
+from raft.data.columns import CHOICES, plain_name
+from raft.data.dialects import structured
+from raft.data.nested_fields import MAX_NAMED, describe_missing, field_at
+from raft.data.other_columns import as_text
+
+FLAG = "--prompt_template"
+_PLACE = r"\{\s*([^\W\d][\w .-]*(?:\[\d+\][\w.-]*)*|\d+[^\W\d][\w .-]*)\s*\}"
+_LINE_BREAK = re.compile(r"\\n(?![a-z])")  # as typed in a shell, but not LaTeX's \neq
+
+
+@dataclass(frozen=True)
+class PromptTemplate:
+    """A text with places for columns: ``texts[i]`` stands before ``paths[i]``, and one more text at the end."""
+
+    texts: tuple[str, ...]
+    paths: tuple[str, ...]
+
+    def reads(self, column: str) -> bool:
+        """Whether the prompt shows a column, or a field in it."""
+        return any(path == column or path.startswith(f"{column}.") for path in self.paths)
+
+    def filled(self, row: Mapping[str, Any], source: str) -> str:
+        """Return the prompt of a row; raise UserError if it lacks a column. A null is an empty text."""
+        values = [_text_of(row, path, source) for path in self.paths]
+        return "".join(text + value for text, value in zip(self.texts, [*values, ""], strict=True)).strip()
+
+
+@lru_cache(maxsize=16)
+def parse_template(text: str) -> PromptTemplate:
+    """Find the places such as ``{question}`` or ``{tests.0}``; raise UserError if there is none.
+
+    Other braces are text, so JSON and ``\\boxed{}`` need no escape. With ``{{`` in it, a doubled brace is a single one.
+    """
+    pattern = _PLACE + r"|(\{)\{|(\})\}" * ("{{" in text)
+    texts, paths, end = [""], list[str](), 0
+    for match in re.finditer(pattern, text := _LINE_BREAK.sub("\n", text)):
+        texts[-1] += text[end : match.start()]
+        end = match.end()
+        if match[1]:
+            paths.append(re.sub(r"\[(\d+)\]", r".\1", match[1].strip()))
+            texts.append("")
+        else:
+            texts[-1] += match[0][0]
+    texts[-1] += text[end:]
+    require(bool(paths), f"{FLAG}: got {text!r:.80}, expected a column between single braces, such as {{question}}.")
+    return PromptTemplate(tuple(texts), tuple(paths))
+
+
+def _text_of(row: Mapping[str, Any], path: str, source: str) -> str:
+    value = field_at(row, path)
+    if value is None and path not in row:
+        found, known = describe_missing(row, path) or ("", [*map(str, row)])
+        found = found or f"found the columns {', '.join(known[:MAX_NAMED])}"
+        remedy = nearest(path, known) or f" If the braces are text, double them: {{{{{path}}}}}."
+        raise UserError(f"{source}: {FLAG} needs {{{path}}}, but {found}.{remedy}")
+    if value is None or value != value:  # NaN
+        return ""
+    items = structured(value)  # a table has a list as text
+    if (
+        isinstance(items, list)
+        and items
+        and all(isinstance(one, str) for one in items)
+        and plain_name(path) not in CHOICES
+    ):
+        return "\n".join(items)
+    return as_text(path, int(value) if isinstance(value, float) and value.is_integer() else value)

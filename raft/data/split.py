@@ -1,0 +1,75 @@
+"""Choose the rows to hold out, so that they represent a file in any order."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from fractions import Fraction
+from typing import TypeVar
+
+from raft.core.errors import UserError
+from raft.core.versions import FORMAT, Since, rules
+from raft.data.rows import Row
+
+T = TypeVar("T")
+FLAG = "--validation_split_percentage"
+LAST_AT_THE_END = 4
+"""The last format that holds out the end of a file."""
+_GOLDEN = 0x9E3779B97F4A7C15  # 2^64 divided by the golden ratio
+
+
+def _rank(number: int) -> int:
+    """Rank a row by its number. The first N by rank are spread evenly for every N, and follow no period of the rows."""
+    return (number + 1) * _GOLDEN % 2**64
+
+
+def is_spread(data_rules: int) -> bool:
+    """Whether held-out rows come from the whole file; earlier formats take them from one end."""
+    return Since.SPREAD_SPLIT.applies(min(rules(), data_rules))
+
+
+def spread(items: Sequence[T], count: int | None) -> list[T]:
+    """Take up to ``count`` items from all over a sequence, in their order; None: all."""
+    return [items[i] for i in sorted(sorted(range(len(items)), key=_rank)[:count])]
+
+
+def split_rows(
+    rows: list[Row], validation_split_percentage: float, data_rules: int = FORMAT
+) -> tuple[list[Row], list[Row]]:
+    """Split rows into (train, validation): N percent are held out, rounded up to at least one row.
+
+    The choice depends on the rows' numbers in the file, so commands that skip other rows, or that build other prompts,
+    agree on it. Rows with the same prompt stay together.
+    """
+    if not 0 <= validation_split_percentage < 100:
+        raise UserError(f"{FLAG}: got {validation_split_percentage}, expected a number in [0, 100).")
+    # Exact: as floats, 1.1 % of 1,000 rows is slightly more than 11 and would round up to 12.
+    share = Fraction(str(validation_split_percentage)) / 100
+    count = math.ceil(share * len(rows))
+    if rows and count == len(rows):
+        raise UserError(
+            f"{FLAG}: got {validation_split_percentage}, which holds out all {len(rows)} rows. Use a smaller "
+            "percentage or more rows."
+        )
+    if not (count and is_spread(data_rules)):
+        return rows[: len(rows) - count], rows[len(rows) - count :]
+    numbers = [i if row.number is None else row.number for i, row in enumerate(rows)]
+    total = max(numbers) + 1
+    limit = sorted(map(_rank, range(total)))[math.ceil(share * total) - 1]
+    held = {i for i, number in enumerate(_of_first(rows, numbers, count)) if _rank(number) <= limit}
+    if not 0 < len(held) < len(rows):  # few rows, of which some are skipped or have the same prompt
+        held = {*spread(range(len(rows)), count)}
+    return [row for i, row in enumerate(rows) if i not in held], [rows[i] for i in sorted(held)]
+
+
+def _of_first(rows: Sequence[Row], numbers: Sequence[int], most: int) -> list[int]:
+    """Give each row the number of the first one with its prompt, unless more than ``most`` rows have that prompt."""
+    keys = [*map(_prompt_key, rows)]
+    sizes, first = Counter(keys), dict[Hashable, int]()
+    return [first.setdefault(key, n) if sizes[key] <= most else n for key, n in zip(keys, numbers, strict=True)]
+
+
+def _prompt_key(row: Row) -> Hashable:
+    end = max((i for i, message in enumerate(row.messages) if message["role"] == "user"), default=-1)
+    return row.text or tuple(message["content"] for message in row.messages[: end + 1])

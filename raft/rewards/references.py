@@ -1,0 +1,38 @@
+"""The columns that flags name as what a response is checked against. Nothing is loaded to find them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from raft.rewards.spec import RewardSpec, parse_specs
+
+SAMPLERS = ("candidates", "models", "model_name_or_path")
+"""Flags that take ``column:NAME``."""
+OF_RESPONSES = ("exact", "math", "sql")
+"""Rules whose reference can be a correct response."""
+
+
+def reference_columns(values: Mapping[str, Any]) -> list[str]:
+    """List the columns that these flags name: of rules, of rubrics, and with responses."""
+    options = [spec.options for flag in ("reward", "judge") for spec in _specs(values, flag)]
+    rubrics = (one["rubric"] for one in options if "rubric" in one and not os.path.isfile(one["rubric"]))
+    samplers = (text.partition("column:") for flag in SAMPLERS for text in texts_of(values.get(flag)))
+    responses = (name for before, _, name in samplers if name and before[-1:] in ("", "="))
+    return [*dict.fromkeys([*(one["column"] for one in options if one.get("column")), *rubrics, *responses])]
+
+
+def answer_column(values: Mapping[str, Any]) -> str | None:
+    """Find the column with the answers, if one rule of the reward names it."""
+    named = {spec.options.get("column") for spec in _specs(values, "reward") if spec.target in OF_RESPONSES}
+    return named.pop() if len(named) == 1 else None
+
+
+def texts_of(value: object) -> list[str]:
+    """Read a flag that has one text or several, also from a file that has not been checked yet."""
+    return [one for one in (value if isinstance(value, list) else [value]) if isinstance(one, str)]
+
+
+def _specs(values: Mapping[str, Any], flag: str) -> list[RewardSpec]:
+    return parse_specs([one for one in texts_of(values.get(flag)) if "rule:" in one or "llm:" in one], f"--{flag}")

@@ -1,0 +1,226 @@
+"""Files as others publish them: prompts from a template, references out of the prompt, and a fair held-out part."""
+
+import json
+import shlex
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import yaml
+
+import raft
+from raft.cli.main import main
+from raft.core.errors import UserError
+from raft.data.loading import load_rows, split_rows
+from raft.data.reading import ReadingConfig
+from raft.runs.files import read_jsonl, write_jsonl
+
+CODE = """
+def by_query(responses, query): return [float(len(text)) for text in responses]
+def by_input(responses, **columns): return [float(len(text) + len(columns["input"])) for text in responses]
+def grounded(responses, context): return [float(len(text)) for text in responses]
+"""
+TINY = "--model_name_or_path model --dtype fp32"
+PROBLEM = {
+    "text": "Add.",
+    "tests": ["assert f(1)", "assert f(2)"],
+    "meta": {"level": 3.0},
+    "hint": None,
+    "My Code": "x",
+}
+
+
+@pytest.fixture(autouse=True)
+def work(talkative_model, tmp_path, monkeypatch, no_reports):
+    monkeypatch.chdir(tmp_path)
+    Path("model").symlink_to(talkative_model)
+    Path("own.py").write_text(CODE)
+
+
+def run(line, code=0):
+    assert main(shlex.split(line)) == code
+
+
+def turns(row, kinds=("prompt",), **flags):
+    write_jsonl(Path("row.jsonl"), [row])
+    (read,) = load_rows("row.jsonl", kinds=kinds, reading=ReadingConfig(**flags)).rows
+    return [message["content"] for message in read.messages]
+
+
+def asked(row, flags):
+    """The prompt that the evaluation of a run shows for a row."""
+    write_jsonl(Path("row.jsonl"), [row])
+    run(f"evaluate {TINY} --dataset_path row.jsonl --output_max_length 1 --output_dir out {flags}")
+    return read_jsonl(Path("out/responses.jsonl"))[0]["prompt"][-1]["content"]
+
+
+@pytest.mark.parametrize(
+    ("template", "prompt"),
+    [
+        ("{text} {tests.0}", "Add. assert f(1)"),
+        ("{text} {tests[1]}", "Add. assert f(2)"),
+        (r"{text}\n{tests}\nGo", "Add.\nassert f(1)\nassert f(2)\nGo"),
+        ("{ text }{hint} {meta.level} {My Code}", "Add. 3 x"),
+        (r'{text} \boxed{} a \neq b {"a": {"b": 1}}', r'Add. \boxed{} a \neq b {"a": {"b": 1}}'),
+        ("{text} {{text}} {{}}", "Add. {text} {}"),
+    ],
+)
+def test_a_template_builds_the_prompt(template, prompt):
+    assert turns(PROBLEM, prompt_template=template) == [prompt]
+
+
+def test_the_texts_of_a_row_are_no_template():
+    row = {"question": r"Is {answer} \n {{x}}?", "answer": "no", "context": "Unused."}
+    assert turns(row, {"conversation"}, prompt_template="Q: {question}") == [r"Q: Is {answer} \n {{x}}?", "no"]
+
+
+def test_a_template_replaces_the_last_question_of_any_row():
+    dialogue = [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate("abcd")]
+    row, flags = {"messages": dialogue, "topic": "t"}, {"prompt_template": "{topic}: {prompt}"}
+    assert turns(row, {"conversation"}, **flags) == ["a", "b", "t: c", "d"]
+    assert turns({"prompt": dialogue[:1], "topic": "t"}, **flags) == ["t: a"]
+    assert turns({"prompt": "a", "topic": "t", "chosen": "b", "rejected": "c"}, {"preference"}, **flags) == ["t: a"]
+
+
+@pytest.mark.parametrize(
+    ("template", "message"),
+    [
+        ("{txt}", r"row.jsonl:1: --prompt_template needs \{txt\}, but found the columns text, tests.*Did you mean"),
+        ("{meta.lvl}", "meta has the fields level"),
+        (r"{text} \frac{z}{2}", r"double them: \{\{z\}\}"),
+        ("{{text}}", "expected a column between single braces"),
+    ],
+)
+def test_mistakes_in_a_template_are_named(template, message):
+    with pytest.raises(UserError, match=message):
+        turns(PROBLEM, prompt_template=template)
+
+
+def test_a_table_gives_the_same_prompt():
+    Path("rows.csv").write_text("Task,checks\r\nAdd.,\"['assert f(1)', 'assert f(2)']\"\r\n")
+    (row,) = load_rows("rows.csv", kinds={"prompt"}, reading=ReadingConfig(prompt_template="{Task} {checks}")).rows
+    assert row.messages[0]["content"] == "Add. assert f(1)\nassert f(2)"
+
+
+@pytest.mark.parametrize("column", ["query", "context", "text", "input", "table", "instruction", "options", "system"])
+def test_the_column_of_a_rule_is_never_shown(column):
+    assert asked({"question": "Why?", column: "SECRET"}, f"--reward rule:exact,column={column}") == "Why?"
+    assert "SECRET" not in json.dumps(read_jsonl(Path("out/responses.jsonl"))[0]["prompt"])
+
+
+@pytest.mark.parametrize(
+    ("row", "flags"),
+    [
+        ({"query": "SECRET"}, "--reward own.py:by_query"),
+        ({"input": "SECRET"}, "--reward own.py:by_input"),
+        ({"query": "SECRET"}, "--reward rule:eos --judge rule:exact,column=query"),
+        ({"context": {"gold": "SECRET"}}, "--reward rule:exact,column=context.gold"),
+        ({"context": "SECRET"}, "--reward own.py:grounded --reference_columns context"),
+    ],
+)
+def test_nor_are_other_references(row, flags, capsys):
+    assert asked({"question": "Why?"} | row, flags) == "Why?"
+    assert f"not added to the prompt, because a reward reads it: {next(iter(row))}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("flags", "prompt"),
+    [
+        ("--reward own.py:grounded", "So.\n\nWhy?"),
+        ("--reward rule:exact,column=context --prompt_template '{question} {context}'", "Why? So."),
+    ],
+)
+def test_a_column_that_is_read_and_shown_is_named(flags, prompt, capsys):
+    assert asked({"question": "Why?", "context": "So."}, flags) == prompt
+    assert "warning: the prompt shows the column context" in capsys.readouterr().err
+
+
+def tickets(count=200):
+    labels = sorted(["card", "fee", "pin", "refund"] * (count // 4))
+    Path("tickets.csv").write_text("text,category\n" + "".join(f"T{i},{label}\n" for i, label in enumerate(labels)))
+    return labels
+
+
+def test_sft_names_both_readings_of_labelled_texts(capsys):
+    tickets()
+    line = f"sft {TINY} --dataset_path tickets.csv --max_steps 1 --max_length 64 --output_dir run"
+    run(line)
+    printed = capsys.readouterr().err
+    assert printed.count("is read as plain text") == 2
+    assert printed.rstrip().endswith("=" * 80)
+    remedies = [text.partition("add: ")[2] for text in printed.splitlines() if "add: " in text][:2]
+    for remedy, kind in zip(remedies, ("conversation", "text"), strict=True):
+        run(f"preview tickets.csv --model_name_or_path model {remedy}")
+        output = "".join(capsys.readouterr())
+        assert f"200 x {kind}" in output
+        assert "WARNING" not in output
+    write_jsonl(Path("web.jsonl"), [{"text": "A page.", "url": "u", "timestamp": "t"}])
+    run("preview web.jsonl --model_name_or_path model")
+    assert "WARNING" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("period", [2, 4, 10, 20, 100])
+def test_held_out_rows_represent_sorted_and_periodic_files(period):
+    write_jsonl(Path("rows.jsonl"), ({"prompt": f"Q{i}", "sorted": i // 200, "turn": i % period} for i in range(2000)))
+    train, held_out = split_rows(load_rows("rows.jsonl", kinds={"prompt"}).rows, 5)
+    assert (len(train), len(held_out)) == (1900, 100)
+    assert {*Counter(row.extra["sorted"] for row in held_out).values()} <= {9, 10, 11}
+    assert 40 <= sum(row.extra["turn"] < period / 2 for row in held_out) <= 60
+
+
+def test_rows_of_one_prompt_stay_together_and_skipped_rows_change_nothing():
+    rows = ({"prompt": f"Q{i // 4}", "response": "A" if i // 4 % 3 else ""} for i in range(404))
+    write_jsonl(Path("rows.jsonl"), rows)
+    train, held_out = split_rows(load_rows("rows.jsonl", kinds={"prompt"}).rows, 10)
+    assert not {row.messages[0]["content"] for row in train} & {row.messages[0]["content"] for row in held_out}
+    assert 32 <= len(held_out) <= 48
+    answered = split_rows(load_rows("rows.jsonl", kinds={"conversation"}).rows, 10)[1]
+    assert [row.source for row in answered] == [row.source for row in held_out if row.extra["response"]]
+
+
+def test_a_few_prompts_of_a_sorted_test_file_have_all_its_labels():
+    tickets()
+    flags = "--dataset_path tickets.csv --reward rule:exact,column=category --num_eval_prompts 12"
+    run(f"evaluate column:category {flags} --output_dir out")
+    labels = Counter(row["response"] for row in read_jsonl(Path("out/responses.jsonl")))
+    assert len(labels) == 4
+    assert {*labels.values()} <= {2, 3, 4}
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_one_config_trains_samples_and_evaluates_the_same_prompts(is_grouped, capsys):
+    labels = tickets(40)
+    own = {"model_name_or_path": "model", "dtype": "fp32", "prompt_template": "Ticket: {text}"}
+    task = {
+        "raft": {"dataset_path": "tickets.csv", "num_raft_iteration": 1, "raft_batch_size": 2},
+        "sampling": {"system": "Sort", "output_max_length": 2},
+        "reward": {"reward": ["rule:exact,column=category"]},
+    }
+    flat = {name: value for group in task.values() for name, value in group.items()}
+    Path("task.yaml").write_text(yaml.safe_dump(own | (task if is_grouped else flat)))
+    run("align --config task.yaml --output_dir run")
+    held_out = read_jsonl(Path("run/held_out/0000.jsonl"))
+    run("preview --config task.yaml --stage sft --json --columns response=category --num_rows 1")
+    first = json.loads(capsys.readouterr().out.splitlines()[-2])
+    run("sft --config task.yaml --output_dir sft")
+    assert "ignoring the settings of raft align: " in capsys.readouterr().err
+    summary = json.loads(Path("sft/summary.json").read_text())
+    assert (summary["num_train_rows"], summary["num_held_out_rows"]) == (38, 2)
+    _, tokenizer = raft.Run("sft").load()
+    trained = [token for token, has_loss in zip(first["token_ids"], first["loss_mask"], strict=True) if has_loss]
+    assert tokenizer.decode(trained, skip_special_tokens=True).strip() == labels[0]
+    assert "Sort" in tokenizer.decode(first["token_ids"])
+    run("evaluate sft --reward rule:exact --output_max_length 1 --output_dir out")
+    assert [row["prompt"] for row in read_jsonl(Path("out/responses.jsonl"))][:2] == [row["prompt"] for row in held_out]
+    run("sample --config task.yaml --output_file samples.jsonl")
+    system, question = read_jsonl(Path("samples.jsonl"))[0]["prompt"]
+    assert (system["content"], question["content"][:9]) == ("Sort", "Ticket: T")
+    assert "may have trained" not in capsys.readouterr().err
+    run("evaluate sft --config task.yaml --validation_split_percentage 50 --output_dir out")
+    assert "sft may have trained on these prompts" in capsys.readouterr().err
+
+
+def test_rewards_get_the_system_message_of_raft_score():
+    rows = [{"prompt": "Q", "response": "A"}, {"prompt": "Q", "response": "A", "system": "Own text"}]
+    scored = raft.score(rows, system="Sort", reward=lambda prompts, responses: [len(p[0]["content"]) for p in prompts])
+    assert [row["score"] for row in scored] == [4, 8]
