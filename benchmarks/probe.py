@@ -64,6 +64,7 @@ def probed(run: Path, flags: Sequence[str]) -> dict[str, Any]:
     start = time.process_time()
     run_raft("probe", f"--output_dir={run}", *flags)
     result = json.loads(Path(f"{run}_probe/probe.json").read_text())
+    result |= result["raft_alone"] or {}
     keys = ("verdict", "flags", "selected_reward", "num_selected", "judges")
     return {key: result[key] for key in keys} | {"cpu_seconds": time.process_time() - start}
 

@@ -107,27 +107,26 @@ def parse(config_class: type[C], argv: Sequence[str], *, prog: str) -> C:
         raise SystemExit(0)
     schema = schema_of(config_class)
     files, texts = _read_flags(schema, argv, prog)
-    values = _read_files(config_class, schema, files)
-    values |= {name: convert_texts(schema.flags[name], given, f"--{name}") for name, given in texts.items()}
-    return _build(config_class, schema, values)
+    flags = {name: convert_texts(schema.flags[name], given, f"--{name}") for name, given in texts.items()}
+    return _build(config_class, schema, _with_files(config_class, schema, files, flags))
 
 
-def _read_files(config_class: type, schema: Schema, files: Sequence[str]) -> dict[str, Any]:
-    """Read ``--config`` files in order. The result names them as ``config``, for ``defaults_for``.
+def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Read ``--config`` files in order, then ``flags``. The result names the files as ``config``, for defaults.
 
-    A config class that takes the files of other commands has ``of_file(mapping)``, which returns its own settings.
+    A config class that takes the files of other commands has ``of_file(mapping, flags)``, which keeps its own.
     """
     values: dict[str, Any] = {"config": files} if files else {}
     for path in files:
         mapping, lines = load_yaml_with_lines(located(path, "--config"))
-        mapping = getattr(config_class, "of_file", dict)(mapping)
+        mapping = config_class.of_file(mapping, flags) if hasattr(config_class, "of_file") else mapping
         if tool := tool_of(mapping.keys() - schema.flags.keys() - schema.groups.keys()):
             command = f"raft migrate {shlex.quote(path)} > run.yaml"
             raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")
         settings = _read_mapping(schema, mapping, path, lines)
         settings = {name: of_caller(schema.flags[name], value) for name, value in settings.items()}
         values |= formats.with_first_prompts(settings) if formats.format_of(mapping) == 1 else settings
-    return values
+    return {**values, **flags}
 
 
 def _read_flags(schema: Schema, argv: Sequence[str], prog: str) -> tuple[list[str], dict[str, list[str]]]:
@@ -220,7 +219,7 @@ def _check_number_of_values(flag: Flag, name: str, values: list[str]) -> None:
 def from_dict(config_class: type[C], mapping: Mapping[str, Any], files: Sequence[str] = ()) -> C:
     """Build a config from files, then ``{group: {field: value}}`` or ``{field: value}``, as ``parse`` does."""
     schema = schema_of(config_class)
-    values = _read_files(config_class, schema, files) | _read_mapping(schema, mapping, "", {})
+    values = _with_files(config_class, schema, files, _read_mapping(schema, mapping, "", {}))
     return _build(config_class, schema, values)
 
 

@@ -21,10 +21,13 @@ def is_task(settings: Mapping[str, Any]) -> bool:
     return bool(flattened(settings).keys() & {"reward", "reward_model_or_path"})
 
 
-def task_settings(config_class: type, settings: Mapping[str, Any], *, trains: bool) -> Mapping[str, Any]:
+def task_settings(
+    config_class: type, settings: Mapping[str, Any], flags: Mapping[str, Any], *, trains: bool
+) -> Mapping[str, Any]:
     """Keep the settings that a command has, and add those that follow from the rest. Other files stay as they are.
 
     Args:
+        flags: those of the command line.
         trains: whether the command trains on the answers, and holds out the prompts that ``raft align`` does.
     """
     if not is_task(settings):
@@ -40,9 +43,10 @@ def task_settings(config_class: type, settings: Mapping[str, Any], *, trains: bo
         renamed = dict(text.partition("=")[::2] for text in texts_of(values.get("columns")))
         if (column := answer_column(values)) and "answer" not in (column, *renamed):
             added["columns"] = [*texts_of(values.get("columns")), f"answer={renamed.get(column, column)}"]
+    if trains and "eval_dataset_path" in ours:
         if "validation_split_percentage" not in values:
             added["validation_split_percentage"] = HeldOutConfig.validation_split_percentage
         if "eval_dataset_path" not in values:
-            added["eval_dataset_path"] = held_out_of(",".join(texts_of(values.get("dataset_path"))))
+            added["eval_dataset_path"] = held_out_of(",".join(texts_of({**values, **flags}.get("dataset_path"))))
     others = {name: group for name, group in ours.items() if name not in added}
     return own_settings(kept, others, {*flags_of(config_class)}) | added

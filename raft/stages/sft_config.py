@@ -48,9 +48,9 @@ class SFTConfig(HasInputs):
         return Inputs(self.run)
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too: train on its answers, and hold out the same rows."""
-        return task_settings(cls, settings, trains=True)
+        return task_settings(cls, settings, flags, trains=True)
 
     also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
     examples: ClassVar[tuple[str, ...]] = (

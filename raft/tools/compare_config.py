@@ -153,7 +153,7 @@ class CompareConfig(HasInputs):
         return {"dataset_path": held_out_of(OWN_PROMPTS)} if given.get("environment") else {}
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Raise UserError for the config file of a training command, which ``raft evaluate`` takes."""
         names = {*settings, *(name for group in settings.values() if isinstance(group, Mapping) for name in group)}
         found = next((name for name in OF_TRAINING if name in names), None)

@@ -106,7 +106,7 @@ class EvaluateConfig(AlignConfig):
         return replace(super().inputs(), run=None)
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
+    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> dict[str, Any]:
         """Remove the settings of a config file that only concern training. Unknown keys stay, to be refused."""
         ours = {name: group for group, name in flags_of(cls) if group in _GROUPS or name in _FLAGS}
         others = {pair for other in (cls, PpoRunConfig, SFTConfig, DPOConfig) for pair in flags_of(other)}
@@ -116,7 +116,7 @@ class EvaluateConfig(AlignConfig):
     def flat(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Return the grouped settings that decide an evaluation, without their groups."""
         known = {name for _, name in flags_of(cls)}
-        return {name: value for name, value in flattened(cls.of_file(settings)).items() if name in known}
+        return {name: value for name, value in flattened(cls.of_file(settings, {})).items() if name in known}
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:

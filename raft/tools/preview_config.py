@@ -76,9 +76,10 @@ class PreviewConfig:
     reading: ReadingConfig = field(default_factory=ReadingWithSystem)
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too, whose prompts are then shown."""
-        return {"stage": "align", **task_settings(cls, settings, trains=False)} if is_task(settings) else settings
+        own = task_settings(cls, settings, flags, trains=flags.get("stage") == "sft")
+        return {"stage": "align", **own} if is_task(settings) else own
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft preview chats.jsonl",

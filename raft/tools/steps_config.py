@@ -96,9 +96,9 @@ class SampleConfig:
     acting: ActingConfig = field(default_factory=ActingConfig)
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too."""
-        return task_settings(cls, settings, trains=False)
+        return task_settings(cls, settings, flags, trains=False)
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:

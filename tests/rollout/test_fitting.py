@@ -16,6 +16,8 @@ from transformers import (
     Gemma2ForCausalLM,
     GPT2Config,
     GPT2LMHeadModel,
+    GraniteMoeHybridConfig,
+    GraniteMoeHybridForCausalLM,
     Lfm2Config,
     Lfm2ForCausalLM,
     LlamaConfig,
@@ -53,6 +55,7 @@ def lfm2(vocab_size: int = 40) -> Lfm2Config:
     [
         (GPT2LMHeadModel, GPT2Config(**SMALL)),
         (Gemma2ForCausalLM, Gemma2Config(**SHAPE, head_dim=8, sliding_window=4)),  # alternating with full attention
+        (GraniteMoeHybridForCausalLM, GraniteMoeHybridConfig(**SHAPE, mamba_n_heads=2, layer_types=["attention"] * 2)),
     ],
 )
 def test_plain_kv_caches_are_accepted(kind: Any, config: Any) -> None:

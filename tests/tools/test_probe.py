@@ -370,11 +370,12 @@ def test_responses_in_the_data_lead_to_sft_with_the_same_config(capsys):
         ({"answer": lambda i: 3 * i, "steps": lambda i: f"We want three times the number, and get {i % 2 * 3 * i}."},
          ("steps", 21 / 40, False), "too_hard"),
         ({"answer": lambda i: 1000 + i % 2}, ("answer", 1, False), "sft"),
+        ({"answer": lambda i: 100 + i}, ("answer", 1, False), "sft"),
     ],
-    ids=["bare", "worked", "half wrong", "labels"],
+    ids=["bare", "worked", "half wrong", "labels", "copied"],
 )  # fmt: skip
 def test_bare_answers_are_told_from_whole_responses(columns, known, kind):
-    write_answers(prompt=lambda i: f"Q{i}", rate=lambda i: 0, id=lambda i: i, **columns)
+    write_answers(prompt=lambda i: f"Order {100 + i}", rate=lambda i: 0, id=lambda i: i, **columns)
     Path("last.py").write_text(
         "def check(responses, answer): return [x.rstrip('.').split()[-1] == str(a) for x, a in zip(responses, answer)]"
     )

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from statistics import median
+from statistics import fmean, median
 
 import numpy as np
 
 from raft.analysis.probe.findings import Findings
 from raft.analysis.probe.trials import Trial, Trials
+from raft.rollout.samples import Sample
 
 ENOUGH = 0.8  # the fraction of the prompts with a passing response, from which SFT is recommended
 FEWEST = 0.1  # below it, responses pass by chance
@@ -51,23 +52,28 @@ def find_known(found: Findings, trials: Trials) -> Known | None:
     if (solving := found.solving) is None:
         return None
 
-    def passing(trial: Trial) -> list[str]:
-        return [one.response for one, solved in zip(trial.samples, solving.of(trial), strict=True) if solved == 1]
+    def passing(trial: Trial) -> list[Sample]:
+        return [one for one, solved in zip(trial.samples, solving.of(trial), strict=True) if solved == 1]
 
-    own, known = passing(trials.main), []
+    own, known = [one.response for one in passing(trials.main)], []
     for column, trial in trials.of_data.items():
-        texts = passing(trial)
-        total = trials.num_checked - int(np.isnan(trial.rewards).sum()) * (len(texts) > 0)  # broken references
-        if len(texts) >= max(1, FEWEST * trials.num_checked):
-            known.append(Known(column, len(texts) / total, trials.num_checked, _are_bare(texts, own)))
+        if len(samples := passing(trial)) >= max(1, FEWEST * trials.num_checked):
+            total = trials.num_checked - int(np.isnan(trial.rewards).sum())  # without references that fail
+            known.append(Known(column, len(samples) / total, total, _are_bare(samples, own)))
     return max(known, key=lambda one: (one.suffice, not one.is_bare, round(one.passing, 1)), default=None)
 
 
-def _are_bare(texts: list[str], own: list[str]) -> bool:
+def _are_bare(samples: list[Sample], own: list[str]) -> bool:
     """Whether short texts are results of a computation, or much shorter than the model's ``own`` correct responses."""
-    length = median(map(len, texts))
-    if length > SHORT:
+    texts = [one.response for one in samples]
+    if (length := median(map(len, texts))) > SHORT:
         return False
     is_label = len({*texts}) <= min(MAX_LABELS, len(texts) / 4)
-    is_computed = not is_label and sum(bool(_QUANTITY.fullmatch(text)) for text in texts) > len(texts) / 2
+    if not is_label and fmean(map(_is_copied, samples)) >= ENOUGH:  # extraction needs no steps
+        return False
+    is_computed = not is_label and fmean(bool(_QUANTITY.fullmatch(text)) for text in texts) > 0.5
     return is_computed or (bool(own) and median(map(len, own)) > length + SHORT)
+
+
+def _is_copied(sample: Sample) -> bool:
+    return bool(re.search(rf"(?<!\w){re.escape(sample.response)}(?!\w)", sample.prompt.messages[-1]["content"]))

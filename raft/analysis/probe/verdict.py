@@ -70,7 +70,7 @@ def with_known(of_raft: Verdict, known: Known | None) -> Verdict:
     if known is None or of_raft.kind == "too_easy":
         return of_raft
     if known.suffice:
-        return Verdict("sft", "sft", f"Train on the responses that you have. {known.sentence}.", _SFT_FIRST)
+        return Verdict("sft", "sft", f"Use SFT. {known.sentence}.", _SFT_FIRST)
     if known.is_bare:
         note = f"{known.sentence}, but they show no steps. SFT on them would teach the model to guess."
     else:
