@@ -43,6 +43,7 @@ nav:
       - docs/install.md
       - docs/first_model.md
       - docs/probe.md
+      - docs/evaluate.md
       - docs/results.md
       - docs/migration.md
       - docs/troubleshooting.md
@@ -83,6 +84,7 @@ nav:
       - CHANGELOG.md
   - Benchmarks:
       - benchmarks/README.md
+      - benchmarks/published.md
       - benchmarks/examples.md
       - benchmarks/algorithms.md
       - benchmarks/sentiment.md

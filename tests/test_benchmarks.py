@@ -151,7 +151,11 @@ def test_the_bound_of_sampling_by_hand() -> None:
 
 # ---------------------------------------------------------------- the commands of the documentation
 
-RUN_ELSEWHERE = {"kill_test.py": "test_kill.py", "compare_commits.py": "test_compare_commits.py"}
+RUN_ELSEWHERE = {
+    "kill_test.py": "test_kill.py",
+    "compare_commits.py": "test_compare_commits.py",
+    "published.py": "test_published.py",
+}
 NOT_RUN = {
     "peers.sh": "it installs TRL from the Internet",
     "dpo.sh": "three full runs of commands that docs/dpo.md has",

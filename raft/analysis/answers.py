@@ -10,6 +10,8 @@ from raft.rewards.answer_column import accepted_answers
 from raft.rewards.batches import RuleSource
 from raft.rewards.rewards import Rewards
 from raft.rewards.source import Candidate
+from raft.rewards.sql_expected import is_query
+from raft.rewards.sql_rule import Sql
 from raft.rollout.prompts import Prompt
 
 MAX_CHARACTERS = 80  # of a label
@@ -56,6 +58,8 @@ def _references(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[
     for source in (one.source for one in rewards.sources if one.name in rewards.checkers):
         if not isinstance(source, RuleSource):
             columns.setdefault("answer", None)
+        elif isinstance(rule := source.rule, Sql) and not any(is_query(one.extra.get(rule.column)) for one in prompts):
+            return "", []  # expected rows are not responses
         elif (column := getattr(source.rule, "column", "")) in source.needs:
             columns[column] = getattr(source.rule, "index_from", None)
     if len(columns) != 1:

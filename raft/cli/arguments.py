@@ -20,6 +20,7 @@ from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
 from raft.core.errors import UserError, closest, nearest
 from raft.core.resources import located
+from raft.core.shared_files import flattened
 from raft.core.versions import Since
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
@@ -119,7 +120,9 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
     values: dict[str, Any] = {"config": files} if files else {}
     for path in files:
         mapping, lines = load_yaml_with_lines(located(path, "--config"))
-        mapping = config_class.of_file(mapping, flags) if hasattr(config_class, "of_file") else mapping
+        if hasattr(config_class, "of_file"):
+            earlier = {name: value for name, value in values.items() if name not in flattened(mapping)}
+            mapping = config_class.of_file(mapping, {**earlier, **flags})
         if tool := tool_of(mapping.keys() - schema.flags.keys() - schema.groups.keys()):
             command = f"raft migrate {shlex.quote(path)} > run.yaml"
             raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")

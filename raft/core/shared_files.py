@@ -10,7 +10,7 @@ from typing import Any
 def flags_of(config_class: Any) -> Iterator[tuple[str, str]]:
     """Yield the group and the name of every flag, and of its aliases."""
     for group in fields(config_class):
-        for flag in fields(group.default_factory()):  # type: ignore[misc]  # every group has a factory
+        for flag in fields(group.default_factory()):  # type: ignore[operator]  # every group has a factory
             yield from ((group.name, name) for name in (flag.name, *flag.metadata["aliases"]))
 
 

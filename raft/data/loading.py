@@ -14,9 +14,9 @@ from raft.core.errors import UserError
 from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
 from raft.core.versions import Since, following, rules
-from raft.data.columns import REPLIES, format_of
+from raft.data.columns import REPLIES, ColumnFormat, format_of
 from raft.data.dialects import standardized
-from raft.data.dialogues import user
+from raft.data.dialogues import OWN_PROMPT, user
 from raft.data.files import is_local, iter_values
 from raft.data.formats import instances_of, parse_row
 from raft.data.locations import HELD_OUT, find_files, iter_hub_values
@@ -174,10 +174,17 @@ def _rows_of(
     aside = {name: raw[name] for name in (*reading.outranked(raw), *reading.references(raw))}
     kept, named = {k: v for k, v in raw.items() if k not in aside}, (own if isinstance(own, dict) else {}) | raw
     columns, origins = standardized(kept, source, trains=others.trains)
+    if not (template or _layout(columns)) and (needed := reading.references(raw)):
+        raise UserError(
+            f"{source}: found no prompt beside {', '.join(needed)}, which a reward checks against and the model must "
+            f"not see. If it may, pass --prompt_template '{{{needed[0]}}}'"
+        )
+    names_reply = reading.names(*REPLIES) or "answer" in reading.reference_columns
     has_turns = any(isinstance(columns.get(name), list) for name in _WITH_TURNS)
     if template and not has_turns:
-        columns, origins = standardized(kept | {"prompt": template.filled(named, source)}, source, trains=others.trains)
-    elif Since.TEXT_AS_PROMPT.applies() and reading.names(*REPLIES) and _is_text(columns) and others.trains:
+        columns, origins = standardized(kept | {"prompt": OWN_PROMPT}, source, trains=others.trains)
+        columns["prompt"] = template.filled(named, source)  # now, so that no rule of a format changes it
+    elif Since.TEXT_AS_PROMPT.applies() and names_reply and _is_text(columns) and others.trains:
         columns["prompt"] = columns.pop("text")
         columns, origins = standardized(columns, source, trains=True)
     for row in parse_row(columns, source, skipped):
@@ -191,8 +198,12 @@ def _rows_of(
         yield others.completed(row, raw, origins, reading)
 
 
+def _layout(columns: Mapping[str, object]) -> ColumnFormat | None:
+    return format_of(frozenset(name for name, value in columns.items() if value is not None))
+
+
 def _is_text(columns: Mapping[str, object]) -> bool:
-    layout = format_of(frozenset(name for name, value in columns.items() if value is not None))
+    layout = _layout(columns)
     return bool(layout and layout.prompt == "text" and any(columns.get(name) is not None for name in REPLIES))
 
 

@@ -99,7 +99,11 @@ class OtherColumns:
             _refuse_media(row, others)
         if others and row.messages and not template:
             guards = Since.HIDDEN_REFERENCES.applies()
-            read = {name for name in others if guards and name in NAMES and is_named(origins.get(name, name))}
+            read = {
+                name
+                for name in others
+                if guards and name in NAMES and any(map(is_named, {name, origins.get(name, name)}))
+            }
             hidden = {*references, *read.intersection(_MAY_BE_ANSWERS)}
             wanted = (name for names, _, _ in _needed(row, others) for name in names) if hidden else ()
             self.withheld |= dict.fromkeys(origins.get(name, name) for name in wanted if name in hidden)

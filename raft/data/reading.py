@@ -100,7 +100,8 @@ class ReadingConfig:
     def references(self, row: Mapping[str, Any]) -> list[str]:
         """List the reference columns of a row that could be taken for a part of its prompt."""
         paths = self.reference_columns if Since.HIDDEN_REFERENCES.applies() else ()
-        named = (name for name in map(str, row) if any(f"{path}.".startswith(f"{name}.") for path in paths))
+        starts = [f"{plain_name(path)}." for path in paths]
+        named = (name for name in map(str, row) if any(path.startswith(f"{plain_name(name)}.") for path in starts))
         return [name for name in named if plain_name(name) not in (*REPLIES, *_WITH_RESPONSES)]
 
     def renamed(self, row: object) -> object:
@@ -122,8 +123,10 @@ class ReadingConfig:
         return {*row, *self._values(row)}
 
     def outranked(self, row: Mapping[str, Any]) -> list[str]:
-        """List the reply columns that would be preferred to the one that ``columns`` names."""
+        """List the reply columns that would be preferred to the one that ``columns`` names, or to ``response``."""
         chosen = [name for name, _ in self._names() if name in REPLIES and name != "answer" and name in row]
+        if not chosen and Since.RESPONSE_FIRST.applies() and row.get("response") not in (None, ""):
+            return ["answer"] * (row.get("answer") is not None)
         return [name for name in REPLIES if chosen and name not in chosen and row.get(name) is not None]
 
     @property

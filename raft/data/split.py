@@ -40,7 +40,7 @@ def split_rows(
     """Split rows into (train, validation): N percent are held out, rounded up to at least one row.
 
     The choice depends on the rows' numbers in the file, so commands that skip other rows, or that build other prompts,
-    agree on it. Rows with the same prompt stay together.
+    agree on it as long as no prompt repeats. Rows with the same prompt stay together.
     """
     if not 0 <= validation_split_percentage < 100:
         raise UserError(f"{FLAG}: got {validation_split_percentage}, expected a number in [0, 100).")

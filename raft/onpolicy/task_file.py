@@ -27,8 +27,8 @@ def task_settings(
     """Keep the settings that a command has, and add those that follow from the rest. Other files stay as they are.
 
     Args:
-        flags: those of the command line.
-        trains: whether the command trains on the answers, and holds out the prompts that ``raft align`` does.
+        flags: those of the command line, and of earlier files.
+        trains: whether the command trains on the answers.
     """
     if not is_task(settings):
         return settings
@@ -37,16 +37,16 @@ def task_settings(
     if ignored := [name for name in values if name not in flattened(kept)]:
         more = f" and {len(ignored) - MAX_NAMED} more" * (len(ignored) > MAX_NAMED)
         note(f"--config: ignoring the settings of raft align: {', '.join(ignored[:MAX_NAMED])}{more}")
-    references = [*texts_of(values.get("reference_columns")), *reference_columns(values)]
-    added: dict[str, Any] = {"reference_columns": [*dict.fromkeys(references)]}
-    if trains:
-        renamed = dict(text.partition("=")[::2] for text in texts_of(values.get("columns")))
-        if (column := answer_column(values)) and "answer" not in (column, *renamed):
-            added["columns"] = [*texts_of(values.get("columns")), f"answer={renamed.get(column, column)}"]
-    if trains and "eval_dataset_path" in ours:
+    values = {**values, **flags}
+    references, answer = [*texts_of(values.get("reference_columns")), *reference_columns(values)], answer_column(values)
+    added: dict[str, Any] = {"reference_columns": [*dict.fromkeys([*references, *filter(None, [answer])])]}
+    renamed = dict(text.partition("=")[::2] for text in texts_of(values.get("columns")))
+    if trains and answer and "answer" not in (answer, *renamed):
+        added["columns"] = [*texts_of(values.get("columns")), f"answer={renamed.get(answer, answer)}"]
+    if "eval_dataset_path" in ours:
         if "validation_split_percentage" not in values:
             added["validation_split_percentage"] = HeldOutConfig.validation_split_percentage
         if "eval_dataset_path" not in values:
-            added["eval_dataset_path"] = held_out_of(",".join(texts_of({**values, **flags}.get("dataset_path"))))
+            added["eval_dataset_path"] = held_out_of(",".join(texts_of(values.get("dataset_path"))))
     others = {name: group for name, group in ours.items() if name not in added}
     return own_settings(kept, others, {*flags_of(config_class)}) | added

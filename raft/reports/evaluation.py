@@ -99,7 +99,8 @@ def _groups(
 ) -> tuple[str | None, dict[str, list[int]]]:
     """Group the places of the prompts by ``group_by``; by default by their labels, or by the column harmful."""
     labels = None if group_by else labels_of([sample.prompt for sample in samples], rewards)
-    column, values = labels or (group_by or "harmful", [one.prompt.extra.get(group_by or "harmful") for one in samples])
+    column = labels[0] if labels else group_by or "harmful"
+    values: Sequence[Any] = labels[1] if labels else [one.prompt.extra.get(column) for one in samples]
     groups: dict[str, list[int]] = {}
     for i, value in enumerate(values):
         name = "(none)" if value is None else group_name(column, value) if isinstance(value, bool) else str(value)

@@ -68,7 +68,8 @@ class ReasoningGym:
 
 def _safe_task(path: str) -> Any:
     task = task_of(path)
-    if name := _runs_code(type(task)):
+    kind: type = type(task)
+    if name := _runs_code(kind):
         raise UserError(
             f"{path}: the scorer of this task uses {name}, which may run a response as code outside a sandbox. "
             + REMEDY

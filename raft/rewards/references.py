@@ -24,8 +24,8 @@ def reference_columns(values: Mapping[str, Any]) -> list[str]:
 
 
 def answer_column(values: Mapping[str, Any]) -> str | None:
-    """Find the column with the answers, if one rule of the reward names it."""
-    named = {spec.options.get("column") for spec in _specs(values, "reward") if spec.target in OF_RESPONSES}
+    """Find the column with the answers, if the rules of the reward agree on one."""
+    named = {spec.options.get("column", "answer") for spec in _specs(values, "reward") if spec.target in OF_RESPONSES}
     return named.pop() if len(named) == 1 else None
 
 

@@ -154,11 +154,13 @@ def _check(config: EvaluateConfig, subject: Subject) -> None:
 
 def _check_split(config: EvaluateConfig, subject: Subject) -> None:
     """Warn if a run has trained on the same file, but has not held out the rows that are evaluated."""
-    if not (run := run_of(subject.text)) or config.held_out.eval_dataset_path:
+    if not (run := run_of(subject.text)):
         return
-    own, percent = EvaluateConfig.flat(load_yaml(run / "config.yaml")), config.held_out.validation_split_percentage
-    if located(own.get("dataset_path")) != config.raft.dataset_path:
+    own, held_out = EvaluateConfig.flat(load_yaml(run / "config.yaml")), config.held_out
+    trained, evaluated = located(own.get("dataset_path")), held_out.eval_dataset_path or config.raft.dataset_path
+    if not trained or Path(trained).absolute() != Path(evaluated).absolute():
         return
+    percent = 100 if held_out.eval_dataset_path else held_out.validation_split_percentage
     own_percent = 0 if own.get("eval_dataset_path") else own.get("validation_split_percentage", 0)
     is_same_rule = is_spread(own.get("data_rules", FORMAT)) == is_spread(config.reading.data_rules)
     if own_percent < percent or not is_same_rule:

@@ -41,7 +41,7 @@ def _of_columns(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[str, dic
     """Collect texts and numbers by column and prompt, the likeliest columns first."""
     likely = [*REPLIES, "solution", *config.reading.reference_columns]
     others = (name for prompt in prompts for name in prompt.extra if not is_metadata(name))
-    columns = {}
+    columns: dict[str, dict[int, str]] = {}
     for column in dict.fromkeys([*likely, *others]):
         values = enumerate(field_at(prompt.extra, column) for prompt in prompts)
         texts = {

@@ -224,3 +224,31 @@ def test_rewards_get_the_system_message_of_raft_score():
     rows = [{"prompt": "Q", "response": "A"}, {"prompt": "Q", "response": "A", "system": "Own text"}]
     scored = raft.score(rows, system="Sort", reward=lambda prompts, responses: [len(p[0]["content"]) for p in prompts])
     assert [row["score"] for row in scored] == [4, 8]
+
+
+def test_a_response_is_scored_against_its_answer():
+    rows = [{"question": "2 + 2?", "answer": "4", "response": "5"}]
+    assert [row["verdict"] for row in raft.score(rows, reward="rule:exact")] == ["wrong"]
+    assert turns(rows[0], {"conversation"}) == ["2 + 2?", "5"]
+
+
+def test_a_reference_is_hidden_in_any_spelling_and_never_becomes_the_prompt():
+    assert turns({"Question": "Why?", "Query": "SECRET"}, reference_columns=["query"]) == ["Why?"]
+    with pytest.raises(UserError, match="found no prompt beside text"):
+        turns({"text": "SECRET"}, reference_columns=["text"])
+
+
+def test_a_template_may_end_with_the_response():
+    row = {"instruction": "Even?", "output": "no"}
+    assert turns(row, {"conversation"}, prompt_template="{instruction} Yes or no") == ["Even? Yes or no", "no"]
+
+
+def test_a_later_config_keeps_the_split_of_an_earlier_one(capsys):
+    write_jsonl(Path("rows.jsonl"), ({"text": f"Q{i}", "answer": "A"} for i in range(20)))
+    Path("data.yaml").write_text("dataset_path: rows.jsonl\nvalidation_split_percentage: 50")
+    Path("reward.yaml").write_text("reward: [rule:exact]")
+    run(f"sft {TINY} --config data.yaml reward.yaml --max_steps 1 --output_dir run")
+    assert json.loads(Path("run/summary.json").read_text())["num_held_out_rows"] == 10
+    run("evaluate run --dataset_path ./rows.jsonl --reward rule:exact --output_max_length 1 --output_dir out")
+    printed = capsys.readouterr().err
+    assert ("plain text" in printed, "may have trained on these prompts" in printed) == (False, True)

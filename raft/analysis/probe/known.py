@@ -48,19 +48,21 @@ class Known:
 
 
 def find_known(found: Findings, trials: Trials) -> Known | None:
-    """Choose the best responses in the data: whole ones before bare answers, then those that pass most often."""
+    """Choose the best responses in the data: whole ones before bare answers, then the longest."""
     if (solving := found.solving) is None:
         return None
 
     def passing(trial: Trial) -> list[Sample]:
         return [one for one, solved in zip(trial.samples, solving.of(trial), strict=True) if solved == 1]
 
-    own, known = [one.response for one in passing(trials.main)], []
+    own, known = [one.response for one in passing(trials.main)], dict[Known, float]()
     for column, trial in trials.of_data.items():
         if len(samples := passing(trial)) >= max(1, FEWEST * trials.num_checked):
             total = trials.num_checked - int(np.isnan(trial.rewards).sum())  # without references that fail
-            known.append(Known(column, len(samples) / total, total, _are_bare(samples, own)))
-    return max(known, key=lambda one: (one.suffice, not one.is_bare, round(one.passing, 1)), default=None)
+            known[Known(column, len(samples) / total, total, _are_bare(samples, own))] = fmean(
+                len(one.response) for one in samples
+            )
+    return max(known, key=lambda one: (one.suffice, not one.is_bare, known[one]), default=None)
 
 
 def _are_bare(samples: list[Sample], own: list[str]) -> bool:
