@@ -35,6 +35,7 @@ EXCLUDED = {
     "llm:http": "a language model behind an endpoint; tests/test_real_servers.py, and fake ones in other tests",
     "--reward rule:code": "bubblewrap; tests/rewards/test_code_rule.py",
     "reasoning-gym:": "reasoning-gym, which is optional; tests/rewards/test_task_libraries.py",
+    "# inspect_reward.py": "Inspect, which is optional; tests/rewards/test_task_libraries.py",
     "bash benchmarks/peers.sh": "the Internet: installs TRL",
     "hf download": "the Internet",
     "tensorboard --logdir": "a server that runs until it is stopped",
@@ -133,7 +134,7 @@ class Printed:
     @property
     def is_excluded(self) -> bool:
         """Whether it needs something that this machine may lack."""
-        return self.language == "bash" and any(part in self.text for part in EXCLUDED)
+        return any(part in self.text for part in EXCLUDED if self.language == "bash" or part.endswith("_reward.py"))
 
     @property
     def is_benchmark(self) -> bool:

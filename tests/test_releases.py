@@ -143,7 +143,7 @@ def test_the_last_checkpoint_of_a_stored_run_exports_as_its_final_model(raft):
 def test_stored_runs_keep_their_split(raft):
     last = [f"prompts.jsonl:{line}" for line in range(len(read_jsonl(Path("prompts.jsonl"))) + 1)[-3:]]
     assert [row["prompt_id"] for row in read_jsonl(Path("align_complete/held_out/0000.jsonl"))] == last
-    raft("evaluate align_complete/final align_complete --output_dir evaluated")
+    raft("evaluate align_complete --output_dir evaluated")
     assert [row["prompt_id"] for row in read_jsonl(Path("evaluated/responses.jsonl"))] == last * 2
     flags = "--dataset_path pairs.jsonl --validation_split_percentage 50 --num_probed_pairs 0 --reward_dtype fp32"
     raft(f"evaluate-reward --reward reward_lora/final {flags} --output_dir pairs")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from importlib.util import find_spec
@@ -147,7 +148,7 @@ def check_inputs_outside_output_dir(config: Any, directory: Path) -> None:
         for name, value in group.items():
             for text in value if isinstance(value, list) else [value]:
                 for path in text.split(",") if isinstance(text, str) and name != "output_dir" else ():
-                    if path and Path(path).exists() and Path(path).resolve().is_relative_to(here):
+                    if path and os.path.exists(path) and Path(path).resolve().is_relative_to(here):
                         raise UserError(
                             f"--overwrite_output_dir would delete {directory}, which contains --{name} {path}; choose "
                             "another --output_dir."

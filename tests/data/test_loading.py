@@ -456,10 +456,11 @@ def test_rows_of_another_kind_are_an_error(
         (0, 10, 0),
     ],
 )
-def test_split_holds_out_the_last_rows(count: int, percentage: float, held_out: int) -> None:
-    rows: list[Any] = list(range(count))
+def test_split_holds_out_a_share_rounded_up(count: int, percentage: float, held_out: int) -> None:
+    rows = [Row(f"a:{i}", text=str(i)) for i in range(count)]
+    assert split_rows(rows, percentage, data_rules=4) == (rows[: count - held_out], rows[count - held_out :])
     train, validation = split_rows(rows, percentage)
-    assert train + validation == rows
+    assert sorted(train + validation, key=lambda row: int(row.text or "")) == rows
     assert len(validation) == held_out
 
 
@@ -483,7 +484,7 @@ def test_loading_json_imports_no_heavy_package(tmp_path: Path) -> None:
     assert done.stdout.strip() == "set()"
 
 
-def test_held_out_rows_come_from_their_own_file_or_from_the_end(tmp_path: Path) -> None:
+def test_held_out_rows_come_from_their_own_file_or_from_the_rows(tmp_path: Path) -> None:
     for name, texts in (("train", "abcd"), ("validation", "xy")):
         (tmp_path / f"{name}.jsonl").write_text("".join(f'{{"text": "{text}"}}\n' for text in texts))
 
@@ -492,7 +493,7 @@ def test_held_out_rows_come_from_their_own_file_or_from_the_end(tmp_path: Path) 
         data = load_split(config.data.dataset_path, config.data, kinds={"text"}, max_rows=config.data.num_rows)
         return [row.text for row in data.rows], [row.text for row in data.held_out]
 
-    assert split() == (["a", "b", "c"], ["d"])
+    assert split() == (["a", "c", "d"], ["b"])
     assert split(eval_dataset_path=str(tmp_path)) == (["a", "b", "c", "d"], ["x", "y"]), "its validation split"
     assert split(eval_dataset_path=str(tmp_path / "train.jsonl"), num_rows=1) == (["a"], ["a", "b", "c", "d"])
 

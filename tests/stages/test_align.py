@@ -208,12 +208,12 @@ def test_every_row_is_complete_and_consistent(first_run: tuple[Path, str], flags
         assert all(ids[3 * i] == ids[3 * i + j] for i in range(4) for j in range(3))
         drawn += ids[::3]
         assert selected_of(run, iteration) == [row for row in rows if row["selected"]]
-    # The last quarter is held out; 8 of the others are used without replacement.
+    # A quarter is held out; 8 of the others are used without replacement.
     assert len(set(drawn)) == 8
-    assert set(drawn) <= {f"p{i}" for i in range(9)}
+    assert set(drawn) <= {f"p{i}" for i in range(12)} - {"p1", "p4", "p9"}
     for iteration in (0, 1, 2):
         rows = read_jsonl(run / f"held_out/{iteration:04d}.jsonl")
-        assert [row["prompt_id"] for row in rows] == ["p9", "p10", "p11"]
+        assert [row["prompt_id"] for row in rows] == ["p1", "p4", "p9"]
         assert all(list(row) == ROW_KEYS and row["selected"] is None for row in rows)
 
 
@@ -329,7 +329,7 @@ def test_raft_compare_gives_the_held_out_responses(
 ) -> None:
     run, _ = first_run
     held_out = tmp_path / "held_out.jsonl"
-    held_out.write_text("".join(json.dumps(row) + "\n" for row in read_jsonl(Path(prompts))[9:]))
+    held_out.write_text("".join(json.dumps(read_jsonl(Path(prompts))[i]) + "\n" for i in (1, 4, 9)))
     flags = {"dataset_path": held_out, "max_new_tokens": 12, "dtype": "fp32", "output_file": tmp_path / "found.json"}
     flags["inference_batch_size_per_device"] = 5
     assert cli.main(["compare", talkative_model, str(run), *command_line(**flags)]) == 0
@@ -439,7 +439,7 @@ def test_top_keeps_the_best_of_all(align: Align, monkeypatch: pytest.MonkeyPatch
         assert len(expected) == 4
         assert_selected(run, iteration, expected)
     # 24 prompts of 9: two epochs and 6 prompts of a third; no remainder is dropped.
-    assert sorted(drawn[:9]) == sorted(drawn[9:18]) == [f"p{i}" for i in range(9)]
+    assert sorted(drawn[:9]) == sorted(drawn[9:18]) == sorted(f"p{i}" for i in range(12) if i not in (1, 4, 9))
     assert len(set(drawn[18:])) == 6
 
 
@@ -849,7 +849,7 @@ def test_zero_stages_ranks_and_lora(align: Align, flags: Flags, tmp_path: Path, 
             assert found.keys() == weights.keys()
             for name, weight in weights.items():
                 torch.testing.assert_close(found[name], weight, atol=2e-4, rtol=0, msg=f"{other.name}: {name}")
-            assert [row["prompt_id"] for row in read_jsonl(other / "held_out/0002.jsonl")] == ["p9", "p10", "p11"]
+            assert [row["prompt_id"] for row in read_jsonl(other / "held_out/0002.jsonl")] == ["p1", "p4", "p9"]
 
 
 def without_scores(rows: Rows) -> Rows:

@@ -139,7 +139,7 @@ def test_the_normalization_of_held_out_rewards_survives_a_resume(align: Align, t
 
 
 def test_what_has_no_score_is_left_out_counted_and_told(align: Align, capsys: pytest.CaptureFixture[str]) -> None:
-    run = align("--reward", f"{HERE}:choosy")
+    run = align("--reward", f"{HERE}:choosy", "--data_rules", "4")  # its training prompts give each kind of response
     out = capsys.readouterr().out
     for iteration in (1, 2):
         rows = samples_of(run, iteration)

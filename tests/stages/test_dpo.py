@@ -20,6 +20,7 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.config import LoraConfig
 from raft.core.preference_config import DEFAULTS
+from raft.data.split import spread
 from raft.functional.preference_losses import LOSSES, sigmoid_loss
 from raft.stages.dpo_config import DPOConfig
 from tests.conftest import run_raft, run_ranks
@@ -187,7 +188,7 @@ def response_logprobs(final: Path | str, preferences: str, base: str | None = No
     model, tokenizer = AutoModelForCausalLM.from_pretrained(base or final), AutoTokenizer.from_pretrained(final)
     model = PeftModel.from_pretrained(model, str(final)) if base else model
     sums = []
-    for line in Path(preferences).read_text().splitlines()[-NUM_HELD_OUT:]:
+    for line in spread(Path(preferences).read_text().splitlines(), NUM_HELD_OUT):
         pair = json.loads(line)
         user = [{"role": "user", "content": pair["prompt"]}]
         prompt = tokenizer(tokenizer.apply_chat_template(user, add_generation_prompt=True, tokenize=False)).input_ids

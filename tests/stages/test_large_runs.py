@@ -62,7 +62,7 @@ def test_many_prompts_on_one_rank_and_on_two(tiny_reward_model, capsys):
     flags += " --reward_batch_size 128"
     align(flags)
     printed = capsys.readouterr().out
-    assert "evaluating the first 512 of 600" in printed
+    assert "evaluating 512 of 600" in printed
     assert "4 of 600 in all; to use all, set --num_raft_iteration 150" in printed
     words = f"{ALIGN} {flags} --num_raft_iteration 1 --kl_num_responses 0 --output_dir two".split()
     own = ("tiny", "prompts.", "r.py", "two")

@@ -212,7 +212,7 @@ def test_a_reward_that_likes_smileys_spreads_them_and_raises_the_alarm(ppo: Run,
 
 def test_the_critic_learns_alone_at_first(ppo: Run) -> None:
     """The policy that samples in the second iteration is the initial one."""
-    run = ppo("warm-up", critic_warmup_iterations=1, num_raft_iteration=3)
+    run = ppo("warm-up", critic_warmup_iterations=1, num_raft_iteration=3, data_rules=4)
     rows = [row for row in read_jsonl(run / "metrics.jsonl") if "critic/loss" in row]
     steps = [row for row in rows if "step" in row]
     assert [row["train/learning_rate"] for row in steps] == [0.0] * 4 + [1e-2] * 8

@@ -18,6 +18,7 @@ from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.data.batching import Batching, PairBatch, collate_pairs, pair_length
 from raft.data.encoding import PairRow
+from raft.data.split import spread
 from raft.functional.losses import bradley_terry_loss
 from raft.rewards.reward_model import load_reward_model
 from raft.stages.reward_config import RewardModelingConfig
@@ -130,7 +131,7 @@ def held_out_scores(final: Path, tiny_model: str, preferences: str) -> torch.Ten
 
     model, tokenizer = load_plain(final, tiny_model), AutoTokenizer.from_pretrained(final)
     scores = []
-    for line in Path(preferences).read_text().splitlines()[-NUM_HELD_OUT:]:
+    for line in spread(Path(preferences).read_text().splitlines(), NUM_HELD_OUT):
         pair = json.loads(line)
         user = [{"role": "user", "content": pair["prompt"]}]
         prompt = tokenizer(tokenizer.apply_chat_template(user, add_generation_prompt=True, tokenize=False)).input_ids
@@ -237,7 +238,7 @@ def test_examples_are_held_out_pairs_with_their_scores(
     """The self-test compares them when the model is loaded."""
     final = {"adapter": adapter, "on_two": on_two, "full": others / "full"}[name] / "final"
     contract = json.loads((final / "reward_model.json").read_text())
-    pairs = [json.loads(line) for line in Path(preferences).read_text().splitlines()[-NUM_HELD_OUT:]]
+    pairs = [json.loads(line) for line in spread(Path(preferences).read_text().splitlines(), NUM_HELD_OUT)]
     scores = held_out_scores(final, tiny_model, preferences)
     found = {example["chosen"]: example for example in contract["examples"]}
     assert 1 <= len(found) <= 4

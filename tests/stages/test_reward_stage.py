@@ -13,6 +13,7 @@ import pytest
 from raft import Run
 from raft.cli.main import main
 from raft.data.loading import load_rows
+from raft.data.split import spread
 from raft.rewards.contract import RewardContract
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import published
@@ -50,7 +51,7 @@ def test_an_encoder_learns_and_scores_as_in_training_and_as_its_card(encoder, fa
     summary = Run("run").summary
     assert summary["accuracy"] == 1
     found = scores(
-        "run/final", [(pair["prompt"], pair[side]) for pair in PAIRS[18:] for side in ("chosen", "rejected")]
+        "run/final", [(pair["prompt"], pair[side]) for pair in spread(PAIRS, 6) for side in ("chosen", "rejected")]
     )
     losses = [math.log1p(math.exp(worse - better)) for better, worse in zip(found[::2], found[1::2], strict=True)]
     assert summary["loss"] == pytest.approx(sum(losses) / 6, rel=1e-2, abs=1e-6)

@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 from raft.cli.main import main
+from raft.data.split import spread
 from raft.engine.engine import Engine
 from raft.runs.files import read_jsonl
 from tests.conftest import ROOT, SENTENCES, run_raft
@@ -100,9 +101,9 @@ def others(flags: list[object], full: Path, tiny_model: str, tmp_path_factory: p
 
 
 def held_out_loss(model: Any, tokenizer: Any, conversations: str) -> float:
-    """Mean loss of the response tokens of the last six rows, EOS included, with plain transformers."""
+    """Mean loss of the response tokens of the six held-out rows, EOS included, with plain transformers."""
     total, num_targets = 0.0, 0
-    for line in Path(conversations).read_text().splitlines()[-6:]:
+    for line in spread(Path(conversations).read_text().splitlines(), 6):
         user, assistant = json.loads(line)["messages"]
         prompt = tokenizer.apply_chat_template([user], add_generation_prompt=True, tokenize=False)
         prompt_ids = tokenizer(prompt).input_ids
