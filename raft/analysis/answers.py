@@ -1,4 +1,4 @@
-"""What the reference answers of prompts show without a model: their labels, and the best constant answer."""
+"""Find the labels and the best constant answer among the reference answers of prompts."""
 
 from __future__ import annotations
 

@@ -6,9 +6,10 @@ It uses the same random numbers every time, and no discard rules or penalties.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from raft.core import distributed, json_file, token_usage
@@ -52,14 +53,18 @@ class Evaluation:
     rivals: Callable[[Sequence[Sample]], Sequence[Sample]]
     model: Callable[[], AbstractContextManager[Any]] | None
 
-    def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:
-        """Sample and score one response to each prompt; ``check`` gets them before they are scored."""
+    @contextmanager
+    def sampling(self) -> Iterator[Callable[[], list[Sample]]]:
+        """Yield the function that samples a response to each prompt; scoring may start while it runs."""
         early = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), None)
         with self.progress.timed("evaluation"), early as on_ended:
             params = self.config.sampling.at(self.config.held_out.eval_temperature)
-            samples = self.sampler.sample(self.prompts, 1, params, replace(self.draw(), on_ended=on_ended))
-            samples = _per_prompt(samples, 1)
-            check(samples)
+            yield partial(self.sampler.sample, self.prompts, 1, params, replace(self.draw(), on_ended=on_ended))
+
+    def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:
+        """Sample and score one response to each prompt, with any sampler; ``check`` gets them before the scores."""
+        with self.sampling() as sample:
+            check(samples := _per_prompt(sample(), 1))
         self.score(samples, with_judges=True)
         return samples
 
@@ -150,7 +155,9 @@ class Evaluator:
         """Record and return the metrics, and decide whether the policy is the best so far and whether to stop."""
         config, progress, iteration = self.config, self.progress, self.progress.iteration
         with self.engine.as_exported():  # so that the figures are those of best/ and final/
-            samples = self.evaluation.responses(self._check_calls)
+            with self.evaluation.sampling() as sample:
+                self._check_calls(samples := sample())
+            self.evaluation.score(samples, with_judges=True)
             if progress.at_the_start:
                 check_first_rewards(config, samples)
             metrics = self.evaluation.metrics(samples)

@@ -180,7 +180,7 @@ def _scorer(config: EvaluateConfig, agent: Agent | None, prompts: Sequence[Promp
 def _measure(
     config: EvaluateConfig, subject: Subject, agent: Agent | None, scorer: Scorer, earlier: Sequence[Result]
 ) -> Result:
-    """Evaluate a sampler as the next iteration of a run, in which the first sampler is the initial policy."""
+    """Evaluate a sampler as the next iteration of a run, in which the first sampler is iteration 0."""
     sampler, prompts, progress, sampling = subject.sampler, subject.prompts, scorer.progress, config.sampling
     progress.iteration, start = len(earlier), progress.seconds.get("evaluation", 0.0)
     limit = None if sampling.prompt_max_length == ANY_LENGTH else sampling.prompt_max_length

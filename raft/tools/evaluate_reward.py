@@ -244,4 +244,4 @@ def describe(config: EvaluateRewardConfig, rewards: Rewards, num_pairs: int) -> 
         names = path.name if path.is_absolute() else str(path)
     data = ", ".join(Path(part.strip()).name for part in config.pairs.dataset_path.split(","))
     percent = config.pairs.validation_split_percentage
-    return f"{names} on {f'the last {percent:g}% of ' if percent else ''}{data} ({num_pairs} pairs)"
+    return f"{names} on {f'the held-out {percent:g}% of ' if percent else ''}{data} ({num_pairs} pairs)"

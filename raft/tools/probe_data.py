@@ -28,7 +28,7 @@ def score_data(
     trials = {}
     for column, texts in (_of_conversations(config, prompts) | _of_columns(config, prompts)).items():
         samples = text_samples([(i, text, "eos") for i, text in texts.items()], prompts, Draw(), column)
-        # A reward function need not cope with a text that is no response.
+        # A reward function need not cope with a text that is not a response.
         with suppress(UserError), scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
             candidates = [one.as_candidate() for one in samples]
             scored = rewards.score(candidates, name=f"probe/{column}", scales=scales, strict=False)

@@ -84,12 +84,10 @@ def test_token_ids_do_not_depend_on_earlier_calls(tiny_model, earlier):
 
 
 @pytest.mark.parametrize("name", ["rows.jsonl", "rows.json", "lmflow.json"])
-def test_loading_from_a_source_gives_the_rows_from_there(name, tmp_path):
+def test_loading_some_sources_gives_their_rows(name, tmp_path):
     rows = [{"input": f"Q{i}", "output": "A"} for i in range(14)]
     whole = {"type": "text2text", "instances": rows} if name == "lmflow.json" else rows
     (tmp_path / name).write_text("\n".join(map(json.dumps, rows)) if name == "rows.jsonl" else json.dumps(whole))
     load = partial(load_rows, str(tmp_path / name), kinds={"conversation"})
     last = load().rows[-3:]
-    found = load(start=last[0].source).rows
-    assert found[-3:] == last
-    assert len(found) == 3 or name == "lmflow.json"
+    assert load(only={row.source for row in last}).rows == last

@@ -428,7 +428,8 @@ def test_sft_trains_on_the_chosen_responses_of_preference_pairs(tmp_path: Path) 
             PROMPT,
             ["conversation"],
             "--dataset_path a.jsonl: found only skipped rows (1 x prompt without a "
-            "response), expected a conversation that ends with a response; raft align takes prompts",
+            "response), expected a conversation that ends with a response; raft align takes prompts, and --columns "
+            "response=COLUMN names the column with the responses",
         ),
         ("", ["prompt"], "--dataset_path a.jsonl: found no rows, expected a prompt without a response"),
     ],

@@ -71,11 +71,11 @@ def test_json_has_everything() -> None:
         "responses": {
             "base": {
                 "text": "a b", "num_tokens": 6, "finish_reason": "length", "scores": {"reward_model": -1.0},
-                "reward": None,
+                "reward": None, "correct": None,
             },
             "tuned": {
                 "text": "a b", "num_tokens": 6, "finish_reason": "length", "scores": {"reward_model": 2.0},
-                "reward": 2.0,
+                "reward": 2.0, "correct": None,
             },
         },
     }  # fmt: skip

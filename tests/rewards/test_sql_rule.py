@@ -178,7 +178,8 @@ def test_the_reference_stays_out_of_the_prompt(capsys):
     row = {"question": "Which cats?", "query": CATS, "response": CATS}
     (spider,) = raft.score([row | {"db_id": "pets"}], reward="rule:sql,database={db_id}.db,column=query")
     assert (spider["prompt"][0]["content"], spider["verdict"]) == ("Which cats?", "correct")
-    raft.score([row], reward="rule:sql,database=pets.db,column=query")
+    assert raft.score([row], reward="rule:sql,database=pets.db,column=query")[0]["prompt"] == spider["prompt"]
+    raft.score([row], reward="rule:sql,database=pets.db,column=query", prompt_template="{question} {query}")
     assert "1 of 1 prompts contain their reference query" in capsys.readouterr().err
 
 

@@ -48,7 +48,7 @@ def test_incompletely_rendered_prompts_are_counted(
     config = with_settings(config, held_out={"eval_dataset_path": None, "validation_split_percentage": 50})
     load_prompts(config, ConversationTemplate(tokenizer))
     assert capsys.readouterr().out.splitlines() == [
-        f"2 training prompts from {path}, 1 held-out; 1 dropped (longer than 40 tokens)",
+        f"1 training prompts from {path}, 2 held-out; 1 dropped (longer than 40 tokens)",
         "1 prompts: system message dropped by the chat template",
     ]
 

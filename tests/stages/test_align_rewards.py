@@ -343,7 +343,7 @@ def test_missing_columns_and_judges(
 
 
 def test_two_ranks_rank_by_the_same_scores(align: Align, settings: dict[str, Any], tmp_path: Path) -> None:
-    more = ["--reward", f"{HERE}:choosy", "rule:repetition,n=1", "--reward_batch_size", "2"]
+    more = ["--reward", f"{HERE}:choosy", "rule:repetition,n=1", "--reward_batch_size", "2", "--data_rules", "4"]
     one = align(*more, per_device_train_batch_size=1, num_raft_iteration=1)
     values = settings | {"per_device_train_batch_size": 1, "num_raft_iteration": 1, "output_dir": tmp_path / "two"}
     flags = [text for key, value in values.items() for text in (f"--{key}", str(value))]

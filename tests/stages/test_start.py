@@ -128,6 +128,7 @@ def test_the_data_is_described(tiny_model: str, tmp_path: Path, capsys: pytest.C
     rows = tmp_path / "rows.jsonl"
     rows.write_text("".join(f"{json.dumps(row)}\n" for row in [*texts, {"prompt": "and?"}, {"text": "So long."}]))
     flags = ["--dataset_path", str(rows), "--max_length", "64", "--validation_split_percentage", "30"]
+    flags += ["--data_rules", "4"]  # so that the last rows are held out
     template = ConversationTemplate(AutoTokenizer.from_pretrained(tiny_model))
     train, held_out = load_data(parse(SFTConfig, [*flags, "--overlong", "drop"], prog="raft sft"), template)
     assert (len(train), len(held_out)) == (3, 2)

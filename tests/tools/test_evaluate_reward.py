@@ -100,11 +100,11 @@ def test_perturbed_responses_are_scored_after_the_same_prompt(
 
 def test_held_out_part_is_the_one_that_raft_reward_holds_out(evaluation: Callable[..., Any], preferences: str) -> None:
     found, pairs = evaluation("--validation_split_percentage", 10, "--num_probed_pairs", 0)
-    assert [row["source"] for row in pairs] == [f"{preferences}:{line}" for line in (22, 23, 24)]
+    assert [row["source"] for row in pairs] == [f"{preferences}:{line}" for line in (5, 13, 18)]
     assert found["num_pairs"] == 3
-    assert found["what"] == "tiny-reward on the last 10% of preferences.jsonl (3 pairs)"
+    assert found["what"] == "tiny-reward on the held-out 10% of preferences.jsonl (3 pairs)"
     found, pairs = evaluation("--validation_split_percentage", 50, "--num_rows", 4, "--num_probed_pairs", 0)
-    assert [row["source"] for row in pairs] == [f"{preferences}:{line}" for line in (3, 4)]
+    assert [row["source"] for row in pairs] == [f"{preferences}:{line}" for line in (2, 4)]
 
 
 def test_probed_pairs_are_spread_over_the_data(evaluation: Callable[..., Any]) -> None:
