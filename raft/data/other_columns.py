@@ -76,6 +76,7 @@ class OtherColumns:
         self.shown: dict[str, None] = {}  # are in the prompt, although a reward reads them
         self.unused: dict[str, str] = {}  # the name in the file -> the name that rewards know
         self._responses: dict[str, set[str]] = defaultdict(set)  # up to two for each label
+        self._beside_texts: dict[str, None] = {}
         self._num_labelled = 0
         self._has_dialogues = False  # whose answers no other column replaces
 
@@ -119,6 +120,8 @@ class OtherColumns:
         expected = _UNDERSTOOD if self.trains or row.kind != "prompt" else {*_UNDERSTOOD, "answer"}
         expected = expected | _own_keys(raw) | {*(() if self.trains else references)}
         self.unused |= {origins.get(name, name): name for name in others if name not in expected}
+        if row.kind == "text":
+            self._beside_texts |= dict.fromkeys(origins.get(name, name) for name in others if name not in expected)
         own = {
             old: raw[old] for new, old in origins.items() if new not in row.columns or new in (*row.extra, "rejected")
         }
@@ -133,7 +136,7 @@ class OtherColumns:
 
     def two_readings(self, path: str) -> str:
         """Write a warning if plain texts have a column that may be the response to them."""
-        names = [own for own in self.unused if not is_metadata(own)]
+        names = [own for own in self._beside_texts if not is_metadata(own)]
         if not names:
             return ""
         reply = next((name for name in names if plain_name(name) in (*REPLIES, "solution", "label")), names[0])

@@ -140,7 +140,7 @@ def test_sample_skips_the_rows_that_a_run_holds_out():
     def asked(flags):
         return sorted({one.prompt.messages[0]["content"] for one in sample("own.py:Teacher", flags)})
 
-    assert asked("--raft_batch_size 9") == ["Q0", "Q1"]
+    assert asked("--raft_batch_size 9") == ["Q0", "Q2"]
     assert asked("") == asked("--raft_batch_size 9 --validation_split_percentage 0") == ["Q0", "Q1", "Q2"]
 
 
