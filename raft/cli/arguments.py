@@ -122,7 +122,13 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         mapping, lines = load_yaml_with_lines(located(path, "--config"))
         if hasattr(config_class, "of_file"):
             earlier = {name: value for name, value in values.items() if name not in flattened(mapping)}
-            mapping = config_class.of_file(mapping, {**earlier, **flags})
+            given, mapping = flattened(mapping), config_class.of_file(mapping, {**earlier, **flags})
+            extended = (
+                name
+                for name in ("columns", "reference_columns")
+                if mapping.get(name, given.get(name)) != given.get(name)
+            )
+            flags = {**flags, **{name: mapping[name] for name in extended if name in flags}}  # they include the flags
         if tool := tool_of(mapping.keys() - schema.flags.keys() - schema.groups.keys()):
             command = f"raft migrate {shlex.quote(path)} > run.yaml"
             raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")

@@ -174,10 +174,10 @@ def _rows_of(
     aside = {name: raw[name] for name in (*reading.outranked(raw), *reading.references(raw))}
     kept, named = {k: v for k, v in raw.items() if k not in aside}, (own if isinstance(own, dict) else {}) | raw
     columns, origins = standardized(kept, source, trains=others.trains)
-    if not (template or _layout(columns)) and (needed := reading.references(raw)):
+    if not (template or _layout(columns)) and (needed := [x for x in reading.references(raw) if raw[x] is not None]):
         raise UserError(
             f"{source}: found no prompt beside {', '.join(needed)}, which a reward checks against and the model must "
-            f"not see. If it may, pass --prompt_template '{{{needed[0]}}}'"
+            "not see. Name the prompt with --columns prompt=COLUMN, or build it with --prompt_template"
         )
     names_reply = reading.names(*REPLIES) or "answer" in reading.reference_columns
     has_turns = any(isinstance(columns.get(name), list) for name in _WITH_TURNS)

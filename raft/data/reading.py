@@ -125,8 +125,10 @@ class ReadingConfig:
     def outranked(self, row: Mapping[str, Any]) -> list[str]:
         """List the reply columns that would be preferred to the one that ``columns`` names, or to ``response``."""
         chosen = [name for name, _ in self._names() if name in REPLIES and name != "answer" and name in row]
-        if not chosen and Since.RESPONSE_FIRST.applies() and row.get("response") not in (None, ""):
-            return ["answer"] * (row.get("answer") is not None)
+        if not chosen and Since.RESPONSE_FIRST.applies():
+            own = {plain_name(str(name)): name for name, value in row.items() if value is not None and value == value}
+            has_both = {"answer", "response"} <= own.keys() and str(row[own["response"]]).strip()
+            return [own["answer"]] if has_both else []
         return [name for name in REPLIES if chosen and name not in chosen and row.get(name) is not None]
 
     @property

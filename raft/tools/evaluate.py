@@ -158,14 +158,18 @@ def _check_split(config: EvaluateConfig, subject: Subject) -> None:
         return
     own, held_out = EvaluateConfig.flat(load_yaml(run / "config.yaml")), config.held_out
     trained, evaluated = located(own.get("dataset_path")), held_out.eval_dataset_path or config.raft.dataset_path
-    if not trained or Path(trained).absolute() != Path(evaluated).absolute():
+    if not trained or Path(trained).resolve() != Path(evaluated).resolve():
         return
     percent = 100 if held_out.eval_dataset_path else held_out.validation_split_percentage
     own_percent = 0 if own.get("eval_dataset_path") else own.get("validation_split_percentage", 0)
     is_same_rule = is_spread(own.get("data_rules", FORMAT)) == is_spread(config.reading.data_rules)
     if own_percent < percent or not is_same_rule:
         flags = f"--validation_split_percentage {own_percent:g} --data_rules {own.get('data_rules', FORMAT)}"
-        remedy = f"Its own held-out rows: {flags}" if own_percent else "Pass --eval_dataset_path with other rows"
+        remedy = (
+            f"To evaluate its own held-out rows, pass the file as --dataset_path, with {flags}"
+            if own_percent
+            else "Pass --eval_dataset_path with other rows"
+        )
         warn_once(f"{subject.name} may have trained on these prompts, because it held out others or none. {remedy}")
 
 

@@ -229,7 +229,7 @@ def test_rewards_get_the_system_message_of_raft_score():
 def test_a_response_is_scored_against_its_answer():
     rows = [{"question": "2 + 2?", "answer": "4", "response": "5"}]
     assert [row["verdict"] for row in raft.score(rows, reward="rule:exact")] == ["wrong"]
-    assert turns(rows[0], {"conversation"}) == ["2 + 2?", "5"]
+    assert turns({name.title(): text for name, text in rows[0].items()}, {"conversation"}) == ["2 + 2?", "5"]
 
 
 def test_a_reference_is_hidden_in_any_spelling_and_never_becomes_the_prompt():
@@ -252,3 +252,13 @@ def test_a_later_config_keeps_the_split_of_an_earlier_one(capsys):
     run("evaluate run --dataset_path ./rows.jsonl --reward rule:exact --output_max_length 1 --output_dir out")
     printed = capsys.readouterr().err
     assert ("plain text" in printed, "may have trained on these prompts" in printed) == (False, True)
+
+
+def test_flags_add_to_what_a_config_hides_and_trains_on(capsys):
+    write_jsonl(Path("rows.jsonl"), [{"Frage": "Why?", "context": "SECRET", "input": "HIDDEN"}] * 2)
+    Path("task.yaml").write_text("dataset_path: rows.jsonl\nreward: ['rule:exact,column=context']")
+    line = "preview --config task.yaml --model_name_or_path model --columns prompt=Frage --reference_columns input"
+    run(line)
+    assert "because a reward reads it: context, input" in capsys.readouterr().out
+    run(f"{line} --stage sft")
+    assert "⟦SECRET" in capsys.readouterr().out
