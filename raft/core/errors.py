@@ -34,6 +34,12 @@ def reason_of(error: BaseException) -> str:
     return " ".join(str(error).split())[:700] or type(error).__name__
 
 
+def brief(value: object, limit: int = 60) -> str:
+    """Write a value for a message; of a long one, the start and three dots."""
+    text = repr(value)
+    return text if len(text) <= limit else f"{text[:limit]}..."
+
+
 def closest(name: str, choices: Iterable[str]) -> str | None:
     """Return the choice most similar to ``name``, else the first that starts with it, else None."""
     known = {choice.lower(): choice for choice in choices}

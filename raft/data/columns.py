@@ -91,5 +91,7 @@ def _describe_keys(items: tuple[tuple[str, bool], ...]) -> str:
     hints = ", ".join(f'"{match[0]}" for {quote(key)}' for key, match in near[:20] if match)
     hint = f" (did you mean {hints}?)" if hints else ""
     remedy = 'Name yours, as in --columns "prompt=My Question" "answer=My Answer". ' * ASKING.isdisjoint(raw)
+    if any(key.isdecimal() or len(key.split()) > 5 for key in raw):
+        remedy = "If these are values, the table needs a first line with the names of its columns. " + remedy
     expected = f"known columns. {remedy}The formats are: {formats}; type + instances"
     return f"found a row with the keys {found or '(none)'}{hint}, expected {expected}"

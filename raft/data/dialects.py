@@ -161,12 +161,12 @@ def _messages_of(turn: Any) -> list[Any]:
 
 
 def _write_numbers(row: Columns, source: str) -> None:
-    """Turn a number to train on into text, unless it is the index of a choice, which may count from 0 or 1."""
+    """Turn a number or truth value into text, unless it is the index of a choice, which may count from 0 or 1."""
     choices = next((structured(row[name]) for name in CHOICES if not _is_empty(row.get(name))), None)
     layout = format_of(frozenset(key for key, value in row.items() if value is not None))
     for name in layout.replies if layout else ():
         value = row[name]
-        if type(value) in (int, float, Decimal):
+        if type(value) in (int, float, Decimal, bool):
             row[name] = str(value).removesuffix(".0")
         is_index = isinstance(choices, list) and row[name] in [*map(str, range(len(choices) + 1))]
         if is_index and (type(value) is int or row[name] not in map(str, choices or ())):

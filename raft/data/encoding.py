@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Literal
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.versions import Since
 from raft.data.compact import array_fields, compacted
 from raft.data.each_row import encode_each
@@ -199,7 +199,7 @@ def _with_episode_as_messages(row: Row) -> Row:
         ]
         last = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")
     except (ValueError, LookupError, TypeError, AttributeError):
-        found = f"found {row.extra['episode']!r:.60}"
+        found = f"found {brief(row.extra['episode'])}"
         raise UserError(f'{row.source}: "episode": {found}, expected a list of messages with an answer.') from None
     prompt = row.messages[:-1]
     messages = (*prompt, *turns[: last + 1])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from raft.core.errors import brief
 from raft.data.dialects import structured
 
 MAX_NAMED = 20
@@ -38,7 +39,7 @@ def describe_missing(row: Mapping[str, Any], path: str) -> tuple[str, list[str]]
             keys = [*inner][:MAX_NAMED]
             fields = ", ".join(f"{key}{' (null)' * (inner[key] is None)}" for key in keys)
             return f"{name} has the fields {fields}", [f"{name}.{key}" for key in keys if inner[key] is not None]
-        return f"{name} is {value!r:.60}, not an object with that field", []
+        return f"{name} is {brief(value)}, not an object with that field", []
     return None
 
 

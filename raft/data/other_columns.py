@@ -31,8 +31,10 @@ _OF_SAMPLES = {
     *("sample_id", "prompt_index", "prompt_tail", "response_tokens", "response_mask", "as_sampled", "episode"),
     *("finish_reason", "columns", "judges", "reward", "low_reward", "discarded", "selected", "logged"),
 }
-_MAY_BE_ANSWERS = ("query", "input", "text")
+MAY_BE_ANSWERS = ("query", "input", "text")
 """Columns that join a prompt unless a function reads them. It may read a passage, too, but not as the answer."""
+UNLESS_PROMPT = "?"
+"""Follows such a name in ``reference_columns``: a row that has no other prompt may show the column."""
 _ABOUT_A_TEXT = re.compile(
     r"(.*_)?(id|idx|index|uid|uuid|hash|url|link|path|file|name|title|author|source|origin|domain|dump|set|subset|"
     r"split|meta|metadata|date|time|timestamp|created|added|version|license|lang|language|score|count|length|size)s?"
@@ -63,6 +65,8 @@ class Reading(Protocol):
     def joined(self) -> set[str]: ...
     @property
     def template(self) -> Any: ...
+    @property
+    def reference_columns(self) -> list[str]: ...
     def references(self, row: Mapping[str, Any]) -> list[str]: ...
 
 
@@ -105,7 +109,8 @@ class OtherColumns:
                 for name in others
                 if guards and name in NAMES and any(map(is_named, {name, origins.get(name, name)}))
             }
-            hidden = {*references, *read.intersection(_MAY_BE_ANSWERS)}
+            read |= {name for name in others if name + UNLESS_PROMPT in reading.reference_columns}
+            hidden = {*references, *read.intersection(MAY_BE_ANSWERS)}
             wanted = (name for names, _, _ in _needed(row, others) for name in names) if hidden else ()
             self.withheld |= dict.fromkeys(origins.get(name, name) for name in wanted if name in hidden)
             row, added, present = _with_needed_text(row, {k: v for k, v in others.items() if k not in hidden})

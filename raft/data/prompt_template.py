@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Any
 
 from raft.core.config import require
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, brief, nearest
 from raft.data.columns import CHOICES, plain_name
 from raft.data.dialects import structured
 from raft.data.nested_fields import MAX_NAMED, describe_missing, field_at
@@ -54,7 +54,7 @@ def parse_template(text: str) -> PromptTemplate:
         else:
             texts[-1] += match[0][0]
     texts[-1] += text[end:]
-    require(bool(paths), f"{FLAG}: got {text!r:.80}, expected a column between single braces, such as {{question}}.")
+    require(bool(paths), f"{FLAG}: got {brief(text)}, expected a column between single braces, such as {{question}}.")
     return PromptTemplate(tuple(texts), tuple(paths))
 
 

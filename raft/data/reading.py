@@ -68,7 +68,7 @@ class ReadingConfig:
     reference_columns: list[str] = argument(
         [],
         "Columns that a reward checks against, which stay out of the prompt. Those that rules and rubrics name are "
-        "added.",
+        "added. query?, input? or text? is shown only if a row has no other prompt.",
         metavar="COLUMN",
     )
 

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from decimal import ROUND_HALF_UP, Decimal, localcontext
 from itertools import islice
+from statistics import median_high
 from typing import Any
 
 from raft.core.errors import UserError
@@ -50,7 +51,13 @@ def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, obje
     with closing(file.lines()) as lines:
         start = list(islice(lines, MAX_TITLE_ROWS))
     tables = {separator: list(csv.reader(start, delimiter=separator)) for separator in SEPARATORS}
-    separator = max(tables, key=lambda separator: find_header(tables[separator], names)[0])
+
+    def fit(separator: str) -> tuple[int, int]:
+        """Count the known names of the header, then its cells; without such names, those of the usual row."""
+        (num_known, width), _ = find_header(tables[separator], names)
+        return num_known, width if num_known else median_high([*map(len, filter(None, tables[separator]))] or [0])
+
+    separator = max(tables, key=fit)
     (_, width), index = find_header(tables[separator], names)
     if not width:
         return

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raft.core import json_file
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 
 KEY = "chat_template_kwargs"
@@ -23,7 +23,7 @@ def parse_settings(value: object, where: str) -> dict[str, Any]:
     """Read settings from an object or its JSON text. Nulls, which tables add for missing keys, are dropped."""
     settings = json_file.parse(value, where) if isinstance(value, str) else value
     if not isinstance(settings, dict) or not all(re.fullmatch(r"[A-Za-z_]\w*", str(key), re.ASCII) for key in settings):
-        raise UserError(f'{where}: got {value!r:.60}, expected an object such as {{"enable_thinking": false}}.')
+        raise UserError(f'{where}: got {brief(value)}, expected an object such as {{"enable_thinking": false}}.')
     return {key: item for key, item in settings.items() if item is not None}
 
 

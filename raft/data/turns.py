@@ -12,7 +12,7 @@ from datetime import datetime
 from functools import lru_cache, partial
 from typing import Any
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.versions import Since
 from raft.data.clock import seen_by_templates
 from raft.data.template_settings import KEY, settings_of, warn_of_unused, with_defaults
@@ -137,7 +137,7 @@ def stop_strings(tokenizer: Any) -> tuple[str, ...]:
     stop = getattr(tokenizer, "init_kwargs", {}).get(STOP_STRINGS) or []
     if not isinstance(stop, list) or not all(isinstance(text, str) and text for text in stop):
         where = f"{tokenizer.name_or_path}/tokenizer_config.json"
-        raise UserError(f"{where}: {STOP_STRINGS}: found {stop!r:.60}, expected a list of texts that are not empty.")
+        raise UserError(f"{where}: {STOP_STRINGS}: found {brief(stop)}, expected a list of texts that are not empty.")
     return tuple(stop)
 
 

@@ -16,7 +16,7 @@ from transformers import PreTrainedModel
 
 from raft.core import json_file
 from raft.core.config import LoraConfig, ModelConfig
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.core.versions import Since
 from raft.functional.rounding import narrow
@@ -274,7 +274,7 @@ def _take_end_tokens(model: Any, adapter: str) -> None:
         and (ends := json_file.read_object(file).get("eos_token_id")) is not None
     ):
         if not all(type(token) is int for token in (ends if isinstance(ends, list) else [ends])):
-            raise UserError(f"{file}: eos_token_id: found {ends!r:.60}, expected a token ID or a list of them.")
+            raise UserError(f"{file}: eos_token_id: found {brief(ends)}, expected a token ID or a list of them.")
         settings.eos_token_id = ends
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import json_file
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.rollout.prompts import Prompt
 from raft.runs.provenance import digest
 
@@ -41,7 +41,8 @@ def without_solved(prompts: Sequence[Prompt], path: str) -> list[Prompt]:
             or not 0 <= rate <= 1
         ):
             expected = "a text and a number in [0, 1], as in the pass_rates.jsonl of raft probe"
-            raise UserError(f"{FLAG}: {where}: found key {key!r:.40} and pass_rate {rate!r:.40}, expected {expected}.")
+            found = f"found key {brief(key)} and pass_rate {brief(rate)}"
+            raise UserError(f"{FLAG}: {where}: {found}, expected {expected}.")
         is_unsure = isinstance(count := row.get("num_samples"), int) and count < FEWEST_SAMPLES
         rates[key] = min(0 if is_unsure else rate, rates.get(key, 1.0))
     if not rates:

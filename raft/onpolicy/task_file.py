@@ -8,17 +8,20 @@ from typing import Any
 from raft.core.resources import held_out_of
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note
-from raft.onpolicy.config import AlignConfig
+from raft.data.other_columns import MAY_BE_ANSWERS, UNLESS_PROMPT
+from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
-from raft.rewards.references import answer_column, reference_columns, texts_of
+from raft.rewards.references import answer_column, checks_results, function_columns, reference_columns, texts_of
 from raft.runs import formats
 
 MAX_NAMED = 8
+OF_A_TASK = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration"})
 
 
-def is_task(settings: Mapping[str, Any]) -> bool:
-    """Whether a file is one of ``raft align``: it names a reward."""
-    return bool(flattened(settings).keys() & {"reward", "reward_model_or_path"})
+def is_task(config_class: type, settings: Mapping[str, Any]) -> bool:
+    """Whether a file is one of ``raft align``, and not of this command."""
+    own = {name for _, name in flags_of(config_class)}
+    return not (OF_A_TASK - own).isdisjoint(flattened(settings))
 
 
 def task_settings(
@@ -30,23 +33,51 @@ def task_settings(
         flags: those of the command line, and of earlier files.
         trains: whether the command trains on the answers.
     """
-    if not is_task(settings):
+    if not is_task(config_class, settings):
         return settings
     settings, ours = formats.upgraded(settings), {name: group for group, name in flags_of(config_class)}
-    values, kept = flattened(settings), own_settings(settings, ours, {*flags_of(AlignConfig)})
-    if ignored := [name for name in values if name not in flattened(kept)]:
+    kept = own_settings(settings, ours, {*flags_of(AlignConfig)})
+    if ignored := [name for name in flattened(settings) if name not in flattened(kept)]:
         more = f" and {len(ignored) - MAX_NAMED} more" * (len(ignored) > MAX_NAMED)
         note(f"--config: ignoring the settings of raft align: {', '.join(ignored[:MAX_NAMED])}{more}")
-    values = {**values, **flags}
-    references, answer = [*texts_of(values.get("reference_columns")), *reference_columns(values)], answer_column(values)
-    added: dict[str, Any] = {"reference_columns": [*dict.fromkeys([*references, *filter(None, [answer])])]}
-    renamed = dict(text.partition("=")[::2] for text in texts_of(values.get("columns")))
-    if trains and answer and "answer" not in (answer, *renamed):
-        added["columns"] = [*texts_of(values.get("columns")), f"answer={renamed.get(answer, answer)}"]
+    values = {**flattened(settings), **flags}
+    added: dict[str, Any] = {"reference_columns": _references(values)}
+    if trains:
+        added |= _answers_as_responses(values)
     if "eval_dataset_path" in ours:
-        if "validation_split_percentage" not in values:
-            added["validation_split_percentage"] = HeldOutConfig.validation_split_percentage
-        if "eval_dataset_path" not in values:
-            added["eval_dataset_path"] = held_out_of(",".join(texts_of(values.get("dataset_path"))))
+        added |= _held_out(values)
+    if "num_samples_per_prompt" in ours and (share := values.get("top_reward_percentage")):
+        k = values.get("num_samples_per_prompt")
+        added["num_samples_per_prompt"] = k or RaftConfig(top_reward_percentage=share).k
     others = {name: group for name, group in ours.items() if name not in added}
     return own_settings(kept, others, {*flags_of(config_class)}) | added
+
+
+def _references(values: Mapping[str, Any]) -> list[str]:
+    """List the columns that the run keeps out of its prompts."""
+    named = [*texts_of(values.get("reference_columns")), *reference_columns(values), answer_column(values)]
+    read = [name + UNLESS_PROMPT for name in function_columns(values, MAY_BE_ANSWERS)]
+    return [*dict.fromkeys(filter(None, [*named, *read]))]
+
+
+def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Give the column that the checker reads the name ``answer``, which SFT trains on if there is no response."""
+    answer, columns = answer_column(values), texts_of(values.get("columns"))
+    renamed = dict(text.partition("=")[::2] for text in columns)
+    if answer and checks_results(values) and not renamed.keys() & {"response", "completion", "output"}:
+        note(
+            f"--config: rows without a response are trained on their column {answer}. That needs whole solutions or "
+            "queries; on final answers or expected rows, use raft align. raft probe tells them apart."
+        )
+    if not answer or "answer" in (answer, *renamed):
+        return {}
+    return {"columns": [*columns, f"answer={renamed.get(answer, answer)}"]}
+
+
+def _held_out(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults by which the run holds out rows."""
+    defaults = {
+        "validation_split_percentage": HeldOutConfig.validation_split_percentage,
+        "eval_dataset_path": held_out_of(",".join(texts_of(values.get("dataset_path")))),
+    }
+    return {name: value for name, value in defaults.items() if name not in values}

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from raft.core import json_file
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
 from raft.data.other_columns import choices_of
@@ -49,7 +49,7 @@ class Math:
         """Raise UserError if the answers are indices of choices without ``index_from``, or if all are words."""
         refuse_indices(prompts, self.column, self.index_from)
         if prompts and all(map(self._has_words, prompts)):
-            found = f"{prompts[0].column(self.column)!r:.80}"
+            found = f"{brief(prompts[0].column(self.column), 80)}"
             raise UserError(f"found no mathematics in any {self.column}, such as {found}. rule:exact compares texts")
 
     def _has_words(self, prompt: Candidate) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raft.core import json_file, token_usage
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data.thoughts import REASONING_KEYS
 from raft.rewards.chat_replies import CUT_OFF, Reply, error_in, read_reply, usage_in
@@ -98,7 +98,7 @@ class ChatEndpoint:
                 raise TransientError(f"expected a chat completion, got {data[:100]!r}") from cause
             code = str(error.get("code") if isinstance(error, dict) else "")
             if not re.fullmatch(r"[45]\d\d", code):
-                raise TransientError(f"its reply reports {error!r:.300}")
+                raise TransientError(f"its reply reports {brief(error, 300)}")
             raise self.client.failure("POST /chat/completions", int(code), "in its reply", json.dumps(error).encode())
 
         self.client.request("POST", "/chat/completions", json.dumps(request).encode(), check=check)

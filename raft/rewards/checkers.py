@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from numbers import Real
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.versions import Since
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.registered import load_function
@@ -22,7 +22,7 @@ def declared_by(owner: object, flag: str) -> float | None:
     if score is None or not Since.CHECKERS.applies():
         return None
     if not isinstance(score, Real) or not math.isfinite(score):
-        raise UserError(f"{flag}: correct_score: got {score!r:.60}, expected the number that a correct answer gets.")
+        raise UserError(f"{flag}: correct_score: got {brief(score)}, expected the number that a correct answer gets.")
     return float(score)
 
 

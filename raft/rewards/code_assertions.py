@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 
+from raft.core.errors import brief
+
 _PLAIN = "_raft_plain"
 _GUARD = f"""def {_PLAIN}(value, depth=2):
     if type(value) in (list, tuple):
@@ -68,7 +70,7 @@ def assertions_of(code: str, entry_point: str) -> Assertions:
     """Read tests as HumanEval, MBPP, pytest and unittest write them. Raises SyntaxError or ValueError."""
     body = [inner for node in parse(code).body for inner in _unguarded(node)]
     if not any(map(_asserts, body)):
-        raise ValueError(f"found no assertion that can fail in {code.strip()!r:.80}")
+        raise ValueError(f"found no assertion that can fail in {brief(code.strip(), 80)}")
     body += parse(_calls(body, entry_point, may_skip="skip" in code.lower())).body
     _refuse_uncalled(body)
     future = [node for node in body if isinstance(node, ast.ImportFrom) and node.module == "__future__"]

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.core.threads import num_cores
 from raft.rewards.code_assertions import Assertions
@@ -120,7 +120,7 @@ class Code(Runner):
         outcome = self.run(program, stdin=case.input)
         if outcome.failure:
             return _wrong(outcome.failure, outcome.message, name)
-        found = f"printed {outcome.stdout.strip()!r:.80}, expected {case.output.strip()!r:.80}"
+        found = f"printed {brief(outcome.stdout.strip(), 80)}, expected {brief(case.output.strip(), 80)}"
         return 0.0 if case.accepts(outcome.stdout) else _wrong("other output", found, name)
 
 

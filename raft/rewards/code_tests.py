@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import starmap
 from typing import Any
 
+from raft.core.errors import brief
 from raft.data.dialects import structured
 from raft.rewards.code_assertions import Assertions, assertions_of
 
@@ -53,12 +54,12 @@ def read_tests(value: Any, columns: Mapping[str, Any]) -> Assertions | list[Case
     if items and all(isinstance(item, Mapping) for item in items):
         return [*map(_case, items)]
     if not (value and all(isinstance(item, str) for item in items)):
-        raise ValueError(f"found {value!r:.80}, {EXPECTED}")
+        raise ValueError(f"found {brief(value, 80)}, {EXPECTED}")
     setup = [_text(structured(columns.get(name)) or "") for name in SETUP_COLUMNS]
     try:
         return assertions_of("\n".join([*setup, *items]), str(columns.get("entry_point") or ""))
     except SyntaxError as error:
-        raise ValueError(f"found {(error.text or items[0]).strip()!r:.80} ({error.msg}), {EXPECTED}") from None
+        raise ValueError(f"found {brief((error.text or items[0]).strip(), 80)} ({error.msg}), {EXPECTED}") from None
 
 
 def _text(value: Any) -> str:
@@ -76,5 +77,5 @@ def _case(item: Mapping[str, Any]) -> Case:
 
 def _stream(value: Any, key: str) -> str:
     if isinstance(value, Mapping) and key not in value:
-        raise ValueError(f"found {value!r:.80} as {key}, expected a text")
+        raise ValueError(f"found {brief(value, 80)} as {key}, expected a text")
     return _text(value[key] if isinstance(value, Mapping) else value)

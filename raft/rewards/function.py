@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from typing import Any
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.terminal import note
 from raft.data.dialogues import assistant
 from raft.rewards import trl_arguments as trl
@@ -253,7 +253,7 @@ def as_score(value: Any, flag: str) -> float | NoScore:
             raise TypeError
         number = float(value)
     except (TypeError, ValueError, OverflowError):
-        raise UserError(f"{flag}: returned {value!r:.60} as a score, expected a number or None.") from None
+        raise UserError(f"{flag}: returned {brief(value)} as a score, expected a number or None.") from None
     return number if math.isfinite(number) else NoScore(f"returned {number}")
 
 

@@ -10,7 +10,7 @@ from functools import cache
 from types import CodeType
 from typing import Any, ClassVar
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.resources import GYM
 from raft.data.gym_tasks import COLUMN, registry, task_of
 from raft.rewards.code_blocks import inside_tags
@@ -60,10 +60,10 @@ class ReasoningGym:
         try:
             score = float(task.score_answer(answer, entry))
         except Exception as error:  # many scorers raise for an answer in another format
-            return Wrong("unreadable answer", f"{error!r:.100}")
+            return Wrong("unreadable answer", f"{brief(error, 100)}")
         if score >= 1:
             return 0.0
-        return Wrong("other answer", f"{answer!r:.60} scores {score:.2g}", max(score, 0) - 1 if self.partial else -1.0)
+        return Wrong("other answer", f"{brief(answer)} scores {score:.2g}", max(score, 0) - 1 if self.partial else -1.0)
 
 
 def _safe_task(path: str) -> Any:

@@ -9,7 +9,7 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any, ClassVar
 
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, brief, nearest
 from raft.core.requirements import install_command
 from raft.data.dialects import structured
 from raft.rewards.instruction_checks import CHECKS, RELATIONS
@@ -51,7 +51,7 @@ class Instructions:
                 instructions_of(prompt)
             except ValueError as error:
                 asked = "".join(message["content"] for message in prompt.messages[-1:])
-                raise UserError(f"the prompt {asked!r:.60}: {error}") from error
+                raise UserError(f"the prompt {brief(asked)}: {error}") from error
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
         try:
@@ -65,7 +65,7 @@ class Instructions:
         if not missed:
             return 0.0
         name, check = missed[0]
-        details = [f"{key}={value!r:.60}" for key, value in check.keywords.items()]
+        details = [f"{key}={brief(value)}" for key, value in check.keywords.items()]
         details += [f"also {other}" for other, _ in missed[1:]]
         return Wrong(name, ", ".join(details), -len(missed) / len(instructions) if self.partial else -1.0)
 
@@ -80,9 +80,9 @@ def instructions_of(candidate: Candidate) -> list[tuple[str, partial[bool]]]:
     """List the name and the check of each instruction of a prompt, or raise ValueError."""
     names, arguments = (structured(candidate.column(column)) for column in (IDS, ARGUMENTS))
     if not isinstance(names, list) or not names:
-        raise ValueError(f"{IDS}: found {names!r:.60}, expected a list of {Instructions.needs[IDS]}")
+        raise ValueError(f"{IDS}: found {brief(names)}, expected a list of {Instructions.needs[IDS]}")
     if not isinstance(arguments, list) or len(arguments) != len(names):
-        raise ValueError(f"{ARGUMENTS}: found {arguments!r:.60}, expected a list of {len(names)}, one per instruction")
+        raise ValueError(f"{ARGUMENTS}: found {brief(arguments)}, expected a list of {len(names)}, one per instruction")
     return [(name, _bound(str(name), structured(given) or {})) for name, given in zip(names, arguments, strict=True)]
 
 
@@ -90,7 +90,7 @@ def _bound(name: str, given: object) -> partial[bool]:
     if name not in CHECKS:
         raise ValueError(f"{IDS}: found {name}, expected a kind in docs/checkers.md.{nearest(name, CHECKS)}")
     if not isinstance(given, Mapping):
-        raise ValueError(f"{ARGUMENTS} of {name}: found {given!r:.60}, expected an object")
+        raise ValueError(f"{ARGUMENTS} of {name}: found {brief(given)}, expected an object")
     check: Callable[..., bool] = CHECKS[name]
     _, *parameters = inspect.signature(check).parameters
     # Parquet gives every object the keys of all others, with null.
@@ -114,4 +114,4 @@ def _argument(key: str, value: Any, where: str) -> Any:
         if isinstance(value, str) and value.strip() and (not choices or value in choices):
             return value.strip()
         expected = f"one of {', '.join(choices)}" if choices else "a text"
-    raise ValueError(f"{where}: {key}: found {value!r:.60}, expected {expected}")
+    raise ValueError(f"{where}: {key}: found {brief(value)}, expected {expected}")

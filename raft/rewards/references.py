@@ -1,9 +1,9 @@
-"""The columns that flags name as what a response is checked against. Nothing is loaded to find them."""
+"""The columns that flags name as what a response is checked against. No model is loaded to find them."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from raft.rewards.spec import RewardSpec, parse_specs
@@ -27,6 +27,20 @@ def answer_column(values: Mapping[str, Any]) -> str | None:
     """Find the column with the answers, if the rules of the reward agree on one."""
     named = {spec.options.get("column", "answer") for spec in _specs(values, "reward") if spec.target in OF_RESPONSES}
     return named.pop() if len(named) == 1 else None
+
+
+def checks_results(values: Mapping[str, Any]) -> bool:
+    """Whether a rule of the reward also takes a mere result as its reference: a number, or the rows of a query."""
+    return any(spec.target in ("math", "sql") for spec in _specs(values, "reward"))
+
+
+def function_columns(values: Mapping[str, Any], columns: Iterable[str]) -> list[str]:
+    """Keep the columns that a reward function asks for by name. This imports the function."""
+    from raft.rewards.columns import sources_name  # imports every rule
+
+    specs = [spec for flag in ("reward", "judge") for spec in parse_specs(texts_of(values.get(flag)), f"--{flag}")]
+    functions = [spec for spec in specs if spec.kind == "function"]
+    return [column for column in columns if sources_name(functions, column)]
 
 
 def texts_of(value: object) -> list[str]:

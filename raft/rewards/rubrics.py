@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import json_file
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.rewards.judge import read_text
 
@@ -59,7 +59,7 @@ def criteria_in(value: Any, where: str) -> list[Criterion]:
         with suppress(ValueError, RecursionError):  # a table stores a list as JSON text
             value = json.loads(value)
         if isinstance(value, str) and re.match(r"""\s*\[?\s*[\[{]\s*["'{]""", value):
-            raise UserError(f"{where}: found {value!r:.60}, expected valid JSON, or one criterion on each line.")
+            raise UserError(f"{where}: found {brief(value)}, expected valid JSON, or one criterion on each line.")
     if isinstance(value, dict):
         value = _items_of(value)
     items = _lines_of(value) if isinstance(value, str) else value
@@ -111,9 +111,9 @@ def _criterion(item: Any, where: str) -> Criterion:
     if isinstance(more := fields.get("description"), str) and more.strip() not in text:
         text = f"{text}: {more.strip()}"
     if not text:
-        raise UserError(f'{where}: found {item!r:.60}, expected a text, or an object with "criterion" and "weight".')
+        raise UserError(f'{where}: found {brief(item)}, expected a text, or an object with "criterion" and "weight".')
     weight = next((fields[key] for key in WEIGHT_KEYS if fields.get(key) is not None), 1)
     with suppress(ValueError, TypeError, OverflowError):
         if math.isfinite(float(weight)):
             return Criterion(text, float(weight))
-    raise UserError(f"{where}: found the weight {weight!r:.60}, expected a number.")
+    raise UserError(f"{where}: found the weight {brief(weight)}, expected a number.")

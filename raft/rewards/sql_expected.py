@@ -11,6 +11,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from raft.core.errors import brief
 from raft.data.dialects import structured
 from raft.rewards.sql_databases import Database
 
@@ -58,7 +59,7 @@ def by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
     if len(paths) > 1:
         example = ", ".join(f'"{path.name}": [...]' for path in paths[:2])
         raise ValueError(
-            f"found one result, {value!r:.60}, for {len(paths)} databases, expected one for each, as in "
+            f"found one result, {brief(value)}, for {len(paths)} databases, expected one for each, as in "
             f"{{{example}}}. Write them so, or name only one database"
         )
     return [value]
@@ -67,7 +68,7 @@ def by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
 def rows_in(value: Any) -> Rows:
     """Read a list of rows, of values or of objects, one object, or one value; raise ValueError for anything else."""
     if isinstance(value, str) and value.lstrip().startswith(("[[", "[(", "[{", '["', "['", '{"', "{'")):
-        raise ValueError(f"found {value!r:.60}, expected valid JSON")
+        raise ValueError(f"found {brief(value)}, expected valid JSON")
     items = list(value) if isinstance(value, list | tuple) else [value]
     if items and all(isinstance(item, Mapping) for item in items):
         names = dict.fromkeys(name for item in items for name in item)
@@ -82,7 +83,7 @@ def _cell(value: Any) -> Any:
     """Convert a value as SQLite would store it. Tables lose the difference between 5 and "5", so both are 5."""
     if isinstance(value, list | tuple | Mapping):
         remedy = "name a field with column=NAME.FIELD, or use the names of the databases as keys"
-        raise ValueError(f"found {value!r:.60} in a row, expected a number, a text or null; {remedy}")
+        raise ValueError(f"found {brief(value)} in a row, expected a number, a text or null; {remedy}")
     if isinstance(value, bytes):
         return f"x'{value.hex()}'"
     if isinstance(value, float | Decimal):

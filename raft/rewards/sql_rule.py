@@ -14,7 +14,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, ClassVar
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.core.threads import num_cores
 from raft.data.dialects import structured
@@ -120,13 +120,13 @@ class Sql:
         if texts and num_queries:
             warn_once(
                 f"rule:sql: {num_queries} references are queries, but {len(texts)} are read as the expected value, "
-                f'such as {texts[0]!r:.80}. Correct those that are queries, and write a value as a list: ["..."].'
+                f'such as {brief(texts[0], 80)}. Correct those that are queries, and write a value as a list: ["..."].'
             )
         for prompt in prompts:
             result = self._written(prompt)
             if isinstance(result, NoScore) and result.reason == UNMATCHED and not num_queries:
                 asked = "".join(message["content"] for message in prompt.messages[-1:])
-                raise UserError(f"the column {self.column} of the prompt {asked!r:.60}: {result.detail}")
+                raise UserError(f"the column {self.column} of the prompt {brief(asked)}: {result.detail}")
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
         expected = self._expected(candidate)
@@ -155,7 +155,7 @@ class Sql:
             return is_query(reference := candidate.column(self.column)) and is_ordered(reference_in(reference))
         value = self.ordered if self.ordered in ("true", "false") else candidate.column(self.ordered)
         if (text := str(value or False).lower().removesuffix(".0")) not in ("true", "false", "1", "0"):
-            raise UserError(f"the column {self.ordered}: found {value!r:.60}, expected true or false")
+            raise UserError(f"the column {self.ordered}: found {brief(value)}, expected true or false")
         return text in ("true", "1")
 
     def _written(self, candidate: Candidate) -> list[Rows] | NoScore:
@@ -244,4 +244,4 @@ def _is_empty(result: list[Rows] | NoScore) -> bool:
 
 
 def _shown(rows: Rows) -> str:
-    return f"{len(rows)} row{'s' * (len(rows) != 1)}" + (f" such as {[*rows[0]]!r:.60}" if rows else "")
+    return f"{len(rows)} row{'s' * (len(rows) != 1)}" + (f" such as {brief([*rows[0]])}" if rows else "")

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from raft.core.config import require
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, brief, nearest
 from raft.core.versions import Since
 from raft.data.dialogues import parse_content, parse_messages
 from raft.data.logged_messages import tidied
@@ -61,7 +61,8 @@ class Column:
             return [self._conversation(one, prompt) for one in values]
         texts = [self._content(one, prompt) if isinstance(one, dict) else one for one in values]
         if any(isinstance(one, dict | list) for one in texts):
-            raise UserError(f'{prompt.source}: field "{self.identity}": got {value!r:.40}, expected one or more texts.')
+            where = f'{prompt.source}: field "{self.identity}"'
+            raise UserError(f"{where}: got {brief(value)}, expected one or more texts.")
         return [[str(one).strip()] for one in texts if one is not None and str(one).strip()]
 
     def _content(self, message: dict[str, Any], prompt: Prompt) -> Any:

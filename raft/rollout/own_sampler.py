@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from raft.core.config import require
+from raft.core.errors import brief
 from raft.core.terminal import warn_once
 from raft.rewards.registered import call_own_code, load_function, source_code
 from raft.rollout.kinds import SamplerOptions, short_name
@@ -50,10 +51,10 @@ class OwnSampler:
         written = []
         for sample in samples if isinstance(samples, list | tuple) else [samples]:
             found = f"{self.flag}: sample returned"
-            require(isinstance(sample, Sample), f"{found} {sample!r:.60}, expected a list of Sample.")
+            require(isinstance(sample, Sample), f"{found} {brief(sample)}, expected a list of Sample.")
             index, text, reason = sample.prompt_index, sample.response, sample.finish_reason
             require(index in range(num_prompts), f"{found} prompt_index {index!r}, expected 0 to {num_prompts - 1}.")
-            require(isinstance(text, str), f"{found} the response {text!r:.60}, expected a text.")
+            require(isinstance(text, str), f"{found} the response {brief(text)}, expected a text.")
             require(reason in ("eos", "stop", "length"), f"{found} {reason!r}, expected eos, stop or length.")
             written.append((index, text, reason))
         return sorted(written, key=lambda one: one[0])

@@ -144,7 +144,8 @@ def encode_prompts(
     if not prompts and counts and not counts[TOO_LONG]:
         raise UserError(f"{flag}: the chat template rejects every prompt. Remove --invalid_rows skip to see why.")
     if not prompts:
-        raise UserError(f"{flag}: every prompt is longer than --prompt_max_length {max_length} tokens.")
+        limit = f"--prompt_max_length {max_length} tokens"
+        raise UserError(f"{flag}: every prompt is longer than {limit}. Prompts that were read: {len(rows)}.")
     return prompts, counts
 
 

@@ -12,7 +12,7 @@ from types import NoneType
 from typing import Any
 
 from raft.core import json_file
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.core.versions import Since
 from raft.data.dialogues import PREFILL, Message
 from raft.data.encoding import TokenRow
@@ -325,4 +325,4 @@ def _episode(turns: Sequence[Any] | None, mask: list[bool], where: str) -> Episo
     try:
         return Episode(turns_from_json(turns), mask) if turns else None
     except (ValueError, LookupError, AttributeError, RecursionError):
-        raise UserError(f'{where}: "episode": found {turns!r:.60}, expected a list of messages.') from None
+        raise UserError(f'{where}: "episode": found {brief(turns)}, expected a list of messages.') from None

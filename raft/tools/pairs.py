@@ -13,7 +13,7 @@ import numpy as np
 from raft.core import json_file
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.data.dialogues import assistant, user
 from raft.functional.pairing import select_pairs
 from raft.rollout.samples import Row, Sample, as_sample, read_samples, turns_as_json
@@ -101,7 +101,7 @@ def _sample(row: dict[str, Any], text: str, score: str, where: str) -> Sample:
     kinds: dict[str, Any] = {"prompt": str | list, text: str, score: int | float | None}
     for name, kind in kinds.items():
         if name not in row or not isinstance(row[name], kind):
-            found = f"{name} {row[name]!r:.40}" if name in row else f"no field {name}"
+            found = f"{name} {brief(row[name])}" if name in row else f"no field {name}"
             raise UserError(f"{where}: found {found}, expected {', '.join(kinds)} as raft score writes them.")
     named = {"response": row[text], "reward": row[score], "low_reward": None}
     if text != "response":

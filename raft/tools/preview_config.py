@@ -79,7 +79,7 @@ class PreviewConfig:
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too, whose prompts are then shown."""
         own = task_settings(cls, settings, flags, trains=flags.get("stage") == "sft")
-        return {"stage": "align", **own} if is_task(settings) else own
+        return {"stage": "align", **own} if is_task(cls, settings) else own
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft preview chats.jsonl",

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 from raft.analysis.probe.trials import Trial
 from raft.core.errors import UserError
+from raft.core.terminal import note
 from raft.data.columns import REPLIES
 from raft.data.loading import load_rows
 from raft.data.nested_fields import field_at
@@ -28,12 +28,16 @@ def score_data(
     trials = {}
     for column, texts in (_of_conversations(config, prompts) | _of_columns(config, prompts)).items():
         samples = text_samples([(i, text, "eos") for i, text in texts.items()], prompts, Draw(), column)
-        # A reward function need not cope with a text that is not a response.
-        with suppress(UserError), scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
-            candidates = [one.as_candidate() for one in samples]
-            scored = rewards.score(candidates, name=f"probe/{column}", scales=scales, strict=False)
-            assign_rewards(samples, scored, None, None)
-            trials[column] = Trial(0.0, 0, samples, scored.rewards)
+        candidates = [one.as_candidate() for one in samples]
+        try:
+            with scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+                scored = rewards.score(candidates, name=f"probe/{column}", scales=scales, strict=False)
+        except UserError as error:  # a reward function need not cope with a text that is not a response
+            what = f"the column {column}" if column else "the last answers"
+            note(f"{what} could not be scored as responses: {error}")
+            continue
+        assign_rewards(samples, scored, None, None)
+        trials[column] = Trial(0.0, 0, samples, scored.rewards)
     return trials
 
 
@@ -44,9 +48,8 @@ def _of_columns(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[str, dic
     columns: dict[str, dict[int, str]] = {}
     for column in dict.fromkeys([*likely, *others]):
         values = enumerate(field_at(prompt.extra, column) for prompt in prompts)
-        texts = {
-            i: str(value).strip() for i, value in values if type(value) in (str, int, float) and str(value).strip()
-        }
+        written = ((i, str(value).strip()) for i, value in values if isinstance(value, str | int | float))
+        texts = {i: text for i, text in written if text}
         is_asked = all(text in prompts[i].messages[-1]["content"] for i, text in texts.items())
         if texts and (column in likely or not is_asked) and texts not in columns.values():
             columns[column] = texts

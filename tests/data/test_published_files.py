@@ -262,3 +262,48 @@ def test_flags_add_to_what_a_config_hides_and_trains_on(capsys):
     assert "because a reward reads it: context, input" in capsys.readouterr().out
     run(f"{line} --stage sft")
     assert "⟦SECRET" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("row", "prompt"),
+    [({"question": "Why?", "query": "SECRET"}, "Why?"), ({"query": "Why?"}, "Why?")],
+    ids=["beside the prompt", "as the prompt"],
+)
+def test_what_a_function_reads_is_hidden_by_every_command_of_its_config(row, prompt, capsys):
+    write_jsonl(Path("rows.jsonl"), [row | {"response": "So."}] * 2)
+    Path("task.yaml").write_text("dataset_path: rows.jsonl\nreward: [own.py:by_query]")
+    run(f"sample {TINY} --config task.yaml --output_max_length 1 --output_file samples.jsonl")
+    assert read_jsonl(Path("samples.jsonl"))[0]["prompt"][-1]["content"] == prompt
+    run("preview --config task.yaml --model_name_or_path model --stage sft")
+    shown = capsys.readouterr().out
+    assert (prompt in shown, "SECRET" in shown) == (True, False)
+
+
+def test_a_config_may_give_k_as_a_share_and_have_no_reward():
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "Why?"}] * 2)
+    Path("task.yaml").write_text("dataset_path: rows.jsonl\nnum_raft_iteration: 2\ntop_reward_percentage: 0.5")
+    run(f"sample {TINY} --config task.yaml --output_max_length 1 --output_file samples.jsonl")
+    assert len(read_jsonl(Path("samples.jsonl"))) == 2  # one prompt is held out
+
+
+def test_sft_says_that_expected_rows_are_not_for_it(capsys):
+    run(f"sft {TINY} --config raft:sql_from_rows --output_dir run", code=2)
+    assert "on final answers or expected rows, use raft align" in capsys.readouterr().err
+
+
+def test_a_truth_value_is_a_response():
+    assert turns({"question": "Is it?", "answer": False}, {"conversation"}) == ["Is it?", "False"]
+
+
+def test_a_table_without_a_header_is_named_as_that():
+    Path("news.csv").write_text('"3","Talks end","Unions object."\n"4","A race","For #36;10; or #36;20; or more"\n' * 2
+                                + '"1","Rain","It rains."\n')  # fmt: skip
+    with pytest.raises(UserError, match=r'keys "3", "Talks end".*needs a first line with the names'):
+        load_rows("news.csv", kinds={"prompt"})
+
+
+def test_a_long_text_in_a_flag_is_not_taken_for_a_path():
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "Why?", "response": "So."}])
+    for _ in range(2):
+        run(f"sft {TINY} --dataset_path rows.jsonl --system {'x' * 300} --output_dir run --overwrite_output_dir")
+    assert yaml.safe_load(Path("run/config.yaml").read_text())["reading"]["system"] == "x" * 300

@@ -371,8 +371,9 @@ def test_responses_in_the_data_lead_to_sft_with_the_same_config(capsys):
          ("steps", 21 / 40, False), "too_hard"),
         ({"answer": lambda i: 1000 + i % 2}, ("answer", 1, False), "sft"),
         ({"answer": lambda i: 100 + i}, ("answer", 1, False), "sft"),
+        ({"answer": lambda i: i % 2 == 0}, ("answer", 1, False), "sft"),
     ],
-    ids=["bare", "worked", "half wrong", "labels", "copied"],
+    ids=["bare", "worked", "half wrong", "labels", "copied", "truth values"],
 )  # fmt: skip
 def test_bare_answers_are_told_from_whole_responses(columns, known, kind):
     write_answers(prompt=lambda i: f"Order {100 + i}", rate=lambda i: 0, id=lambda i: i, **columns)

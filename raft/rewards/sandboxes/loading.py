@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cache
 from urllib.parse import urlsplit
 
-from raft.core.errors import UserError
+from raft.core.errors import UserError, brief
 from raft.rewards.http_client import check_reachable
 from raft.rewards.sandboxes.bubblewrap import Bubblewrap
 from raft.rewards.sandboxes.fusion import Fusion
@@ -62,7 +62,7 @@ def prove(sandbox: Sandbox, *, is_here: bool = True) -> None:
     """
     outcome = sandbox.run(Job("print(6 * 7)", tests="assert 6 * 7 == 42"))
     if outcome.failure or outcome.stdout.strip() != "42":
-        raise SandboxError(f"a program that prints 42 gave {outcome.stdout!r:.60} {outcome.failure}".rstrip())
+        raise SandboxError(f"a program that prints 42 gave {brief(outcome.stdout)} {outcome.failure}".rstrip())
     with tempfile.NamedTemporaryFile("w", prefix="raft-canary-") as canary, suppress(Unsupported):
         print(secret := secrets.token_hex(16), file=canary, flush=True)
         if secret in sandbox.run(Job(f"print(open({canary.name!r}).read())")).stdout:
