@@ -120,10 +120,13 @@ def _names(dataset_path: str, flag: str) -> list[str]:
     names = [dataset_path] if os.path.exists(dataset_path) else [part.strip() for part in dataset_path.split(",")]
     if not all(names):
         raise UserError(f'{flag}: got an empty path in "{dataset_path}", expected files or hub data sets')
-    for i in reversed(range(1, len(names))):  # the options of a generated task belong to it
-        if "=" in names[i] and next((name for name in names[i::-1] if "=" not in name), "").startswith(GYM):
-            names[i - 1] += f",{names.pop(i)}"
-    return names
+    joined: list[str] = []
+    for name in names:
+        if joined and joined[-1].startswith(GYM) and "=" in name and not name.startswith(GYM):
+            joined[-1] += f",{name}"  # an option of that task
+        else:
+            joined.append(name)
+    return joined
 
 
 def _files_of(name: str, flag: str) -> list[str]:

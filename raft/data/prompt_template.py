@@ -29,7 +29,7 @@ class PromptTemplate:
 
     def reads(self, column: str) -> bool:
         """Whether the prompt shows a column, or a field in it."""
-        return any(path == column or path.startswith(f"{column}.") for path in self.paths)
+        return any(f"{plain_name(path)}.".startswith(f"{plain_name(column)}.") for path in self.paths)
 
     def filled(self, row: Mapping[str, Any], source: str) -> str:
         """Return the prompt of a row; raise UserError if it lacks a column. A null is an empty text."""
@@ -58,7 +58,17 @@ def parse_template(text: str) -> PromptTemplate:
     return PromptTemplate(tuple(texts), tuple(paths))
 
 
+def _as_spelled_in(row: Mapping[str, Any], path: str) -> str:
+    """Write the column of a path as the row has it, if only capitals or separators differ."""
+    column, dot, fields = path.partition(".")
+    if path in row or column in row:
+        return path
+    own = next((name for name in map(str, row) if plain_name(name) == plain_name(column)), column)
+    return own + dot + fields
+
+
 def _text_of(row: Mapping[str, Any], path: str, source: str) -> str:
+    path = _as_spelled_in(row, path)
     value = field_at(row, path)
     if value is None and path not in row:
         found, known = describe_missing(row, path) or ("", [*map(str, row)])

@@ -62,6 +62,7 @@ def asked(row, flags):
         (r"{text}\n{tests}\nGo", "Add.\nassert f(1)\nassert f(2)\nGo"),
         ("{ text }{hint} {meta.level} {My Code}", "Add. 3 x"),
         (r'{text} \boxed{} a \neq b {"a": {"b": 1}}', r'Add. \boxed{} a \neq b {"a": {"b": 1}}'),
+        ("{TEXT} {Meta.level} {my_code}", "Add. 3 x"),
         ("{text} {{text}} {{}}", "Add. {text} {}"),
     ],
 )

@@ -39,7 +39,7 @@ def test_one_flag_gives_prompts_held_out_prompts_and_the_checker():
     path = f"{LEGS},reasoning-gym:chain_sum,size=300,max_terms=2,max_digits=2"
     config = parse(AlignConfig, ["--dataset_path", path], prog="raft align")
     assert config.reward.reward == ["rule:reasoning_gym"]
-    train, held_out = rows_of(path), rows_of(config.raft.eval_dataset_path)
+    train, held_out = rows_of(path), rows_of(config.held_out.eval_dataset_path)
     assert (len(train), len(held_out)) == (320, 256)
     assert len({row["prompt"] for row in train + held_out}) == 576
     assert train[:20] == rows_of(LEGS)
