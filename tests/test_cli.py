@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from dataclasses import dataclass, field
@@ -33,7 +34,7 @@ class DemoConfig:
 
 ROOT = Path(raft.__file__).parents[1]
 SEEN: list[DemoConfig] = []
-KNOWN = ", ".join([*COMMANDS, "demo"])
+KNOWN = ", ".join(name for name in [*COMMANDS, "demo"] if name != "prepare")
 
 
 def demo_main(config: DemoConfig) -> None:
@@ -117,9 +118,10 @@ def test_overview_names_every_command(argv: list[str], capsys: pytest.CaptureFix
     assert main(argv) == 0
     page = capsys.readouterr().out
     assert page.startswith("Align a language model by reward-ranked fine-tuning")
-    for command in COMMANDS.values():
-        assert f"\n  {command.name} " in page
-        assert command.summary in page
+    shown = re.findall(r"^  ([a-z-]+)  ", page, re.MULTILINE)
+    assert shown[:4] == ["probe", "align", "sft", "evaluate"]
+    assert sorted([*shown, "prepare"]) == sorted(COMMANDS)  # only 0.1.0 needs it
+    assert all(COMMANDS[name].summary in page for name in shown)
 
 
 def test_help_of_a_command(capsys: pytest.CaptureFixture[str]) -> None:
@@ -167,6 +169,7 @@ def test_help_imports_nothing_heavy(helps, command: str) -> None:
     page, imported = helps[command]
     assert "--help" in page
     assert imported == []
+    assert not re.search(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,8}\b", page), "it names a commit"
 
 
 @pytest.mark.parametrize("command", [["--help"], ["align", "--help"], ["--version"]])

@@ -172,7 +172,7 @@ class PpoRunConfig(OnPolicyConfig):
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "ppo", "critic")
     common: ClassVar[tuple[str, ...]] = (
         *(name for name in COMMON_FLAGS if name != "algorithm"),
-        *("kl_target", "gae_lambda", "critic_learning_rate", "critic_init_path"),
+        *("kl_coefficient", "kl_target", "gae_lambda", "critic_learning_rate", "critic_init_path"),
     )
     examples: ClassVar[tuple[str, ...]] = (
         "raft ppo",

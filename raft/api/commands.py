@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from raft.api.run import Run
 from raft.cli.arguments import from_dict
+from raft.cli.commands import COMMANDS
 from raft.cli.inputs import check_inputs
-from raft.cli.main import COMMANDS
 from raft.core import environment, signals
 from raft.core.argument import to_dict
 from raft.core.errors import AlreadyComplete, UserError
@@ -26,7 +26,20 @@ from raft.rewards.registered import register, registered
 from raft.rewards.rules import load_discard_rule
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from raft.algorithms.ppo_config import PpoRunConfig
+    from raft.api.keywords import (
+        AlignKeywords,
+        DpoKeywords,
+        EvaluateKeywords,
+        MergeKeywords,
+        PpoKeywords,
+        ProbeKeywords,
+        RewardKeywords,
+        ScoreKeywords,
+        SftKeywords,
+    )
     from raft.onpolicy.config import AlignConfig
     from raft.onpolicy.run import OnIteration
     from raft.stages.dpo_config import DPOConfig
@@ -40,7 +53,7 @@ FUNCTIONS = ("reward", "judge", "discard_rule", "tools", "environment", "environ
 """Flags that take functions."""
 
 
-def sft(config: SFTConfig | None = None, **flags: Any) -> Run:
+def sft(config: SFTConfig | None = None, **flags: Unpack[SftKeywords]) -> Run:
     """Fine-tune a language model on conversations or plain text, like ``raft sft``.
 
     Args:
@@ -51,17 +64,19 @@ def sft(config: SFTConfig | None = None, **flags: Any) -> Run:
     return Run(_call("sft", config, flags))
 
 
-def reward_model(config: RewardModelingConfig | None = None, **flags: Any) -> Run:
+def reward_model(config: RewardModelingConfig | None = None, **flags: Unpack[RewardKeywords]) -> Run:
     """Train a reward model on preference pairs, like ``raft reward``; see ``sft``."""
     return Run(_call("reward", config, flags))
 
 
-def dpo(config: DPOConfig | None = None, **flags: Any) -> Run:
+def dpo(config: DPOConfig | None = None, **flags: Unpack[DpoKeywords]) -> Run:
     """Train a language model on preference pairs, like ``raft dpo``; see ``sft``."""
     return Run(_call("dpo", config, flags))
 
 
-def align(config: AlignConfig | None = None, *, on_iteration: OnIteration | None = None, **flags: Any) -> Run:
+def align(
+    config: AlignConfig | None = None, *, on_iteration: OnIteration | None = None, **flags: Unpack[AlignKeywords]
+) -> Run:
     """Align a language model with a reward, like ``raft align``.
 
     Args:
@@ -72,12 +87,14 @@ def align(config: AlignConfig | None = None, *, on_iteration: OnIteration | None
     return Run(_call("align", config, flags, on_iteration=on_iteration))
 
 
-def ppo(config: PpoRunConfig | None = None, *, on_iteration: OnIteration | None = None, **flags: Any) -> Run:
+def ppo(
+    config: PpoRunConfig | None = None, *, on_iteration: OnIteration | None = None, **flags: Unpack[PpoKeywords]
+) -> Run:
     """Align a language model by PPO with a critic, like ``raft ppo``; see ``align``."""
     return Run(_call("ppo", config, flags, on_iteration=on_iteration))
 
 
-def probe(config: AlignConfig | None = None, **flags: Any) -> dict[str, Any]:
+def probe(config: AlignConfig | None = None, **flags: Unpack[ProbeKeywords]) -> dict[str, Any]:
     """Find out whether ``align`` will help with these flags, like ``raft probe``; return the content of probe.json.
 
     Its ``flags`` are the recommended ones: ``align(**own_flags | probe(**own_flags)["flags"])``.
@@ -85,27 +102,29 @@ def probe(config: AlignConfig | None = None, **flags: Any) -> dict[str, Any]:
     return _call("probe", config, flags)
 
 
-def evaluate(*models: str | os.PathLike[str] | Run, config: str | Path | None = None, **flags: Any) -> dict[str, Any]:
+def evaluate(
+    *measured: str | os.PathLike[str] | Run, config: str | Path | None = None, **flags: Unpack[EvaluateKeywords]
+) -> dict[str, Any]:
     """Measure models on a task, like ``raft evaluate``, and return the content of evaluation.json.
 
     Args:
-        models: models, adapters, runs, endpoints or ``column:NAME``. Differences are relative to the first.
+        measured: models, adapters, runs, endpoints or ``column:NAME``. Differences are relative to the first.
         config: a config file of a training command, such as ``"raft:sql"``, which the flags override.
         flags: those of the command. ``reward`` and ``judge`` also take functions, and paths of data also rows.
     """
     if not isinstance(config, str | Path | None):
         raise UserError(f"raft.evaluate: config: got {type(config).__name__}, expected the path of a config file.")
-    named = {"models": [model.path if isinstance(model, Run) else model for model in models]} if models else {}
-    return _call("evaluate", config, flags | named)
+    models = [model.path if isinstance(model, Run) else model for model in measured]
+    return _call("evaluate", config, {**flags, "models": models} if models else flags)
 
 
-def merge(config: MergeConfig | None = None, **flags: Any) -> Path:
+def merge(config: MergeConfig | None = None, **flags: Unpack[MergeKeywords]) -> Path:
     """Merge a LoRA adapter into its base model, like ``raft merge``, and return the new model's directory."""
     return Path(_call("merge", config, flags))
 
 
 def score(
-    rows: Iterable[Mapping[str, Any]] | None = None, config: ScoreConfig | None = None, **flags: Any
+    rows: Iterable[Mapping[str, Any]] | None = None, config: ScoreConfig | None = None, **flags: Unpack[ScoreKeywords]
 ) -> list[dict[str, Any]]:
     """Score responses, texts or preference pairs, like ``raft score``, and return a row with scores for each.
 

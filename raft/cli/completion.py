@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from raft.cli.commands import COMMANDS, listed
 from raft.cli.flag import Flag
-from raft.cli.main import COMMANDS
 from raft.cli.schema import schema_of
 from raft.core.argument import argument
 
@@ -72,7 +72,7 @@ class CompletionConfig:
 
 def main(config: CompletionConfig) -> None:
     """Print the script."""
-    flags = {name: list(_flags(command.load(["--help"])[0])) for name, command in COMMANDS.items()}
+    flags = {command.name: list(_flags(command.load(["--help"])[0])) for command in listed()}
     print(_zsh(flags) if config.completion.shell == "zsh" else _bash(flags), end="")
 
 

@@ -1,4 +1,4 @@
-"""The ``raft`` command: one table of subcommands, each a config class and a ``main`` that takes one.
+"""The ``raft`` command: find the subcommand, parse its flags, call its ``main``, and turn errors into exit codes.
 
 Only the module of the requested command is imported, so ``raft --help`` is instant.
 """
@@ -12,12 +12,11 @@ import signal
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
 from types import ModuleType
-from typing import Any
 
 from raft import __version__
 from raft.cli.arguments import UnknownFlags, parse
+from raft.cli.commands import COMMANDS, Command, listed
 from raft.cli.help_page import help_page
 from raft.cli.inputs import check_inputs
 from raft.core import environment, signals
@@ -30,97 +29,16 @@ ABOUT = """Align a language model by reward-ranked fine-tuning (arXiv 2304.06767
 Sample responses to prompts, score them, fine-tune on the best, and repeat."""
 
 EXAMPLES = (
-    "raft align --output_dir output_models/first_run",
-    "raft align --config run.yaml --num_raft_iteration 20",
-    "raft align --help",
+    "raft probe --config raft:sql_from_rows",
+    "raft align --config raft:sql_from_rows --output_dir output_models/sql",
+    "raft evaluate output_models/sql",
 )
-
-
-@dataclass(frozen=True)
-class Command:
-    """A subcommand.
-
-    Attributes:
-        module: has the config class and ``main(config) -> None``.
-        flags: a module that has the config class and few imports, so that ``--help`` and errors in flags are fast.
-        hides_torch: the command needs only a tokenizer. Transformers would import torch if installed, which takes
-            longer than everything else.
-    """
-
-    name: str
-    module: str
-    config_class_name: str
-    summary: str
-    flags: str | None = None
-    hides_torch: bool = False
-
-    def load(self, arguments: Sequence[str]) -> tuple[Any, list[str]]:
-        """Return the config class for these arguments, and the arguments that it parses.
-
-        A config class that wraps other commands' flags (``raft plan align``) chooses the class by the first argument.
-        """
-        config_class = getattr(importlib.import_module(self.flags or self.module), self.config_class_name)
-        if hasattr(config_class, "choose"):
-            config_and_rest: tuple[Any, list[str]] = config_class.choose(arguments)
-            return config_and_rest
-        return config_class, list(arguments)
-
-
-_TABLE = (
-    ("sft", "raft.stages.sft", "SFTConfig", "supervised fine-tuning, full or LoRA", "raft.stages.sft_config"),
-    ("reward", "raft.stages.reward_modeling", "RewardModelingConfig", "reward model from preference pairs",
-     "raft.stages.reward_config"),
-    ("dpo", "raft.stages.dpo", "DPOConfig", "direct preference optimisation on preference pairs",
-     "raft.stages.dpo_config"),
-    ("align", "raft.stages.align", "AlignConfig", "RAFT: sample, score, keep the best, fine-tune, repeat",
-     "raft.onpolicy.config"),
-    ("probe", "raft.tools.probe", "ProbeConfig", "find out before a run whether RAFT will help",
-     "raft.tools.probe_config"),
-    ("evaluate", "raft.tools.evaluate", "EvaluateConfig", "measure models on a task, with 95% intervals",
-     "raft.tools.evaluate_config"),
-    ("ppo", "raft.stages.ppo", "PpoRunConfig", "PPO with a critic, in the same run as align",
-     "raft.algorithms.ppo_config"),
-    ("pairs", "raft.tools.pairs", "PairsConfig", "preference pairs from a run or from raft score"),
-    ("preview", "raft.tools.preview", "PreviewConfig", "show the rows and tokens that a stage would train on",
-     "raft.tools.preview_config", True),
-    ("plan", "raft.tools.plan", "PlanConfig", "memory and disk space that a run needs",
-     "raft.tools.plan_config"),
-    ("merge", "raft.tools.merge_lora", "MergeConfig", "merge a LoRA adapter into its base model",
-     "raft.tools.merge_lora_config"),
-    ("score", "raft.tools.score", "ScoreConfig", "score texts, responses or pairs with a reward model",
-     "raft.tools.score_config"),
-    ("evaluate-reward", "raft.tools.evaluate_reward", "EvaluateRewardConfig",
-     "measure on pairs how reliable a reward is", "raft.tools.evaluate_reward_config"),
-    ("serve-reward", "raft.tools.serve_reward", "ServeRewardConfig", "serve reward models or functions over HTTP",
-     "raft.tools.serve_reward_config"),
-    ("diversity", "raft.tools.diversity", "DiversityConfig", "measure how varied the responses in files are"),
-    ("drift", "raft.tools.drift", "DriftToolConfig", "find what became frequent in a run's responses"),
-    ("chat", "raft.tools.chat", "ChatConfig", "chat with a model, or with several side by side",
-     "raft.tools.chat_config"),
-    ("compare", "raft.tools.compare", "CompareConfig", "compare several models' answers to the same prompts",
-     "raft.tools.compare_config"),
-    ("plot", "raft.tools.plot", "PlotConfig", "redraw the curves of a run"),
-    ("report", "raft.tools.report", "ReportConfig", "one HTML page of one or several runs"),
-    ("watch", "raft.tools.watch", "WatchConfig", "show that page in a browser, updated during a run"),
-    ("push", "raft.tools.push", "PushConfig", "upload a run's model with its card to the hub"),
-    ("migrate", "raft.cli.migrate", "MigrateConfig",
-     "translate LLaMA-Factory, TRL, LMFlow or DeepSpeed-Chat"),
-    ("sample", "raft.tools.sample", "SampleConfig", "sample responses from a model or an endpoint",
-     "raft.tools.steps_config"),
-    ("select", "raft.tools.select", "SelectConfig", "keep the best of scored samples", "raft.tools.steps_config"),
-    ("export", "raft.tools.export", "ExportConfig", "turn a checkpoint into a model", "raft.tools.export_config"),
-    ("convert", "raft.tools.convert", "ConvertConfig", "copy a model with .bin weights to safetensors"),
-    ("prepare", "raft.tools.prepare_model", "PrepareConfig", "write the default model of 0.1.0, for its adapters"),
-    ("completion", "raft.cli.completion", "CompletionConfig", "complete commands and flags in bash and zsh"),
-    ("doctor", "raft.tools.doctor", "DoctorConfig", "check this machine: packages, devices, disk, hub"),
-)  # fmt: skip
 ALGORITHMS = ("raft", "raft++", "reinforce", "reinforce-rej", "rloo", "grpo", "dr-grpo", "online-dpo")
 MAX_MESSAGE_LENGTH = 4000
 _DISK_ERRORS = (
     *(errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ESTALE),
     *(errno.EACCES, errno.EPERM, errno.EISDIR, errno.ENOTDIR),
 )
-COMMANDS: dict[str, Command] = {row[0]: Command(*row) for row in _TABLE}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -215,8 +133,8 @@ def _find(name: str) -> Command:
     if name not in COMMANDS:
         if name.lower() in ALGORITHMS:
             raise UserError(f'unknown command "{name}": use raft align --algorithm {name.lower()}.')
-        names = ", ".join(COMMANDS)
-        raise UserError(f'unknown command "{name}", expected one of {names}.{nearest(name, COMMANDS)}')
+        names = [command.name for command in listed()]
+        raise UserError(f'unknown command "{name}", expected one of {", ".join(names)}.{nearest(name, names)}')
     return COMMANDS[name]
 
 
@@ -230,13 +148,14 @@ def _print_error(message: str, *, everywhere: bool = False) -> None:
 
 
 def _overview() -> str:
-    commands = [(command.name, command.summary) for command in COMMANDS.values()]
-    others = [
-        ("raft COMMAND --help", "show all flags of a command with their defaults"),
+    sections: dict[str, list[tuple[str, str]]] = {}
+    for command in listed():
+        sections.setdefault(command.group, []).append((command.name, command.summary))
+    sections["More"] = [
+        ("raft COMMAND --help", "show the flags of a command with their defaults"),
         ("raft --version", "show the version"),
     ]
-    sections = [("Commands", commands), ("More", others)]
-    return help_page(ABOUT, "raft COMMAND [--flag value ...]", EXAMPLES, sections)
+    return help_page(ABOUT, "raft COMMAND [--flag value ...]", EXAMPLES, [*sections.items()])
 
 
 class _CallableModule(ModuleType):

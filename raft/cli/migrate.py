@@ -14,10 +14,10 @@ from typing import Any, ClassVar, Literal
 from raft.cli import migration_rules as rules
 from raft.cli.arguments import from_dict
 from raft.cli.command_line import Launch, flags_of, read_launch, read_text
+from raft.cli.commands import COMMANDS
 from raft.cli.flag import convert
 from raft.cli.flag_aliases import resolve_alias, tool_of
 from raft.cli.job_files import read_job, read_python
-from raft.cli.main import COMMANDS
 from raft.cli.schema import schema_of
 from raft.core.argument import argument
 from raft.core.config import require

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import shutil
 import sys
@@ -23,6 +24,8 @@ def set_defaults() -> None:
     """Set what the user has not set. Call it before torch, transformers and DeepSpeed are imported."""
     # Tokenizers warn or deadlock if a process that used them forks.
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+    # peft imports bitsandbytes for any adapter, and on some CPUs that import recommends further packages.
+    logging.getLogger("bitsandbytes.backends.cpu").setLevel(logging.ERROR)
     # A notebook passes its backend on to commands, whose environment may lack it; matplotlib then fails to import.
     backend = os.environ.get("MPLBACKEND", "")
     module = NOTEBOOK_BACKENDS.get(backend) or backend.partition("module://")[2].partition(".")[0]

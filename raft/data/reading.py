@@ -57,8 +57,7 @@ class ReadingConfig:
     encoding: str | None = encoding_argument()
     data_rules: int = argument(
         FORMAT,
-        "Read rows as an earlier version did: 1 as 0.1.0, 2 as 0.2.0, 3 as 4e0ae99, 4 as 839e3d97. Nothing else "
-        "changes.",
+        "Read rows as the release with this format number did (docs/guarantees.md). Nothing else changes.",
     )
     prompt_template: str | None = argument(
         None,

@@ -283,14 +283,15 @@ ONLY_FOR_RAFT = {"discard_below", "discard_unfinished", "learning_rate"}
 """Settings of the default run that apply only to raft and raft++: other algorithms learn from wrong answers, too."""
 
 COMMON_FLAGS = (
-    *("model_name_or_path", "dtype", "dataset_path", "num_raft_iteration", "raft_batch_size", "num_samples_per_prompt"),
-    *("collection_strategy", "kl_coefficient", "algorithm", "temperature", "output_max_length", "rollout_backend"),
-    *("reward_model_or_path", "reward", "eval_dataset_path", "num_eval_prompts", "eval_every_n_iterations"),
-    *("early_stopping", "learning_rate", "num_train_epochs", "per_device_train_batch_size"),
-    *("gradient_accumulation_steps", "deepspeed", "use_lora", "lora_r"),
-    *("output_dir", "overwrite_output_dir", "resume", "report_to", "seed"),
+    *("model_name_or_path", "dtype", "dataset_path", "prompt_template", "system", "prompt_max_length"),
+    *("num_raft_iteration", "raft_batch_size", "num_samples_per_prompt", "collection_strategy", "algorithm"),
+    *("temperature", "output_max_length", "reward_model_or_path", "reward"),
+    *("eval_dataset_path", "eval_temperature", "eval_every_n_iterations"),
+    *("learning_rate", "num_train_epochs", "per_device_train_batch_size", "gradient_accumulation_steps"),
+    *("gradient_checkpointing", "deepspeed", "use_lora", "columns"),
+    *("output_dir", "overwrite_output_dir", "resume", "seed"),
 )
-"""The thirty flags that users set first, for the short ``--help``."""
+"""The flags that a first run needs, for the short ``--help``."""
 
 
 @dataclass(frozen=True)

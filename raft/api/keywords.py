@@ -1,0 +1,487 @@
+"""The keywords of the Python API, for editors and type checkers. Written by scripts/write_keywords.py."""
+
+# ruff: noqa: E501
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from os import PathLike
+from typing import Any, Literal, TypeAlias, TypedDict
+
+Text: TypeAlias = "str | PathLike[str]"
+Data: TypeAlias = "Text | Iterable[Any]"
+Function: TypeAlias = "Text | Callable[..., Any] | Mapping[str, Any]"
+
+
+class _SftModel(TypedDict, total=False):
+    model_name_or_path: Text
+    dtype: Literal["auto", "bf16", "fp32"]
+    template: Literal["auto", "chat", "human_assistant", "raw", "lmflow"]
+    attn_implementation: Text
+    gradient_checkpointing: bool
+    trust_remote_code: bool
+    chat_template_kwargs: str | Mapping[str, Any] | None
+
+
+class _SftData(TypedDict, total=False):
+    dataset_path: Data
+    eval_dataset_path: Data | None
+    validation_split_percentage: float
+    num_rows: int | None
+    save_steps: int
+    export_steps: int
+    max_length: int
+    block_size: int
+    overlong: Literal["drop", "truncate"]
+    packing: bool
+
+
+class _SftReading(TypedDict, total=False):
+    columns: Text | Sequence[Text]
+    invalid_rows: Literal["refuse", "skip"]
+    encoding: Text | None
+    data_rules: int
+    prompt_template: Text | None
+    reference_columns: Text | Sequence[Text]
+    system: Text | None
+
+
+class _SftTraining(TypedDict, total=False):
+    per_device_train_batch_size: int
+    gradient_accumulation_steps: int
+    num_train_epochs: int
+    max_steps: int
+    learning_rate: float
+    lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"]
+    warmup_ratio: float
+    weight_decay: float
+    adam_beta1: float
+    adam_beta2: float
+    adam_epsilon: float
+    max_grad_norm: float
+    nonfinite_steps: Literal["stop", "skip"]
+    max_nonfinite_steps: int
+    deepspeed: Text | None
+    logging_steps: int
+    eval_steps: int
+    export_rounding: Literal["auto", "none"]
+
+
+class _SftLora(TypedDict, total=False):
+    use_lora: bool
+    lora_r: int
+    lora_alpha: float
+    lora_dropout: float
+    lora_target_modules: Text | Sequence[Text]
+    load_in_4bit: bool
+    load_in_8bit: bool
+    use_rslora: bool
+    use_dora: bool
+    init_lora_weights: Literal["default", "gaussian", "orthogonal", "pissa", "olora"]
+
+
+class _SftRun(TypedDict, total=False):
+    output_dir: Text | None
+    overwrite_output_dir: bool
+    resume: Literal["false", "true", "auto"] | bool
+    changed_inputs: Literal["refuse", "accept"]
+    report_to: Literal["tensorboard", "wandb", "trackio"] | Sequence[Literal["tensorboard", "wandb", "trackio"]]
+    seed: int
+
+
+class _RewardData(TypedDict, total=False):
+    dataset_path: Data
+    eval_dataset_path: Data | None
+    validation_split_percentage: float
+    num_rows: int | None
+    save_steps: int
+    export_steps: int
+    share_prompts: bool
+    max_length: int
+    overlong: Literal["drop", "truncate"]
+    margin_weight: float
+    label_smoothing: float
+    centering: float
+    score_head_init: Literal["transformers", "zero", "small"]
+    num_stored_examples: int
+
+
+class _DpoData(TypedDict, total=False):
+    dataset_path: Data
+    eval_dataset_path: Data | None
+    validation_split_percentage: float
+    num_rows: int | None
+    save_steps: int
+    export_steps: int
+    share_prompts: bool
+    max_length: int
+    overlong: Literal["drop", "truncate"]
+
+
+class _DpoLoss(TypedDict, total=False):
+    loss_type: Literal["sigmoid", "robust", "hinge", "ipo", "simpo", "orpo"]
+    beta: float | None
+    label_smoothing: float | None
+    simpo_gamma: float | None
+    sft_coef: float
+    reference_free: bool
+
+
+class _DpoKl(TypedDict, total=False):
+    kl_num_responses: int
+    output_max_length: int
+
+
+class _AlignRaft(TypedDict, total=False):
+    dataset_path: Data
+    num_raft_iteration: int
+    raft_batch_size: int
+    collection_strategy: Literal["top", "local", "random"]
+    top_reward_percentage: float | None
+    num_samples_per_prompt: int | None
+    deduplicate_responses: bool
+    kl_coefficient: float
+    missing_eos_penalty: float
+    save_every_n_iterations: int
+    save_steps: int
+    save_total_limit: int
+    keep_per_prompt: int | str
+    export_every_n_iterations: int
+    save_every_minutes: float
+    write_in_background: bool | None
+    skip_solved: Text | None
+
+
+class _AlignAlgorithm(TypedDict, total=False):
+    algorithm: Text
+    updates_per_iteration: int | None
+    loss_aggregation: Literal["token", "sequence", "constant"] | None
+    clip_low: float
+    clip_high: float
+    kl_loss_coefficient: float
+    entropy_coefficient: float
+    switch_when: int | str | None
+    switch_learning_rate: float | None
+    switch_temperature: float | None
+
+
+class _AlignDpo(TypedDict, total=False):
+    loss_type: Literal["sigmoid", "robust", "hinge", "ipo", "simpo", "orpo"]
+    beta: float | None
+    label_smoothing: float | None
+    simpo_gamma: float | None
+    sft_coef: float
+    reference_free: bool
+    update_reference_every_n_iterations: int
+
+
+class _AlignReading(TypedDict, total=False):
+    columns: Text | Sequence[Text]
+    invalid_rows: Literal["refuse", "skip"]
+    encoding: Text | None
+    data_rules: int
+    prompt_template: Text | None
+    reference_columns: Text | Sequence[Text]
+
+
+class _AlignSampling(TypedDict, total=False):
+    system: Text | None
+    temperature: float
+    top_p: float
+    top_k: int
+    output_min_length: int
+    output_max_length: int
+    max_new_tokens: int
+    output_max_length_from: int | None
+    prompt_max_length: int
+    stop: Text | Sequence[Text]
+    inference_batch_size_per_device: int | None
+
+
+class _AlignRounds(TypedDict, total=False):
+    sampling_strategy: Literal["fixed", "dynamic", "adaptive"]
+    max_samples_per_prompt: int | None
+    target_quantile: float
+
+
+class _AlignBackend(TypedDict, total=False):
+    rollout_backend: Literal["auto", "native", "vllm"]
+    sampling_weights: Literal["auto", "whole", "layers"]
+    vllm_gpu_memory_utilization: float | None
+    vllm_tensor_parallel_size: int
+    vllm_options: Text | Sequence[Text]
+    vllm_importance_sampling_cap: float
+    merge_for_sampling: Literal["auto", "true", "false"] | bool
+    vllm_adapter_only: bool
+
+
+class _AlignReward(TypedDict, total=False):
+    reward_model_or_path: Text
+    reward_model_name_or_path: Text
+    reward: Function | Sequence[Function]
+    reward_combination: Text
+    reward_weights: float | Sequence[float]
+    reward_normalization: Literal["none", "batch", "contract"] | Sequence[Literal["none", "batch", "contract"]] | None
+    reward_base_model: Text | None
+    reward_batch_size: int | None
+    reward_dtype: Literal["auto", "bf16", "fp32"]
+    reward_self_test: bool
+    reward_contract: Text | None
+    reward_timeout: float
+    reward_retries: int
+    reward_requests: int
+
+
+class _AlignDiscard(TypedDict, total=False):
+    discard_regex: Text | Sequence[Text]
+    discard_shorter_than: int
+    discard_unfinished: bool
+    discard_rule: Function | Sequence[Function]
+    discard_below: float | None
+    discard_wrong: bool | None
+
+
+class _AlignHeldOut(TypedDict, total=False):
+    eval_dataset_path: Data | None
+    validation_split_percentage: float
+    num_eval_prompts: int | None
+    eval_every_n_iterations: int
+    eval_temperature: float
+    judge: Function | Sequence[Function]
+    judge_gate: Text | None
+    judge_samples: bool
+    group_by: Text | None
+    eval_samples_per_prompt: int
+    benchmark: Text | Sequence[Text]
+    benchmark_rows: int
+
+
+class _AlignMeasuring(TypedDict, total=False):
+    kl_num_responses: int
+    perplexity_dataset_path: Data | None
+    perplexity_num_texts: int
+
+
+class _AlignStopping(TypedDict, total=False):
+    best_min_distinct_2: float | None
+    best_max_kl: float | None
+    best_max_length_ratio: float | None
+    early_stopping: Literal["none", "level", "falling", "both"]
+    early_stopping_patience: int
+    early_stopping_min_gain: float
+
+
+class _AlignReplay(TypedDict, total=False):
+    replay_dataset_path: Data | None
+    ptx_dataset_path: Data | None
+    replay_coef: float
+    ptx_coef: float
+    replay_mix: Literal["add", "convex"]
+    ptx_mix: Literal["add", "convex"]
+
+
+class _AlignSharing(TypedDict, total=False):
+    share_base_model: bool | None
+    offload_reference_model: bool
+    offload_reward_model: bool
+    check_memory: bool
+
+
+class _AlignDrift(TypedDict, total=False):
+    drift_ratio: float
+    drift_share: float
+    drift_prompts: int
+    drift_false_alarms: float
+
+
+class _AlignActing(TypedDict, total=False):
+    tools: Function | Sequence[Function]
+    environment: Function | Sequence[Function]
+    environment_factory: Function | Sequence[Function]
+    reply: Function | None
+    max_turns: int
+    tool_timeout: float
+
+
+class _AlignGuidance(TypedDict, total=False):
+    sampling_system: Text | None
+    sampling_examples: Data | None
+
+
+class _AlignPool(TypedDict, total=False):
+    candidates: Text | Sequence[Text]
+    candidates_per_prompt: int
+    teacher_thoughts: bool | None
+    pool_iterations: int
+    restart_from_initial: bool
+
+
+class _PpoRaft(TypedDict, total=False):
+    dataset_path: Data
+    num_raft_iteration: int
+    raft_batch_size: int
+    collection_strategy: Literal["local"]
+    top_reward_percentage: float | None
+    num_samples_per_prompt: int | None
+    deduplicate_responses: bool
+    kl_coefficient: float
+    missing_eos_penalty: float
+    save_every_n_iterations: int
+    save_steps: int
+    save_total_limit: int
+    keep_per_prompt: int | str
+    export_every_n_iterations: int
+    save_every_minutes: float
+    write_in_background: bool | None
+    skip_solved: Text | None
+
+
+class _PpoPpo(TypedDict, total=False):
+    gamma: float
+    gae_lambda: float
+    clip_low: float
+    clip_high: float
+    dual_clip: float | None
+    value_clip: float | None
+    scale_rewards: bool
+    reward_clip: float | None
+    whiten_token_rewards: bool
+    kl_target: float | None
+    kl_horizon: int
+    kl_limit: float | None
+    on_kl_limit: Literal["warn", "stop"]
+
+
+class _PpoCritic(TypedDict, total=False):
+    critic_init_path: Text | None
+    critic_learning_rate: float | None
+    critic_weight_decay: float | None
+    critic_lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"] | None
+    critic_warmup_ratio: float | None
+    critic_deepspeed: Text | None
+    critic_gradient_checkpointing: bool | None
+    critic_lora_r: int | None
+    critic_lora_alpha: float | None
+    critic_warmup_iterations: int
+
+
+class _PpoTraining(TypedDict, total=False):
+    per_device_train_batch_size: int
+    gradient_accumulation_steps: int
+    num_train_epochs: int
+    max_steps: int
+    learning_rate: float | None
+    lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"]
+    warmup_ratio: float
+    weight_decay: float
+    adam_beta1: float
+    adam_beta2: float
+    adam_epsilon: float
+    max_grad_norm: float
+    nonfinite_steps: Literal["stop", "skip"]
+    max_nonfinite_steps: int
+    deepspeed: Text | None
+    logging_steps: int
+    eval_steps: int
+    export_rounding: Literal["auto", "none"]
+
+
+class _ProbeProbe(TypedDict, total=False):
+    probe_prompts: int | str | None
+    probe_samples: int | None
+    probe_temperature: float | None
+    probe_dir: Text | None
+    json: bool
+
+
+class _EvaluateEvaluate(TypedDict, total=False):
+    models: Text | Sequence[Text]
+    with_initial: bool
+    num_rows: int | None
+    json: bool
+
+
+class _MergeAdapter(TypedDict, total=False):
+    adapter: Text
+    lora_model_path: Text
+    lora_path: Text
+    model_name_or_path: Text | None
+    trust_remote_code: bool
+
+
+class _MergeMerged(TypedDict, total=False):
+    output_dir: Text
+    overwrite_output_dir: bool
+    dtype: Literal["bf16", "fp32"]
+
+
+class _ScoreFiles(TypedDict, total=False):
+    dataset_path: Data
+    output_file: Text | None
+    output_path: Text | None
+    num_rows: int | None
+
+
+class _ScoreCode(TypedDict, total=False):
+    trust_remote_code: bool
+
+
+class SftKeywords(
+    _SftModel, _SftData, _SftReading, _SftTraining, _SftLora, _SftRun,
+):
+    """The flags of ``raft sft``."""
+
+
+class RewardKeywords(
+    _SftModel, _RewardData, _SftReading, _SftLora, _SftTraining, _SftRun,
+):
+    """The flags of ``raft reward``."""
+
+
+class DpoKeywords(
+    _SftModel, _DpoData, _SftReading, _DpoLoss, _SftLora, _SftTraining, _DpoKl, _SftRun,
+):
+    """The flags of ``raft dpo``."""
+
+
+class AlignKeywords(
+    _SftModel, _AlignRaft, _AlignAlgorithm, _AlignDpo, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend,
+    _AlignReward, _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay,
+    _AlignSharing, _AlignDrift, _SftRun, _AlignActing, _AlignGuidance, _AlignPool,
+):
+    """The flags of ``raft align``."""
+
+
+class PpoKeywords(
+    _SftModel, _PpoRaft, _PpoPpo, _PpoCritic, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend, _AlignReward,
+    _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _PpoTraining, _AlignReplay, _AlignSharing,
+    _AlignDrift, _SftRun, _AlignActing,
+):
+    """The flags of ``raft ppo``."""
+
+
+class ProbeKeywords(
+    _ProbeProbe, _SftModel, _AlignRaft, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend, _AlignReward,
+    _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
+    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool,
+):
+    """The flags of ``raft probe``."""
+
+
+class EvaluateKeywords(
+    _EvaluateEvaluate, _AlignRaft, _AlignHeldOut, _AlignReward, _SftModel, _AlignReading, _AlignSampling, _AlignRounds,
+    _AlignBackend, _AlignDiscard, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
+    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool,
+):
+    """The flags of ``raft evaluate``."""
+
+
+class MergeKeywords(
+    _MergeAdapter, _MergeMerged,
+):
+    """The flags of ``raft merge``."""
+
+
+class ScoreKeywords(
+    _ScoreFiles, _SftReading, _AlignReward, _ScoreCode,
+):
+    """The flags of ``raft score``."""

@@ -1,0 +1,121 @@
+"""The table of subcommands, in the order and the groups of ``raft --help``. Listing them imports none."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+MAIN = "From a task to a better model, in this order"
+TRAINING = "Other ways to train"
+BEFORE = "Before a run"
+RESULTS = "Look at a run"
+MODELS = "Use a model elsewhere"
+STEPS = "Single steps, on files"
+OTHER = "Other commands"
+HIDDEN = ""
+"""The group of the commands that only earlier releases need. They work, but no list shows them."""
+
+
+@dataclass(frozen=True)
+class Command:
+    """A subcommand.
+
+    Attributes:
+        module: has the config class and ``main(config) -> None``.
+        group: its heading in ``raft --help``.
+        flags: a module that has the config class and few imports, so that ``--help`` and errors in flags are fast.
+        hides_torch: the command needs only a tokenizer. Transformers would import torch if installed, which takes
+            longer than everything else.
+    """
+
+    name: str
+    module: str
+    config_class_name: str
+    summary: str
+    group: str = OTHER
+    flags: str | None = None
+    hides_torch: bool = False
+
+    def load(self, arguments: Sequence[str]) -> tuple[Any, list[str]]:
+        """Return the config class for these arguments, and the arguments that it parses.
+
+        A config class that wraps other commands' flags (``raft plan align``) chooses the class by the first argument.
+        """
+        config_class = getattr(importlib.import_module(self.flags or self.module), self.config_class_name)
+        if hasattr(config_class, "choose"):
+            config_and_rest: tuple[Any, list[str]] = config_class.choose(arguments)
+            return config_and_rest
+        return config_class, list(arguments)
+
+
+_TABLE = (
+    Command("probe", "raft.tools.probe", "ProbeConfig",
+            "find out whether RAFT, SFT or a prompt suits the task", MAIN, flags="raft.tools.probe_config"),
+    Command("align", "raft.stages.align", "AlignConfig",
+            "RAFT: sample, score, keep the best, fine-tune, repeat", MAIN, flags="raft.onpolicy.config"),
+    Command("sft", "raft.stages.sft", "SFTConfig",
+            "supervised fine-tuning, full or LoRA", MAIN, flags="raft.stages.sft_config"),
+    Command("evaluate", "raft.tools.evaluate", "EvaluateConfig",
+            "measure models on a task, with 95% intervals", MAIN, flags="raft.tools.evaluate_config"),
+    Command("chat", "raft.tools.chat", "ChatConfig",
+            "chat with a model, or with several side by side", MAIN, flags="raft.tools.chat_config"),
+    Command("reward", "raft.stages.reward_modeling", "RewardModelingConfig",
+            "train a reward model on preference pairs", TRAINING, flags="raft.stages.reward_config"),
+    Command("dpo", "raft.stages.dpo", "DPOConfig",
+            "direct preference optimisation on preference pairs", TRAINING, flags="raft.stages.dpo_config"),
+    Command("ppo", "raft.stages.ppo", "PpoRunConfig",
+            "PPO with a critic", TRAINING, flags="raft.algorithms.ppo_config"),
+    Command("doctor", "raft.tools.doctor", "DoctorConfig",
+            "check this machine: packages, devices, disk, hub", BEFORE),
+    Command("preview", "raft.tools.preview", "PreviewConfig",
+            "show the rows and tokens that a stage would train on", BEFORE,
+            flags="raft.tools.preview_config", hides_torch=True),
+    Command("plan", "raft.tools.plan", "PlanConfig",
+            "estimate the memory and disk space that a run needs", BEFORE, flags="raft.tools.plan_config"),
+    Command("evaluate-reward", "raft.tools.evaluate_reward", "EvaluateRewardConfig",
+            "measure on pairs how reliable a reward is", BEFORE, flags="raft.tools.evaluate_reward_config"),
+    Command("migrate", "raft.cli.migrate", "MigrateConfig",
+            "translate LLaMA-Factory, TRL, LMFlow or DeepSpeed-Chat", BEFORE),
+    Command("watch", "raft.tools.watch", "WatchConfig",
+            "show a run's page in a browser, updated while it trains", RESULTS),
+    Command("report", "raft.tools.report", "ReportConfig",
+            "write one HTML page of one or several runs", RESULTS),
+    Command("plot", "raft.tools.plot", "PlotConfig",
+            "redraw the curves of a run", RESULTS),
+    Command("compare", "raft.tools.compare", "CompareConfig",
+            "compare several models' answers to the same prompts", RESULTS, flags="raft.tools.compare_config"),
+    Command("drift", "raft.tools.drift", "DriftToolConfig",
+            "find what became frequent in a run's responses", RESULTS),
+    Command("diversity", "raft.tools.diversity", "DiversityConfig",
+            "measure how varied the responses in files are", RESULTS),
+    Command("merge", "raft.tools.merge_lora", "MergeConfig",
+            "merge a LoRA adapter into its base model", MODELS, flags="raft.tools.merge_lora_config"),
+    Command("push", "raft.tools.push", "PushConfig",
+            "upload a run's model with its card to the hub", MODELS),
+    Command("export", "raft.tools.export", "ExportConfig",
+            "turn a checkpoint into a model", MODELS, flags="raft.tools.export_config"),
+    Command("convert", "raft.tools.convert", "ConvertConfig",
+            "copy a model with .bin weights to safetensors", MODELS),
+    Command("sample", "raft.tools.sample", "SampleConfig",
+            "sample responses from a model or an endpoint", STEPS, flags="raft.tools.steps_config"),
+    Command("score", "raft.tools.score", "ScoreConfig",
+            "score texts, responses or pairs with any reward", STEPS, flags="raft.tools.score_config"),
+    Command("select", "raft.tools.select", "SelectConfig",
+            "keep the best of scored samples", STEPS, flags="raft.tools.steps_config"),
+    Command("pairs", "raft.tools.pairs", "PairsConfig",
+            "make preference pairs from a run or from raft score", STEPS),
+    Command("serve-reward", "raft.tools.serve_reward", "ServeRewardConfig",
+            "serve reward models or functions over HTTP", OTHER, flags="raft.tools.serve_reward_config"),
+    Command("completion", "raft.cli.completion", "CompletionConfig",
+            "complete commands and flags in bash and zsh", OTHER),
+    Command("prepare", "raft.tools.prepare_model", "PrepareConfig",
+            "write the default model of 0.1.0, for its adapters", HIDDEN),
+)  # fmt: skip
+COMMANDS: dict[str, Command] = {command.name: command for command in _TABLE}
+
+
+def listed() -> list[Command]:
+    """Return the commands that help, errors and completion name."""
+    return [command for command in COMMANDS.values() if command.group != HIDDEN]

@@ -1,0 +1,78 @@
+"""Write raft/api/keywords.py, from which editors and type checkers learn the keywords of the Python API.
+
+    python scripts/write_keywords.py
+
+Run it after you add, remove or retype a flag. A test fails until you do.
+"""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from pathlib import Path
+from typing import get_args
+
+from raft.api.commands import FUNCTIONS
+from raft.cli.commands import COMMANDS
+from raft.cli.flag import Flag
+from raft.cli.schema import schema_of
+
+FILE = Path(__file__).resolve().parents[1] / "raft" / "api" / "keywords.py"
+IN_THE_API = ("sft", "reward", "dpo", "align", "ppo", "probe", "evaluate", "merge", "score")
+HEAD = '''"""The keywords of the Python API, for editors and type checkers. Written by scripts/write_keywords.py."""
+
+# ruff: noqa: E501
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from os import PathLike
+from typing import Any, Literal, TypeAlias, TypedDict
+
+Text: TypeAlias = "str | PathLike[str]"
+Data: TypeAlias = "Text | Iterable[Any]"
+Function: TypeAlias = "Text | Callable[..., Any] | Mapping[str, Any]"
+'''
+
+
+def type_of_value(flag: Flag) -> str:
+    """Name what the API takes as one value of a flag."""
+    if flag.name in FUNCTIONS:
+        return "Function"
+    if flag.choices:
+        words = f"Literal[{', '.join(map(json.dumps, get_args(flag.kind)))}]"
+        return f"{words} | bool" if "true" in flag.choices else words
+    if flag.kind is not str:
+        return flag.kind.__name__
+    if flag.options["reads"] == "data":
+        return "Data"
+    placeholder = str(flag.options["metavar"]).split("|")[0]
+    return {"JSON": "str | Mapping[str, Any]", "N": "int | str"}.get(placeholder, "Text")
+
+
+def annotation(flag: Flag) -> str:
+    """Write the type of a keyword. A list may also be given as its only value."""
+    value = type_of_value(flag)
+    if flag.is_list:
+        value = f"{value} | Sequence[{value}]"
+    return f"{value} | None" if flag.optional else value
+
+
+def source() -> str:
+    """Return the text of the file: a class for each group of flags, and one for each command."""
+    groups: dict[str, str] = {}  # the name of a class by its body, so that commands share equal groups
+    commands = []
+    for command in IN_THE_API:
+        schema = schema_of(COMMANDS[command].load(())[0])
+        bases = []
+        for group in schema.groups:
+            flags = {name: flag for name, flag in schema.flags.items() if flag.group == group}
+            body = "".join(f"    {name}: {annotation(flag)}\n" for name, flag in flags.items())
+            bases.append(groups.setdefault(body, f"_{command.title()}{group.title().replace('_', '')}"))
+        names = textwrap.indent(textwrap.fill(", ".join(bases) + ",", 116), "    ")
+        commands.append(f'class {command.title()}Keywords(\n{names}\n):\n    """The flags of ``raft {command}``."""\n')
+    classes = [f"class {name}(TypedDict, total=False):\n{body}" for body, name in groups.items()]
+    return "\n\n".join([HEAD, *classes, *commands])
+
+
+if __name__ == "__main__":
+    FILE.write_text(source(), encoding="utf-8")

@@ -1,0 +1,30 @@
+"""A type checker knows the keywords of the Python API."""
+
+import re
+import subprocess
+import sys
+
+from scripts import write_keywords
+from tests.conftest import ROOT
+
+SCRIPT = """from pathlib import Path
+import raft
+raft.align(reward=[lambda responses: [0], "rule:math"], dataset_path=[{"prompt": "Hi"}], output_dir=Path("run"))
+raft.align(resume=True, max_new_tokens=8, chat_template_kwargs={"enable_thinking": False})
+raft.align(learning_rat=1e-5)
+raft.sft(dtype="fp8")
+raft.dpo(num_raft_iteration=2)
+"""
+
+
+def test_the_keywords_are_those_of_the_flags():
+    assert write_keywords.FILE.read_text() == write_keywords.source(), "run python scripts/write_keywords.py"
+
+
+def test_mypy_finds_wrong_keywords_in_a_script(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    files = ["raft/__init__.py", "raft/api/commands.py", "raft/api/keywords.py", tmp_path / "train.py"]
+    command = [sys.executable, "-m", "mypy", "--follow-imports=skip", "--cache-dir", tmp_path / "cache", *files]
+    printed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
+    assert re.findall(r"train\.py:(\d+): error", printed) == ["5", "6", "7"], printed
+    assert 'did you mean "learning_rate"?' in printed
