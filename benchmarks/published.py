@@ -33,6 +33,8 @@ from raft.runs.files import read_jsonl, write_json, write_jsonl
 CONFIGS = Path(__file__).resolve().parent / "tasks"
 PLAIN, UNTRAINED, PROMPTED = "as in the config", "untrained", "best prompt"
 SFT, RAFT, MIXED, BOTH = "SFT", "RAFT", "RAFT with the answers as candidates", "SFT, then RAFT"
+KEPT = "RAFT with the best prompt"  # in training and in the test; the other methods have it only while they sample
+METHODS = (SFT, RAFT, KEPT, MIXED, BOTH)
 NUM_VALIDATION, NUM_SKILLS, NUM_EXAMPLES, BATCH = 48, 40, 4, 64
 QUIET = "--eval_every_n_iterations 0 --num_eval_prompts 1 --kl_num_responses 0 --perplexity_num_texts 0"
 LABELS = (
@@ -79,7 +81,7 @@ TASKS = {
         ("text", "code"), "--num_samples_per_prompt 3",
     ),
     "svamp": Task(
-        "word_problems", ("word_problems/train.jsonl", "word_problems/svamp_500.jsonl"), (128, 128), (SFT, RAFT),
+        "word_problems", ("word_problems/train.jsonl", "word_problems/svamp_500.jsonl"), (128, 128), (SFT, RAFT, KEPT),
         {
             "step by step": "Think step by step, in few words. End with: The answer is N.",
             "worked examples": "Answer like this.\n\nA shelf holds 14 books and 6 maps. 5 books are taken. How many "
@@ -89,7 +91,7 @@ TASKS = {
         },
     ),
     "ifeval": Task(
-        "ifeval", ("raft:instructions", "ifeval/test.jsonl"), (192, 80), (RAFT,),
+        "ifeval", ("raft:instructions", "ifeval/test.jsonl"), (512, 80), (KEPT,),
         {
             "instruction": "Follow every instruction about the form of your response exactly.",
             "instruction, brief": "Follow every instruction about the form of your response exactly. Be as brief as "
@@ -154,20 +156,28 @@ class Trial:
             part, name, "".join(marks.get(row.get("verdict", ""), "-") for row in read_jsonl(out / "responses.jsonl"))
         )
 
-    def train(self, method: str, advice: str) -> str:
+    def probe(self, advice: str) -> None:
+        """Keep the verdict of ``raft probe`` on the training rows."""
+        if "verdict" not in self.record["chosen"]:
+            flags = ["--probe_dir=probe", "--eval_dataset_path=one.jsonl", "--probe_prompts=32", "--probe_samples=4"]
+            self.raft("probe", *flags, *self.task.sampling.split(), *["--sampling_system", advice] * bool(advice))
+            found = json.loads((self.folder / "probe" / "probe.json").read_text(encoding="utf-8"))
+            self.keep("chosen", "verdict", found["verdict"]["kind"])
+
+    def train(self, method: str, advice: str, system: Sequence[str]) -> str:
         """Train, and merge the adapter into bf16 weights; return their path."""
         run, merged, task = f"runs/{_slug(method)}", f"models/{_slug(method)}", self.task
         if method in self.record.get("minutes", {}):
             return merged
-        flags = ["--output_dir", run, "--overwrite_output_dir", "--eval_dataset_path", "one.jsonl"]
+        flags = ["--output_dir", run, "--overwrite_output_dir", "--eval_dataset_path", "one.jsonl", *system]
         if method != SFT:
             flags += [*QUIET.split(), *task.sampling.split(), "--discard_unfinished", f"--raft_batch_size={BATCH}"]
             flags += [f"--num_raft_iteration={1 if method == BOTH else -(-task.sizes[0] // BATCH)}"]
-            flags += ["--sampling_system", advice] * bool(advice and method != BOTH)
+            flags += ["--sampling_system", advice] * bool(advice and method in (RAFT, MIXED))
         if method == MIXED:
             flags += ["--candidates", f"column:{task.shown[1].replace('code', 'response')}"]
         if method == BOTH:
-            flags += ["--model_name_or_path", self.train(SFT, advice), "--num_samples_per_prompt=4"]
+            flags += ["--model_name_or_path", self.train(SFT, advice, ()), "--num_samples_per_prompt=4"]
         minutes = self.raft("sft" if method == SFT else "align", *flags)
         self.raft("merge", f"--adapter={run}/final", f"--output_dir={merged}", "--dtype=bf16", "--overwrite_output_dir")
         self.keep("minutes", method, round(minutes + (self.record["minutes"][SFT] if method == BOTH else 0), 1))
@@ -211,10 +221,12 @@ def measure(trial: Trial, advice: dict[str, str], methods: Sequence[str]) -> Non
         trial.keep("test", PROMPTED, trial.record["test"][UNTRAINED])
     trial.evaluate("test", PROMPTED, *prompts[best])
     for method in (one for one in trial.task.methods if one in methods):
-        model = trial.train(method, advice[best])
-        if skills:
-            trial.evaluate("validation", method, f"--models={model}", *skills)
-        trial.evaluate("test", method, f"--models={model}")
+        kept = prompts[best] if method == KEPT else []
+        model = trial.train(method, advice[best], kept)
+        if len(trial.task.methods) > 1:
+            trial.evaluate("validation", method, f"--models={model}", *kept, *skills)
+        trial.evaluate("test", method, f"--models={model}", *kept)
+    trial.probe(advice[best])
 
 
 def accuracy(marks: str) -> str:
@@ -232,7 +244,8 @@ def difference(marks: str, baseline: str) -> str:
 def report(name: str, record: dict[str, Any]) -> None:
     """Print the table of a task."""
     test, validation = record["test"], record["validation"]
-    print(f"\n{name}, {len(test[UNTRAINED])} test rows; best prompt: {record['chosen']['prompt']}\n")
+    print(f"\n{name}, {len(test[UNTRAINED])} test rows; best prompt: {record['chosen']['prompt']}")
+    print(f"verdict of the probe: {record['chosen']['verdict']}\n")
     print("| method | validation | test | against the best prompt | against SFT | word problems | minutes |")
     print("|---" * 7 + "|")
     for method, marks in test.items():
@@ -248,7 +261,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
-    parser.add_argument("--methods", nargs="+", choices=(SFT, RAFT, MIXED, BOTH), default=[SFT, RAFT, MIXED, BOTH])
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
     parser.add_argument("--model", help="in place of that in tasks/training.yaml")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
