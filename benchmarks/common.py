@@ -198,8 +198,8 @@ def in_own_process(function: Callable[..., Result], *arguments: Any) -> Result:
 
 def prompt_batches(work: Work, tokenizer: Any) -> list[list[list[dict[str, str]]]]:
     """The prompts that this toolkit samples, as messages: b per iteration."""
+    from raft.data.chat.templates import ConversationTemplate
     from raft.data.loading import load_rows
-    from raft.data.templates import ConversationTemplate
     from raft.rollout.prompts import draw_prompts, encode_prompts
 
     rows = load_rows(work.dataset_path, kinds={"prompt"}).rows

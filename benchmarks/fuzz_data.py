@@ -24,10 +24,10 @@ from raft.cli.main import COMMANDS
 from raft.cli.schema import schema_of
 from raft.core.argument import to_dict
 from raft.core.errors import UserError
-from raft.data.encoding import encode_rows
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
-from raft.data.preferences import encode_scored_pairs
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.encoding import encode_rows
+from raft.data.tokens.preferences import encode_scored_pairs
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.config import RewardConfig
 from raft.rewards.source import Candidate
@@ -122,7 +122,7 @@ def data_targets(material: Path) -> list[Target]:
         encode_rows(data.rows, strict if plan[3] else template, max_length=64, packing=plan[3])
 
     def prompts(plan: Any, directory: Path) -> None:
-        from raft.rewards.protocol import decode_request, encode_request
+        from raft.rewards.remote.protocol import decode_request, encode_request
 
         data = load_rows(str(write_rows(plan, directory)), kinds={"prompt"})
         found, _ = encode_prompts(data.rows, strict if plan[3] else template, max_length=500, flag="--dataset_path")

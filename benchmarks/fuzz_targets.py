@@ -29,7 +29,7 @@ from benchmarks.fuzz_target import Target
 from raft.core.argument import to_dict, with_settings
 from raft.core.yaml_file import load_yaml
 from raft.rewards.builtin_rules import load_rule
-from raft.rewards.contract import RewardContract
+from raft.rewards.models.contract import RewardContract
 from raft.runs import lock, manifest, resume_policy
 from raft.runs.journal import Journal, _digest
 
@@ -217,7 +217,7 @@ def http_targets() -> list[Target]:
     """Requests to a reward server, and its responses."""
     from starlette.testclient import TestClient
 
-    from raft.rewards.server import build_app
+    from raft.rewards.remote.server import build_app
 
     options: dict[str, dict[str, str]] = {"length": {"min": "5"}, "repetition": {}, "eos": {}}
     rules = [load_rule(name, options[name], "") for name in options]
@@ -238,7 +238,7 @@ def http_targets() -> list[Target]:
         assert len(found["scores"]) == len(found["reasons"])
 
     def ask(plan: Any, directory: Path) -> None:
-        from raft.rewards.protocol import decode_response
+        from raft.rewards.remote.protocol import decode_response
 
         for score in decode_response(damaged(as_json(changed(ANSWER, plan)).encode(), plan), 2):
             assert isinstance(score, float) or score.reason.isprintable()

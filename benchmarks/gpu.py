@@ -242,8 +242,8 @@ def sampling_bound(model: Any, num_rows: int, measuring: Measuring, limit: dict[
 
 def sampling_seconds(model: Any, num_rows: int, measuring: Measuring, backend: Way) -> float:
     """Seconds of a batch of responses, prefill included, after a warm-up."""
-    from raft.rollout import sampler
-    from raft.rollout.decoding import CudaGraphs
+    from raft.rollout.decoding import generate as sampler
+    from raft.rollout.decoding.steps import CudaGraphs
 
     k, length = measuring.num_samples_per_prompt, measuring.output_max_length
     generator = torch.Generator().manual_seed(0)
@@ -278,10 +278,10 @@ def backend_rows(name: str, measuring: Measuring) -> Iterator[dict[str, Any]]:
     from transformers import PreTrainedTokenizerFast
 
     from raft.core.config import ModelConfig
-    from raft.rollout.backend import load_backend
-    from raft.rollout.backend_config import BackendConfig
-    from raft.rollout.rollout import rollout
-    from raft.rollout.sampling import SamplingParams
+    from raft.rollout.decoding.backend import load_backend
+    from raft.rollout.decoding.backend_config import BackendConfig
+    from raft.rollout.decoding.rollout import rollout
+    from raft.rollout.parameters import SamplingParams
 
     on_gpu, size, k = torch.cuda.is_available(), measuring.rows[-1], measuring.num_samples_per_prompt
     model = load_language_model(name, torch.bfloat16 if on_gpu else torch.float32)
@@ -354,8 +354,8 @@ class _HeadAsFloat(torch.nn.Module):
 def sft_rows(name: str, measuring: Measuring, limit: dict[str, float]) -> Iterator[dict[str, Any]]:
     """Tokens and FLOP per second of optimizer steps with the engine, on full rows with loss on every token."""
     from raft.core.config import TrainingConfig
-    from raft.data.batching import collate
-    from raft.data.encoding import TokenRow
+    from raft.data.tokens.batching import collate
+    from raft.data.tokens.encoding import TokenRow
     from raft.engine.engine import Engine
     from raft.engine.losses import next_token_loss
 

@@ -29,8 +29,8 @@ if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as
 from benchmarks.common import run_raft
 from benchmarks.learning import print_table
 from raft.onpolicy.run import OnPolicyRun
-from raft.rollout.backend import NativeBackend
-from raft.rollout.sampling import GeneratedResponse
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.parameters import GeneratedResponse
 
 FLAGS = (
     "--dataset_path raft:texts --reward rule:length,max=250 --raft_batch_size 256 --num_samples_per_prompt 8 "

@@ -16,9 +16,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.common import in_own_process
 from raft.functional.statistics import mean_interval
 from raft.models.pretrained import silence_libraries
-from raft.rollout.backend import NativeBackend
-from raft.rollout.sampler import response_text
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.generate import response_text
+from raft.rollout.parameters import SamplingParams
 from raft.runs.files import write_json
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

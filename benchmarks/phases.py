@@ -10,7 +10,7 @@ from typing import Any
 Places = Mapping[tuple[str, str, str], str]
 """The function that starts each phase: (module, class or "", function) -> name."""
 PHASES: Places = {
-    ("raft.rollout.model_sampler", "ModelSampler", "sample"): "sampling",
+    ("raft.rollout.samplers.model_sampler", "ModelSampler", "sample"): "sampling",
     ("raft.onpolicy.scoring", "Scorer", "score"): "scoring",
     ("raft.algorithms.raft", "", "select"): "selecting",
     ("raft.onpolicy.run", "OnPolicyRun", "train"): "training",

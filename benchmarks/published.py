@@ -26,7 +26,7 @@ if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as
     sys.path.insert(0, root)
 
 from raft.core.resources import located
-from raft.data.files import iter_values
+from raft.data.files.values import iter_values
 from raft.functional.statistics import mean_interval
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 

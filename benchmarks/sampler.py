@@ -29,8 +29,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: E402
 
 from benchmarks.learning import print_table  # noqa: E402
 from raft.internals.of_torch import pack, packed_linear  # noqa: E402
-from raft.rollout.backend import NativeBackend  # noqa: E402
-from raft.rollout.sampling import SamplingParams  # noqa: E402
+from raft.rollout.decoding.backend import NativeBackend  # noqa: E402
+from raft.rollout.parameters import SamplingParams  # noqa: E402
 from raft.runs.files import read_jsonl  # noqa: E402
 
 K = 8

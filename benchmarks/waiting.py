@@ -30,16 +30,16 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.common import run_raft
 from benchmarks.learning import print_table
 from raft.core.versions import Since
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig
 from raft.environments.episodes import acting
-from raft.rewards.registered import register
-from raft.rollout.backend import NativeBackend
-from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
+from raft.rewards.functions.registered import register
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import Draw
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.samplers.interface import Draw
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
 from raft.runs.files import read_jsonl
 
 SUMS = "--dataset_path raft:sums --num_raft_iteration 1 --num_eval_prompts 1 --kl_num_responses 0 --max_steps 1"

@@ -7,12 +7,12 @@ from pathlib import Path
 import torch
 
 from raft.core.config import LoraConfig, ModelConfig
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.engine.export import save_pretrained
 from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.lora import attach
 from raft.models.pretrained import load_tokenizer
-from raft.rewards.contract import RewardContract
+from raft.rewards.models.contract import RewardContract
 
 
 def build_adapter(base: str, directory: Path, *, reward: bool = False, seed: int = 0) -> str:

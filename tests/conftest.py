@@ -15,7 +15,7 @@ import hypothesis
 import pytest
 from filelock import FileLock
 
-if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/test_gpu.py needs a GPU
+if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/second_device/test_gpu.py needs a GPU
     os.environ |= {"CUDA_VISIBLE_DEVICES": "", "DS_ACCELERATOR": "cpu"}
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or every new process compiles the package again
@@ -108,7 +108,8 @@ def build_model(directory: Path, *, classifier: bool = False, seed: int = 0, num
 @pytest.fixture(scope="module")
 def num_layers(request: pytest.FixtureRequest) -> int:
     """Layers of the tiny models: one makes the many runs of whole commands faster. A test file can override it."""
-    return 1 if request.path.parent.name in ("tests", "stages", "algorithms", "tools", "cluster") else 2
+    of_parts = ("data", "engine", "functional", "models", "planning", "reports", "rewards", "rollout")
+    return 2 if request.path.parent.name in of_parts else 1
 
 
 @pytest.fixture(scope="session")
@@ -307,4 +308,4 @@ def no_reports(monkeypatch):
 @pytest.fixture
 def in_chunks(monkeypatch):
     """Sample as models without slots do, for tests that count or interrupt chunks."""
-    monkeypatch.setattr("raft.rollout.backend.takes_slots", lambda model: False)
+    monkeypatch.setattr("raft.rollout.decoding.backend.takes_slots", lambda model: False)

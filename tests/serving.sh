@@ -25,4 +25,4 @@ printf 'Metadata-Version: 2.1\nName: vllm\nVersion: 0.32.0+cpu\n' >"$servers/ali
 export PYTHONPATH=$servers/alias
 export PATH=$PWD/.venv-vllm/bin:$servers/llama/bin:$servers/ollama/bin:$PATH RAFT_TEST_LLAMA_CPP=$servers/source/llama.cpp
 export VLLM_CPU_KVCACHE_SPACE=1 VLLM_CPU_OMP_THREADS_BIND=nobind VLLM_NO_USAGE_STATS=1
-exec python -m pytest tests/test_real_servers.py --capture=no "$@"
+exec python -m pytest tests/other_programs/test_real_servers.py --capture=no "$@"

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from raft.core.errors import UserError
-from raft.data.batching import Batch
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import Batch
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.logprobs import entropy
 from raft.functional.policy_loss import mean_metrics, policy_loss, policy_metrics

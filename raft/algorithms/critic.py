@@ -23,7 +23,7 @@ from raft.models.classes import needs_own_code
 from raft.models.critic import FLAG, critic_on_shared_base, load_critic
 from raft.models.pretrained import is_adapter, is_encoder, load_config, load_tokenizer
 from raft.models.shared_base import SharedBase
-from raft.rewards.contract import RewardContract
+from raft.rewards.models.contract import RewardContract
 
 
 def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from raft.core.config import TrainingConfig
-from raft.data.preferences import PreferencePair
+from raft.data.tokens.preferences import PreferencePair
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.preferences import add_reference, preference_batching, preference_loss, uses_reference

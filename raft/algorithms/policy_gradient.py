@@ -28,7 +28,7 @@ from raft.algorithms.clipped_loss import check_ratios_known, checked_means, clip
 from raft.algorithms.raft import max_kept, select
 from raft.core.config import TrainingConfig
 from raft.core.versions import Since
-from raft.data.encoding import TokenRow
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn
 from raft.functional.advantages import Advantages, Floats, advantages, is_binary, signed

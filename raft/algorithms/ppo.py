@@ -24,8 +24,8 @@ from raft.algorithms.critic import build_critic, delay_learning
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.core.config import TrainingConfig, require
 from raft.core.errors import UserError
-from raft.data.batching import Batch
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import Batch
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.sums import LossFn, LossSums

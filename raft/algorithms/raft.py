@@ -17,7 +17,7 @@ import torch
 
 from raft.core import distributed
 from raft.core.config import TrainingConfig
-from raft.data.encoding import TokenRow
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss

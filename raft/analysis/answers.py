@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from raft.rewards.answer_column import accepted_answers
+from raft.rewards.answers.column import accepted_answers
 from raft.rewards.batches import RuleSource
 from raft.rewards.rewards import Rewards
 from raft.rewards.source import Candidate
-from raft.rewards.sql_expected import is_query
-from raft.rewards.sql_rule import Sql
+from raft.rewards.sql.expected import is_query
+from raft.rewards.sql.rule import Sql
 from raft.rollout.prompts import Prompt
 
 MAX_CHARACTERS = 80  # of a label

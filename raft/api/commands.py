@@ -21,9 +21,9 @@ from raft.core import environment, signals
 from raft.core.argument import to_dict
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.token_usage import showing_usage
-from raft.data.files import in_memory
-from raft.rewards.registered import register, registered
-from raft.rewards.rules import load_discard_rule
+from raft.data.files.values import in_memory
+from raft.rewards.discard_rules import load_discard_rule
+from raft.rewards.functions.registered import register, registered
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -40,13 +40,13 @@ if TYPE_CHECKING:
         ScoreKeywords,
         SftKeywords,
     )
+    from raft.commands.models.merge_lora_config import MergeConfig
+    from raft.commands.steps.score_config import ScoreConfig
     from raft.onpolicy.config import AlignConfig
     from raft.onpolicy.run import OnIteration
     from raft.stages.dpo_config import DPOConfig
     from raft.stages.reward_config import RewardModelingConfig
     from raft.stages.sft_config import SFTConfig
-    from raft.tools.merge_lora_config import MergeConfig
-    from raft.tools.score_config import ScoreConfig
 
 
 FUNCTIONS = ("reward", "judge", "discard_rule", "tools", "environment", "environment_factory", "reply")

@@ -74,7 +74,7 @@ def _first(order: Iterable[int], prompt_ids: Sequence[Hashable], per_prompt: int
 
 def response_logprobs(model: Any, rows: Sequence[Any], *, batch_size: int, pad_token_id: int, name: str) -> Any:
     """Compute the log-probability of each row's response, in padded batches."""
-    from raft.data.batching import padded
+    from raft.data.tokens.batching import padded
     from raft.models import logprobs
 
     return logprobs.response_logprobs(model, rows, batching=padded(pad_token_id), batch_size=batch_size, name=name)
@@ -95,7 +95,7 @@ def check_supports_kv_cache(model: Any, *, name: str, flag: str, advice: str = "
 
 def iterations(run: Path) -> Iterator[list[dict[str, Any]]]:
     """Read the samples of each iteration as rows."""
-    from raft.tools.pairs import samples_by_iteration
+    from raft.commands.steps.pairs import samples_by_iteration
 
     return ([sample.as_json() for sample in samples] for samples in samples_by_iteration(run))
 
@@ -107,16 +107,16 @@ def reward_of(sample: dict[str, Any]) -> float | None:
 
 def held_out_responses(run: Path, count: int | None, seed: int) -> dict[str, list[dict[str, Any]]]:
     """Return the first and the last held-out responses of a run as rows, to ``count`` random prompts."""
-    from raft.tools.compare import before_and_after
+    from raft.commands.results.compare import before_and_after
 
     return {name: [one.as_json() for one in its] for name, its in before_and_after(run, count, seed).items()}
 
 
 def sample(config: Any, source: Any, template: Any, prompts: Sequence[Any], sampling: Any) -> list[Sample]:
     """Generate one answer per prompt, as ``raft compare`` does."""
-    from raft.rollout.model_sampler import ModelSampler
-    from raft.rollout.samplers import Draw
-    from raft.rollout.saved_model import SavedModel
+    from raft.rollout.samplers.interface import Draw
+    from raft.rollout.samplers.model_sampler import ModelSampler
+    from raft.rollout.samplers.saved_model import SavedModel
 
     sampler = ModelSampler(template, SavedModel(source, template, config.sampler_options()))
     return sampler.sample(prompts, 1, sampling, Draw(config.answers.seed, "held_out", attempt=source.name))

@@ -15,13 +15,13 @@ import torch
 from transformers import Cache, DynamicLayer
 
 from raft.core.memory import is_out_of_memory
-from raft.data.batching import PACKED, Batch, collate, collate_packed, pad_right
-from raft.data.encoding import Overlong, TokenRow
-from raft.data.preferences import PreferencePair, encode_scored_pairs
-from raft.data.prefix_tree import common_prefix_length
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tally import Tally
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.batching import PACKED, Batch, collate, collate_packed, pad_right
+from raft.data.tokens.encoding import Overlong, TokenRow
+from raft.data.tokens.preferences import PreferencePair, encode_scored_pairs
+from raft.data.tokens.prefix_tree import common_prefix_length
 from raft.functional.branches import CHOSEN, PADDING, REJECTED, SHARED, branch_attention, branch_positions
 from raft.internals.of_transformers import attention_name, cache_argument, cache_of
 from raft.models.forward import target_logits
@@ -91,7 +91,7 @@ def collate_preferences(
 
     Args:
         sharing: put both responses of a pair after one copy of their prompt, if the batch then has fewer positions.
-        packing: pack all responses by :func:`raft.data.batching.collate_packed` instead.
+        packing: pack all responses by :func:`raft.data.tokens.batching.collate_packed` instead.
     """
     references = [pair.reference_logprobs for pair in pairs if pair.reference_logprobs is not None]
     assert len(references) in (0, len(pairs)), "either all pairs have reference log-probabilities or none"
@@ -185,7 +185,7 @@ def _pair_rows(pairs: Sequence[PreferencePair]) -> list[PairRow]:
 def encode_pairs(
     rows: Iterable[Row], template: ConversationTemplate, *, max_length: int, overlong: Overlong = "truncate"
 ) -> tuple[list[PairRow], Tally]:
-    """See :func:`raft.data.preferences.encode_scored_pairs`."""
+    """See :func:`raft.data.tokens.preferences.encode_scored_pairs`."""
     pairs, counts = encode_scored_pairs(rows, template, max_length=max_length, overlong=overlong)
     return _pair_rows(pairs), counts
 

@@ -16,7 +16,7 @@ from raft.core.inputs import HasInputs, Inputs
 
 def check_inputs(config: Any) -> None:
     """Raise UserError, naming the flag, if an input does not exist or the run directory cannot be used."""
-    from raft.rewards.registered import load_function
+    from raft.rewards.functions.registered import load_function
 
     load_function.cache_clear()  # files may have changed since an earlier run of this process
     inputs = config.inputs() if isinstance(config, HasInputs) else Inputs()
@@ -28,7 +28,7 @@ def check_inputs(config: Any) -> None:
 
         check_sources_exist([*reward.specs(), *inputs.judges], base=reward.reward_base_model, connects=inputs.connects)
     if inputs.discard:
-        from raft.rewards.rules import check_functions
+        from raft.rewards.discard_rules import check_functions
 
         check_functions(inputs.discard)
     for group in fields(config):
@@ -56,7 +56,7 @@ def _check_file(path: str, flag: str) -> None:
 
 
 def _check_data(path: str, flag: str) -> None:
-    from raft.data.locations import check_dataset_path
+    from raft.data.files.locations import check_dataset_path
 
     check_dataset_path(path, flag)
 
@@ -69,7 +69,7 @@ def _check_model(path: str, flag: str) -> None:
 
 def _check_run(path: str, flag: str) -> None:
     from raft.models.pretrained import check_model_available, model_in
-    from raft.rollout.kinds import names_model
+    from raft.rollout.samplers.kinds import names_model
 
     if not names_model(path):
         return

@@ -1,7 +1,7 @@
 """Read JSON that may be truncated, edited by hand or hostile; errors name the file and line.
 
 For the toolkit's own files (run records, contracts, adapters, settings) and HTTP bodies. Data sets have a stricter
-reader, ``raft.data.files``.
+reader, ``raft.data.files.values``.
 """
 
 from __future__ import annotations

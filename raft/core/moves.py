@@ -10,14 +10,58 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
+
+def _modules(old: str, new: str, names: str) -> dict[str, str]:
+    """List the moves of several modules, whose names follow the same old and new prefix."""
+    return {old + name: new + name for name in names.split()}
+
+
 MOVES = {
+    # From 839e3d97
+    **_modules("rewards.answer_", "rewards.answers.", "check choices column equality marks numbers rules text"),
+    **_modules("rewards.code_", "rewards.code.", "assertions blocks programs rule tests"),
+    **_modules("rewards.sql_", "rewards.sql.", "databases expected process rule text"),
+    **_modules("rewards.instruction_", "rewards.instructions.", "checks language rule"),
+    **_modules("rewards.", "rewards.judges.", "judge llm_judge group_judge rubric_judge rubrics"),
+    **_modules("rewards.", "rewards.models.", "compatibility contract contract_tokenizer pair_reader reward_model"),
+    **_modules("rewards.", "rewards.models.", "self_test usage"),
+    **_modules("rewards.", "rewards.remote.", "protocol server"),
+    **_modules("rewards.", "rewards.functions.", "function registered trl_arguments verl_functions"),
+    **_modules("rewards.", "endpoints.", "http_client chat_endpoint chat_replies"),
+    **_modules("data.", "data.files.", "arrow gym_tasks json_rows locations streams tables"),
+    **_modules("data.", "data.chat.", "call_forms call_reading clock sampled_text template_settings templates"),
+    **_modules("data.", "data.chat.", "thought_layout thoughts tokenizing tool_calls tool_syntax tool_turns"),
+    **_modules("data.", "data.chat.", "turns typed_values"),
+    **_modules("data.", "data.tokens.", "batching compact each_row encoding preferences prefix_tree"),
+    **_modules("rollout.", "rollout.samplers.", "column endpoint kinds model_sampler own_sampler saved_model"),
+    **_modules("rollout.", "rollout.samplers.", "responder served_template turns"),
+    **_modules("rollout.", "rollout.decoding.", "backend backend_config host_syncs prefill recurrent rollout"),
+    **_modules("rollout.", "rollout.decoding.", "shared_prompts slots turn_slots vllm_backend"),
+    **_modules("tools.", "commands.task.", "chat chat_config evaluate evaluate_config evaluate_prompts probe"),
+    **_modules("tools.", "commands.task.", "probe_config probe_data probe_trials"),
+    **_modules("tools.", "commands.before.", "doctor preview preview_config plan plan_config evaluate_reward"),
+    **_modules("tools.", "commands.before.", "evaluate_reward_config"),
+    **_modules("tools.", "commands.results.", "watch report plot compare compare_config compare_served drift"),
+    **_modules("tools.", "commands.results.", "diversity"),
+    **_modules("tools.", "commands.models.", "merge_lora merge_lora_config push export export_config convert"),
+    **_modules("tools.", "commands.models.", "prepare_model"),
+    **_modules("tools.", "commands.steps.", "sample score score_config select pairs steps_config"),
+    **_modules("tools.", "commands.", "serve_reward serve_reward_config"),
+    "rewards.final_answer": "rewards.answers.final",
+    "rewards.remote": "rewards.remote.client",
+    "rewards.rules": "rewards.discard_rules",
+    "data.files": "data.files.values",
+    "rollout.samplers": "rollout.samplers.interface",
+    "rollout.decoding": "rollout.decoding.steps",
+    "rollout.sampler": "rollout.decoding.generate",
+    "rollout.sampling": "rollout.parameters",
     # From 4e0ae99
     "onpolicy.run:Configured": "onpolicy.algorithm:Configured",
     "algorithms.switch": "onpolicy.phases",
     "rollout.calculator": "examples.calculator",
     "rewards.summary": "examples.summary",
     "rollout.acting_config": "environments.config",
-    "rollout.rollout:PURPOSES": "rollout.samplers:PURPOSES",
+    "rollout.rollout:PURPOSES": "rollout.samplers.interface:PURPOSES",
     # From 0.2.0
     "onpolicy.run:Algorithm": "onpolicy.algorithm:Algorithm",
     "onpolicy.run:with_group": "onpolicy.reporter:with_group",
@@ -26,10 +70,10 @@ MOVES = {
         f"algorithms.policy_gradient:{name}": f"api.released:{name}"
         for name in ("NEEDS_SEVERAL", "NEEDS_SIGN", "COMPARES", "DEFAULT_AGGREGATION")
     },
-    "rollout.samples:make_samples": "rollout.model_sampler:make_samples",
+    "rollout.samples:make_samples": "rollout.samplers.model_sampler:make_samples",
     "rollout.responder:TextStream": "rollout.text_stream:TextStream",
     **{
-        f"rollout.responder:{name}": f"rollout.saved_model:{name}"
+        f"rollout.responder:{name}": f"rollout.samplers.saved_model:{name}"
         for name in ("find_sources", "short_names", "read_config")
     },
     "tools.pairs:iterations": "api.released:iterations",
@@ -40,8 +84,8 @@ MOVES = {
     "reports.model_card:example": "models.usage:example",
     "reports.model_card:public": "models.usage:public",
     "data.batching:BatchT": "api.released:BatchT",
-    "data.files:MAX_EXPANSION": "data.streams:MAX_EXPANSION",
-    "data.files:ALWAYS_ALLOWED": "data.streams:ALWAYS_ALLOWED",
+    "data.files:MAX_EXPANSION": "data.files.streams:MAX_EXPANSION",
+    "data.files:ALWAYS_ALLOWED": "data.files.streams:ALWAYS_ALLOWED",
     "rollout.backend_config:USE_VLLM_HINT": "api.released:USE_VLLM_HINT",
     **{
         f"reports.panels:{name}_PANELS": f"api.released:{name}_PANELS"
@@ -86,16 +130,16 @@ MOVES = {
     "analysis.drift_text": "analysis.drift.text",
     "rewards.rule_source": "rewards.batches",
     "reports.learning_curve": "reports.metrics_log",
-    "data.prefix_sharing": "data.prefix_tree",
+    "data.prefix_sharing": "data.tokens.prefix_tree",
     "rollout.streaming": "rollout.text_stream",
     "algorithms.kl_control": "algorithms.ppo",
     "engine.joint": "engine.loop",
     "models.preferences": "engine.preferences",
     "reports.reward_figure": "reports.reward_evaluation",
     "reports.page.payload": "reports.page.page",
-    "rewards.examples": "rewards.self_test",
+    "rewards.examples": "rewards.models.self_test",
     "rewards.language": "rewards.builtin_rules",
-    "tools.requirements": "tools.doctor",
+    "tools.requirements": "commands.before.doctor",
     **{
         f"tools.{old}:{name}": f"core.requirements:{name}"
         for old in ("doctor", "requirements")
@@ -109,7 +153,7 @@ MOVES = {
     "arguments": "cli.arguments",
     "bars": "core.progress",
     "config": "core.config",
-    "data.prefixes": "data.prefix_tree",
+    "data.prefixes": "data.tokens.prefix_tree",
     "distributed": "core.distributed",
     "elsewhere": "cli.flag_aliases",
     "engine.around_deepspeed": "internals.of_deepspeed",
@@ -140,8 +184,8 @@ MOVES = {
     "reports.trackers": "runs.trackers",
     "resuming": "runs.resume_policy",
     "rewards.evaluation": "analysis.reward_evaluation",
-    "rewards.fitting": "rewards.compatibility",
-    "rewards.reading": "rewards.contract_tokenizer",
+    "rewards.fitting": "rewards.models.compatibility",
+    "rewards.reading": "rewards.models.contract_tokenizer",
     "rewards.ready_rules": "rewards.builtin_rules",
     "rollout.cache": "models.kv_cache",
     "rollout.fitting": "rollout.compatibility",
@@ -158,6 +202,7 @@ MOVES = {
 }
 """Old place -> new place, below ``raft``: a whole ``module``, or ``module:name``."""
 _OLD_MODULES = {"raft." + place.partition(":")[0] for place in MOVES}
+_OLD_PACKAGES = {"raft.tools"}  # all their modules have moved
 
 
 def renamed(value: Any) -> Any:
@@ -169,12 +214,19 @@ def renamed(value: Any) -> Any:
     return re.sub(r"(?<![\w./])raft\.([\w.]+)", lambda old: "raft." + MOVES.get(old[1], old[1]), value)
 
 
+def _is_submodule(package: ModuleType, name: str) -> bool:
+    """Whether ``from package import name`` means a module, in a folder that has the name of a moved module."""
+    folders = vars(package).get("__path__")
+    return bool(folders and PathFinder.find_spec(f"{package.__name__}.{name}", folders))
+
+
 def _forward_missing_names(module: ModuleType) -> None:
     old = module.__name__.removeprefix("raft.")
 
     def find(name: str) -> Any:
         place = MOVES.get(f"{old}:{name}") or MOVES.get(old)
-        if place is None or (name.startswith("__") and (name != "__all__" or old not in MOVES)):
+        is_special = name.startswith("__") and (name != "__all__" or old not in MOVES)
+        if place is None or is_special or _is_submodule(module, name):
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
         new, _, new_name = place.partition(":")
         target = importlib.import_module(f"raft.{new}")
@@ -197,6 +249,8 @@ class _Loader(SourceFileLoader):
 class _Finder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name in _OLD_PACKAGES:
+            return ModuleSpec(name, _Loader(name, ""), is_package=True)
         if name not in _OLD_MODULES:
             return None
         spec = PathFinder.find_spec(name, path) or ModuleSpec(name, None)

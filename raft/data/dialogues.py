@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 from raft.core.errors import UserError
 from raft.core.json_file import MAX_DEPTH, type_name
 from raft.core.versions import Since
-from raft.data.template_settings import KEY, parse_settings
-from raft.data.tool_calls import calls_in, decoded_schema, objects_in, with_calls, with_tools
+from raft.data.chat.template_settings import KEY, parse_settings
+from raft.data.chat.tool_calls import calls_in, decoded_schema, objects_in, with_calls, with_tools
 
 Message = dict[str, str]  # {"role": "system" | "user" | "assistant", "content": str}
 PREFILL = "prefill"  # key of a prompt's last message: the start of the answer, which the model continues
@@ -252,7 +252,7 @@ def parse_message(value: object, source: str, field: str) -> Message:
 
 
 def _tool_message(value: dict[str, Any], role_key: str, key: str, source: str, field: str) -> Message | None:
-    """Parse a message with calls, a result or tools: see ``raft.data.tool_calls``. None for any other."""
+    """Parse a message with calls, a result or tools: see ``raft.data.chat.tool_calls``. None for any other."""
     role, content = str(value.get(role_key)).strip().lower(), value.get(key)
     calls = next((value[name] for name in ("tool_calls", "function_call") if not _is_blank(value.get(name))), None)
     rest = {name: item for name, item in value.items() if name not in ("tool_calls", "function_call", "tools")}

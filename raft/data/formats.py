@@ -16,6 +16,7 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.core.json_file import type_name
 from raft.core.versions import Since
+from raft.data.chat.tool_calls import split_calls, uses_tools
 from raft.data.columns import PAIR_PROMPTS, ColumnFormat, check_pair_is_complete, describe_unknown, format_of
 from raft.data.dialogues import (
     FLAG_COLUMNS,
@@ -43,7 +44,6 @@ from raft.data.logged_messages import tidied
 from raft.data.pairs import SKIPPED_EMPTY_PROMPT, SkipRow, split_common_turns, split_common_words, take_branches
 from raft.data.rows import Row
 from raft.data.tally import Tally
-from raft.data.tool_calls import split_calls, uses_tools
 
 LMFLOW_TYPES = ("text_only", "text2text", "conversation", "paired_conversation", "paired_text_to_text")
 

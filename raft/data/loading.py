@@ -17,9 +17,9 @@ from raft.core.versions import Since, following, rules
 from raft.data.columns import REPLIES, ColumnFormat, format_of
 from raft.data.dialects import standardized
 from raft.data.dialogues import OWN_PROMPT, user
-from raft.data.files import is_local, iter_values
+from raft.data.files.locations import HELD_OUT, find_files, iter_hub_values
+from raft.data.files.values import is_local, iter_values
 from raft.data.formats import instances_of, parse_row
-from raft.data.locations import HELD_OUT, find_files, iter_hub_values
 from raft.data.other_columns import QUALITY_TAGS, OtherColumns, label_of
 from raft.data.pairs import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWANTED
 from raft.data.prompt_template import PromptTemplate

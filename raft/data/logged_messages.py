@@ -7,10 +7,10 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, TypeGuard
 
+from raft.data.chat.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
+from raft.data.chat.tool_calls import decoded_schema, objects_in
+from raft.data.chat.tool_syntax import properties_of
 from raft.data.dialogues import FLAG_COLUMNS, LOSS_KEYS
-from raft.data.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
-from raft.data.tool_calls import decoded_schema, objects_in
-from raft.data.tool_syntax import properties_of
 
 _CALL_ROLES, _RESULT_ROLES = ("tool_call", "function_call"), ("tool", "function", "tool_response", "ipython")
 _OWN_ROLES = ("assistant", "gpt")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from raft.data.dialogues import Message, parse_markup, user
-from raft.data.prefix_tree import common_prefix_length
+from raft.data.tokens.prefix_tree import common_prefix_length
 
 SKIPPED_EMPTY_PROMPT = "empty prompt"
 SKIPPED_EMPTY_ANSWER = "empty assistant turn within a conversation"

@@ -13,8 +13,8 @@ import torch
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.versions import Since
-from raft.data.batching import PACKED, Batch, Batching, collate_packed, padded, row_length
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import PACKED, Batch, Batching, collate_packed, padded, row_length
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.internals.of_deepspeed import full_shape, import_deepspeed

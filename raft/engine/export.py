@@ -21,9 +21,9 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.precision import EXACT
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import end_tokens, stop_strings
 from raft.data.dialogues import Message
-from raft.data.templates import ConversationTemplate
-from raft.data.turns import end_tokens, stop_strings
 from raft.engine.engine import Engine
 from raft.engine.precision import at_risk_in_bf16
 from raft.engine.state import host_copy

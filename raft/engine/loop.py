@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from raft.core import distributed, signals
 from raft.core.config import TrainingConfig
-from raft.data.batching import Batching, plan_epoch
+from raft.data.tokens.batching import Batching, plan_epoch
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
 from raft.engine.micro_batches import micro_batches

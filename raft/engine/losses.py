@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from raft.data.batching import Batch
+from raft.data.tokens.batching import Batch
 from raft.engine.sums import LossSums
 from raft.functional.losses import sft_loss
 from raft.internals.of_deepspeed import full_shape, is_partitioned, patched

@@ -10,7 +10,7 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.data.batching import Batching, shard_rows
+from raft.data.tokens.batching import Batching, shard_rows
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, NonfiniteStep, Sums
 from raft.runs.run_directory import RunDirectory

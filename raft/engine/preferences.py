@@ -11,8 +11,8 @@ import torch
 
 from raft.core.memory import halve_on_oom
 from raft.core.preference_config import PreferenceLossConfig
-from raft.data.batching import PACKED, Batch, Batching, as_batch, of_pairs, padded, row_length
-from raft.data.preferences import PreferencePair
+from raft.data.tokens.batching import PACKED, Batch, Batching, as_batch, of_pairs, padded, row_length
+from raft.data.tokens.preferences import PreferencePair
 from raft.engine.build import reads_trees, sorts_by_length
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, LossSums

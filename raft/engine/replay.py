@@ -18,8 +18,8 @@ import numpy as np
 import torch
 
 from raft.core import distributed
-from raft.data.batching import Batching
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
 from raft.engine.micro_batches import micro_batches

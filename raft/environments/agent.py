@@ -10,15 +10,15 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.workers import needs_main_thread
+from raft.data.chat.tool_calls import structured, with_tools
 from raft.data.dialogues import OWN_PROMPT, Message
 from raft.data.rows import Row
-from raft.data.tool_calls import structured, with_tools
 from raft.environments.config import ENVIRONMENT_REWARD, ActingConfig, methods_of, schemas_for
 from raft.environments.sessions import Session, Sessions, as_text
 from raft.rewards.checkers import declared_by
 from raft.rewards.columns import function_reads
-from raft.rewards.function import FunctionSource
-from raft.rewards.registered import call_own_code, load_function
+from raft.rewards.functions.function import FunctionSource
+from raft.rewards.functions.registered import call_own_code, load_function
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate, of_environment
 from raft.rollout.prompts import Prompt

@@ -14,7 +14,7 @@ from raft.core.errors import UserError
 from raft.core.versions import Since
 from raft.data.reading import ForEnvironments, ReadingConfig
 from raft.environments import python_tool
-from raft.rewards.registered import describe, load_function, load_module
+from raft.rewards.functions.registered import describe, load_function, load_module
 
 Tools = dict[str, Callable[..., Any]]
 OWN_PROMPTS = "raft:episodes"  # placeholders, for an environment without a data set

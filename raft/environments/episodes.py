@@ -1,7 +1,7 @@
 """An agent around a sampler: the sampler writes a turn, tools or the user's function answer, and the sampler continues.
 
 A model continues its own tokens; a sampler of texts gets the conversation so far. Episodes stream through slots like
-other responses, or are played in chunks: see ``raft.rollout.rollout``.
+other responses, or are played in chunks: see ``raft.rollout.decoding.rollout``.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from raft.core import distributed, signals
 from raft.core.errors import UserError
 from raft.core.memory import half_after_oom, is_out_of_memory
 from raft.core.versions import Since
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.environments.agent import Agent
 from raft.environments.play import PATIENCE, Play
 from raft.environments.playing import Playing, as_record, from_record, replayed
 from raft.environments.sessions import StartAgain
-from raft.rollout.backend import NativeBackend
-from raft.rollout.model_sampler import ModelSampler
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.rollout import in_order, own_share, plan_chunks, shared_chunks
+from raft.rollout.decoding.turn_slots import TurnSlots
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.rollout import in_order, own_share, plan_chunks, shared_chunks
-from raft.rollout.samplers import Draw, Sampler, TurnDraw
+from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw
+from raft.rollout.samplers.model_sampler import ModelSampler
+from raft.rollout.samplers.turns import Asked, Rounds, Turns
 from raft.rollout.samples import Sample
-from raft.rollout.sampling import SamplingParams
-from raft.rollout.turn_slots import TurnSlots
-from raft.rollout.turns import Asked, Rounds, Turns
 from raft.runs.provenance import digest
 
 EPISODES_AT_ONCE = 64  # in a chunk of a sampler of texts
@@ -82,7 +82,7 @@ class Episodes:
         return self.sampler.template
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
-        """See :class:`raft.rollout.samplers.Sampler`. A prompt that the sampler does not answer has no episode."""
+        """See :class:`Sampler`. A prompt that the sampler does not answer has no episode."""
         params = params.for_model(self.template.tokenizer) if self.template else params
         tokens, total = [prompt.context for prompt in prompts], len(prompts) * k
         with self._stage(prompts, k, params, has_all_ranks=not isinstance(draw, TurnDraw)) as stage:

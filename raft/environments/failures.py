@@ -12,7 +12,7 @@ from raft.core.terminal import visible
 from raft.core.versions import Since
 from raft.environments.sessions import ERROR
 from raft.rewards.source import MIN_FAILED
-from raft.rollout.samplers import Draw
+from raft.rollout.samplers.interface import Draw
 from raft.rollout.samples import Sample
 from raft.runs.journal import discard_units
 

@@ -13,11 +13,11 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
 from functools import partial
 
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.environments.agent import Agent
 from raft.environments.playing import Playing
+from raft.rollout.samplers.turns import Asked, Turns
 from raft.rollout.samples import Turn
-from raft.rollout.turns import Asked, Turns
 
 PATIENCE = 0.25  # seconds for which the sampler waits for replies, until one has taken longer
 

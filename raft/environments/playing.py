@@ -7,16 +7,16 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any
 
-from raft.data.call_reading import before_calls, read_calls
+from raft.data.chat.call_reading import before_calls, read_calls
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.thoughts import split_thoughts
+from raft.data.chat.tool_calls import Call, Schema, schemas_of, split_calls
 from raft.data.dialogues import PREFILL, Message
-from raft.data.templates import ConversationTemplate
-from raft.data.thoughts import split_thoughts
-from raft.data.tool_calls import Call, Schema, schemas_of, split_calls
 from raft.environments.sessions import Session
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import AS_SENT
+from raft.rollout.samplers.interface import AS_SENT
+from raft.rollout.samplers.turns import Asked
 from raft.rollout.samples import POLICY, Episode, Sample, Turn, turns_as_json, turns_from_json
-from raft.rollout.turns import Asked
 
 
 @dataclass

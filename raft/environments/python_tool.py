@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from raft.core.errors import UserError
 from raft.rewards.builtin_rules import from_options
-from raft.rewards.code_rule import Runner
+from raft.rewards.code.rule import Runner
 from raft.rewards.sandboxes.jobs import Unsupported
 from raft.rewards.spec import rule_options
 

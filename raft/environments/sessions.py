@@ -19,9 +19,9 @@ from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.versions import Since
 from raft.core.workers import Late, Worker, completed, needs_main_thread, run_here, settle
-from raft.data.tool_calls import UNREADABLE, Call
+from raft.data.chat.tool_calls import UNREADABLE, Call
 from raft.environments.config import Tools
-from raft.rewards.registered import describe
+from raft.rewards.functions.registered import describe
 from raft.rollout.samples import Turn
 
 MAX_RESULT = 100_000  # characters

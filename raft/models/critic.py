@@ -19,7 +19,7 @@ from transformers.modeling_outputs import CausalLMOutput
 
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
-from raft.data.batching import Batch
+from raft.data.tokens.batching import Batch
 from raft.models.adapter_settings import adapter_base
 from raft.models.auto import has_saved_score_head, load_classifier
 from raft.models.classes import text_trainable

@@ -12,7 +12,7 @@ import torch
 
 from raft.core.config import LoraConfig
 from raft.core.terminal import note, warn_once
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.models.sharding import full_weights, is_sharded
 
 PROBLEM = "the base model never learned the end token {}, and LoRA cannot teach it"

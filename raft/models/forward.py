@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 import torch
 
 from raft.core.memory import is_out_of_memory
-from raft.data.batching import Batch, collate
-from raft.data.encoding import pack
+from raft.data.tokens.batching import Batch, collate
+from raft.data.tokens.encoding import pack
 from raft.internals.of_deepspeed import is_partitioned
 from raft.internals.of_transformers import accepted, attention_name, unwrapped
 from raft.models.kv_cache import is_recurrent

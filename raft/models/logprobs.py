@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from raft.core.memory import halve_on_oom
-from raft.data.batching import Batch, Batching
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import Batch, Batching
+from raft.data.tokens.encoding import TokenRow
 from raft.functional.logprobs import entropy, kl_divergence, logprobs_without, token_logprobs
 from raft.internals.of_torch import packed_weights
 from raft.models.forward import read, target_logits

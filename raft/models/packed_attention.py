@@ -1,7 +1,7 @@
 """Packed attention: several documents in one row, without padding, and with shared prefixes encoded once.
 
 Padding costs as much as text, and so does a prompt that is repeated for each of its responses. The row is a
-tree (``raft.data.prefix_tree``): each segment attends to itself and to the segments that it continues.
+tree (``raft.data.tokens.prefix_tree``): each segment attends to itself and to the segments that it continues.
 
 Shapes: T tokens per row, H heads.
 """
@@ -19,7 +19,7 @@ import torch
 from torch.nn import functional
 
 from raft.core.memory import is_out_of_memory
-from raft.data.prefix_tree import Segment
+from raft.data.tokens.prefix_tree import Segment
 from raft.internals.of_transformers import attention_name, attention_replaced
 from raft.models import varlen
 from raft.models.loading import has_full_attention

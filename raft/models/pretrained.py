@@ -17,7 +17,7 @@ from raft.core.errors import UserError, reason_of
 from raft.core.folders import entries
 from raft.core.resources import named
 from raft.core.versions import Since
-from raft.data.template_settings import set_defaults
+from raft.data.chat.template_settings import set_defaults
 from raft.models import tokenizer_files
 
 if TYPE_CHECKING:

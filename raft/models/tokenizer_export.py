@@ -8,7 +8,7 @@ from typing import Any
 
 from raft.core import json_file
 from raft.core.terminal import warn_once
-from raft.data.turns import SAMPLING
+from raft.data.chat.turns import SAMPLING
 from raft.models.tokenizer_files import PROBES, SETTINGS, save_tokenizer
 from raft.runs.files import write_json
 

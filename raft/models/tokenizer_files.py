@@ -15,7 +15,7 @@ from raft.core import hub, json_file
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import warn_once
-from raft.data.turns import end_tokens
+from raft.data.chat.turns import end_tokens
 from raft.runs.files import write_json
 
 SETTINGS, SPECIAL_TOKENS = "tokenizer_config.json", "special_tokens_map.json"

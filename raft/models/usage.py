@@ -9,7 +9,7 @@ from typing import Any
 
 from raft.core import json_file
 from raft.core.folders import entries
-from raft.data.turns import STOP_STRINGS, SYSTEM
+from raft.data.chat.turns import STOP_STRINGS, SYSTEM
 from raft.models.tokenizer_files import SETTINGS
 
 GENERATION = "generation_config.json"

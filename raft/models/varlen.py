@@ -21,7 +21,7 @@ from torch.nn import functional
 from raft.core.errors import reason_of
 from raft.core.memory import is_out_of_memory
 from raft.core.terminal import warn_once
-from raft.data.prefix_tree import Segment, paths_of
+from raft.data.tokens.prefix_tree import Segment, paths_of
 
 TOLERANCE = 0.02  # relative; bf16 rounds by 0.004, and a wrong mask is off by about 1
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raft.core.versions import Since
-from raft.data.batching import Batching
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.tokens.batching import Batching
 from raft.engine.engine import Engine
 from raft.engine.replay import Replay
 from raft.environments.agent import Agent
@@ -30,9 +30,9 @@ from raft.onpolicy.scoring import Scorer
 from raft.onpolicy.skills import Benchmarks
 from raft.onpolicy.training import Trainer
 from raft.rewards.rewards import Rewards
-from raft.rollout.backend import Backend
-from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.decoding.backend import Backend
 from raft.rollout.prompts import Guide, Prompt
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
 from raft.runs.journal import Journal
 from raft.runs.run_directory import RunDirectory
 

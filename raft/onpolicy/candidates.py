@@ -9,24 +9,24 @@ from dataclasses import dataclass, replace
 
 from raft.core.config import require
 from raft.core.versions import Since
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, with_thoughts
 from raft.data.dialogues import PREFILL, Message
-from raft.data.templates import ConversationTemplate
-from raft.data.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, with_thoughts
+from raft.endpoints.http_client import RemoteSettings
 from raft.environments.agent import Agent
 from raft.environments.episodes import Episodes, acting
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.rejection_config import PoolConfig
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rewards.config import RewardConfig
-from raft.rewards.http_client import RemoteSettings
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.column import Column
-from raft.rollout.endpoint import Endpoint
-from raft.rollout.kinds import SamplerOptions, load_sampler, short_name
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import Draw, Sampler
+from raft.rollout.samplers.column import Column
+from raft.rollout.samplers.endpoint import Endpoint
+from raft.rollout.samplers.interface import Draw, Sampler
+from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, short_name
 from raft.rollout.samples import POLICY, Sample, Turn
-from raft.rollout.sampling import SamplingParams
 
 FLAG = "--candidates"
 

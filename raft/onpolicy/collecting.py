@@ -16,7 +16,7 @@ from raft.onpolicy.rounds import drop_candidates_without_gain, next_prompts
 from raft.onpolicy.scoring import Scorer, apply_discard_rules, assign_rewards
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt, draw_prompts
-from raft.rollout.samplers import Draw, Sampler
+from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samples import Sample
 
 

@@ -34,9 +34,9 @@ from raft.onpolicy.needs import ONLINE_DPO, Needs, needs_of
 from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig, keep_argument, num_kept
 from raft.onpolicy.stopping import StoppingConfig
 from raft.rewards.config import RewardConfig
-from raft.rewards.rules import DiscardConfig
-from raft.rollout.backend_config import BackendConfig
-from raft.rollout.sampling import SamplingParams
+from raft.rewards.discard_rules import DiscardConfig
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.parameters import SamplingParams
 
 
 @dataclass(frozen=True)

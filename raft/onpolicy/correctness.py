@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rewards.batches import RuleSource
-from raft.rewards.function import FunctionSource
-from raft.rewards.remote import RemoteSource
+from raft.rewards.functions.function import FunctionSource
+from raft.rewards.remote.client import RemoteSource
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import of_environment
 from raft.rollout.samples import Sample

@@ -8,13 +8,13 @@ from functools import partial
 from raft.core import distributed
 from raft.core.errors import UserError, nearest
 from raft.core.resources import PREFIX, named
-from raft.data.batching import Batching
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import OWN_PROMPT
-from raft.data.encoding import TokenRow, encode_rows, refuse_unknown_ids
 from raft.data.loading import Dataset, listed, load_rows, load_split
 from raft.data.rows import Row
 from raft.data.split import is_spread, spread
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow, encode_rows, refuse_unknown_ids
 from raft.engine.build import (
     initial_weights,
     num_embeddings,

@@ -26,7 +26,7 @@ from raft.onpolicy.reporter import say
 from raft.onpolicy.scoring import Scorer, assign_rewards
 from raft.onpolicy.skills import Benchmarks
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import Draw, Sampler
+from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samples import Sample
 from raft.runs.run_directory import RunDirectory
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from raft.data.tool_calls import UNREADABLE
+from raft.data.chat.tool_calls import UNREADABLE
 from raft.functional import ranking
 from raft.functional.diversity import diversity_report
 from raft.functional.statistics import describe_interval, describe_number, score_interval, wilson_interval

@@ -10,12 +10,12 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.data.batching import Batching
-from raft.data.encoding import TokenRow, encode_rows
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.files.locations import HELD_OUT
 from raft.data.loading import load_rows, load_split
-from raft.data.locations import HELD_OUT
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow, encode_rows
 from raft.engine.engine import Engine
 from raft.models.logprobs import (
     RESPONSE_POSITION,

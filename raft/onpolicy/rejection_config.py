@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
-from raft.rollout.kinds import HELP
+from raft.rollout.samplers.kinds import HELP
 
 ALL = 10**9
 

@@ -10,9 +10,9 @@ from typing import Any
 from raft.core import distributed, token_usage
 from raft.core.memory import peak_memory
 from raft.core.progress import tqdm
-from raft.data.batching import Batching
-from raft.data.encoding import TokenRow
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, Sums
 from raft.models.logprobs import SampledFrom, reference_policy

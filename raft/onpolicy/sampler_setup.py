@@ -28,16 +28,16 @@ from raft.models.kv_cache import measured_cache_bytes
 from raft.models.loading import DTYPES, check_context_length
 from raft.models.pretrained import MODEL_FLAG
 from raft.onpolicy.config import OnPolicyConfig
-from raft.rollout.backend import Backend, load_backend
-from raft.rollout.backend_config import BackendConfig
 from raft.rollout.compatibility import (
     check_tokenizer_matches_model,
     refuse_unknown_tokens,
     rope_warning,
 )
+from raft.rollout.decoding.backend import Backend, load_backend
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.rollout import fitting_batch_size
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.rollout import fitting_batch_size
-from raft.rollout.sampling import SamplingParams
 
 C = TypeVar("C", bound=OnPolicyConfig)
 T = TypeVar("T")

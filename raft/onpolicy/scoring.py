@@ -19,11 +19,11 @@ from raft.onpolicy.config import OnPolicyConfig, RaftConfig
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.reporter import say
 from raft.onpolicy.rounds import NO_SIGNAL, drop_prompts_without_signal, penalty
+from raft.rewards.discard_rules import BELOW, WRONG, discard_reason
 from raft.rewards.early import EarlyScores
+from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale, Scored
-from raft.rewards.rules import BELOW, WRONG, discard_reason
 from raft.rewards.source import MIN_FAILED, NO_RIVAL, Candidate
-from raft.rewards.trl_arguments import scoring_at
 from raft.rollout.samples import POLICY, Sample
 from raft.runs.journal import map_units
 from raft.runs.run_directory import RunDirectory

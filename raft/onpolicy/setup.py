@@ -18,9 +18,9 @@ from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import warn_once
 from raft.core.versions import Since
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import end_tokens, record_sampling, stop_strings
 from raft.data.other_columns import reading_columns
-from raft.data.templates import ConversationTemplate
-from raft.data.turns import end_tokens, record_sampling, stop_strings
 from raft.engine.build import (
     build_policy,
     digest_of_model,
@@ -60,11 +60,11 @@ from raft.onpolicy.sampler_setup import (
 )
 from raft.onpolicy.skills import Benchmarks
 from raft.rewards.columns import function_reads, reward_reads, rule_reads, sources_name, sources_read
+from raft.rewards.discard_rules import FunctionRule, check_discard_rules, load_discard_rule
+from raft.rewards.functions.registered import source_code
 from raft.rewards.loading import describe_default, load_judges, load_rewards
-from raft.rewards.registered import source_code
-from raft.rewards.reward_model import RewardModel
+from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.rewards import Rewards
-from raft.rewards.rules import FunctionRule, check_discard_rules, load_discard_rule
 from raft.rewards.source import with_all_columns
 from raft.rollout.prompts import Guide, Prompt
 from raft.runs.journal import Journal

@@ -21,11 +21,11 @@ from raft.core.requirements import install_libraries
 from raft.core.resources import located
 from raft.core.terminal import warn_once
 from raft.core.versions import Since
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
 from raft.onpolicy.config import OnPolicyConfig
-from raft.rewards.answer_rules import Exact, FinalAnswer
+from raft.rewards.answers.rules import Exact, FinalAnswer
 from raft.rewards.arithmetic import correct
 from raft.rewards.batches import RuleSource
 from raft.rewards.builtin_rules import load_rule

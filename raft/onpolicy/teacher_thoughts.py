@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raft.data.thoughts import Reading, with_thoughts
+from raft.data.chat.thoughts import Reading, with_thoughts
 from raft.rollout.samples import Sample, Turn
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.progress import tqdm
-from raft.data.batching import Batching
+from raft.data.tokens.batching import Batching
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step, train_steps
 from raft.engine.nonfinite import NonfiniteHandler

@@ -32,7 +32,7 @@ from raft.models.pretrained import (
 from raft.models.quantization import BYTES, quantizable_layers
 from raft.models.scoring import ScoringModel, head_modules
 from raft.models.value_heads import find_value_head
-from raft.rewards.compatibility import refuse_other_task
+from raft.rewards.models.compatibility import refuse_other_task
 from raft.runs.files import write_json
 
 

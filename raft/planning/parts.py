@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from raft.core.config import TrainingConfig
-from raft.data.batching import Batch, as_batch
+from raft.data.tokens.batching import Batch, as_batch
 from raft.engine.settings import deepspeed_config, sums_in_fp32
 from raft.engine.sums import LossSums
 from raft.functional.engine_memory import BUCKET, EngineBytes, engine_bytes
@@ -23,8 +23,8 @@ from raft.models.forward import row_scores
 from raft.models.kv_cache import has_kv_cache, measured_cache_bytes
 from raft.models.sharding import largest_layer
 from raft.planning.machine import Machine
-from raft.rollout.decoding import EagerDecoder
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding.steps import EagerDecoder
+from raft.rollout.parameters import SamplingParams
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from raft.analysis.drift.text import summary_lines as drift_lines
 from raft.core.terminal import visible
 from raft.core.token_usage import tokens_in
 from raft.core.versions import Since
-from raft.data.tool_calls import UNREADABLE
+from raft.data.chat.tool_calls import UNREADABLE
 from raft.functional.statistics import describe_number
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format

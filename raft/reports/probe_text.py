@@ -15,7 +15,7 @@ from raft.core.terminal import visible, without_passwords
 from raft.functional.best_of_n import Estimate
 from raft.functional.statistics import MIN_PAIRS
 from raft.onpolicy.config import AlignConfig
-from raft.rewards.rules import BELOW, WRONG
+from raft.rewards.discard_rules import BELOW, WRONG
 
 WIDTH, EXCERPT, NUM_EXAMPLES = 110, 300, 3
 EXPECTED = ("answer", "solution", "ground_truth")  # columns

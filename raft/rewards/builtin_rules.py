@@ -14,16 +14,16 @@ from typing import Any, TypeVar
 
 from raft.core.errors import UserError, nearest
 from raft.core.requirements import install_command
-from raft.data.thoughts import names_markup
+from raft.data.chat.thoughts import names_markup
 from raft.functional.penalties import copied_share, outside_bounds, overlong_penalty, repeated_share
 from raft.functional.text_features import split_words
 from raft.functional.tokens import tokenize
-from raft.rewards.answer_rules import Exact, Json, Math
-from raft.rewards.code_rule import Code
+from raft.rewards.answers.rules import Exact, Json, Math
+from raft.rewards.code.rule import Code
 from raft.rewards.gym_rule import ReasoningGym
-from raft.rewards.instruction_rule import Instructions
+from raft.rewards.instructions.rule import Instructions
 from raft.rewards.source import Candidate, NoScore
-from raft.rewards.sql_rule import Sql
+from raft.rewards.sql.rule import Sql
 
 Rule = Callable[[Candidate], float | NoScore]
 MIN_PROMPT_PROBABILITY = 0.3  # a prompt whose best language is less likely has no clear one ("OK", a formula)

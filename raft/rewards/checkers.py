@@ -12,7 +12,7 @@ from numbers import Real
 from raft.core.errors import UserError, brief
 from raft.core.versions import Since
 from raft.rewards.builtin_rules import load_rule
-from raft.rewards.registered import load_function
+from raft.rewards.functions.registered import load_function
 from raft.rewards.spec import RewardSpec
 
 

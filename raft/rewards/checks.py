@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raft.core.errors import UserError
+from raft.endpoints.http_client import check_reachable
 from raft.models.pretrained import check_model_available
 from raft.rewards.builtin_rules import load_rule, start_rule
-from raft.rewards.http_client import check_reachable
-from raft.rewards.registered import load_function
+from raft.rewards.functions.registered import load_function
 from raft.rewards.spec import FILE_OPTIONS, RewardSpec, suggest_target
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 from raft.core.text_file import decode
 from raft.rewards.builtin_rules import load_rule
-from raft.rewards.code_rule import COLUMNS, Code
-from raft.rewards.code_tests import SETUP_COLUMNS
+from raft.rewards.code.rule import COLUMNS, Code
+from raft.rewards.code.tests import SETUP_COLUMNS
 from raft.rewards.config import RewardConfig
-from raft.rewards.registered import load_function
+from raft.rewards.functions.registered import load_function
+from raft.rewards.functions.trl_arguments import source_text
+from raft.rewards.functions.verl_functions import TRUTHS, is_of_verl
 from raft.rewards.spec import RewardSpec
-from raft.rewards.trl_arguments import source_text
-from raft.rewards.verl_functions import TRUTHS, is_of_verl
 
 
 def reward_reads(config: RewardConfig, column: str) -> bool:

@@ -12,8 +12,8 @@ from typing import Any, ClassVar
 
 from raft.core.errors import UserError, brief
 from raft.core.resources import GYM
-from raft.data.gym_tasks import COLUMN, registry, task_of
-from raft.rewards.code_blocks import inside_tags
+from raft.data.files.gym_tasks import COLUMN, registry, task_of
+from raft.rewards.code.blocks import inside_tags
 from raft.rewards.source import Candidate, NoScore, Wrong
 
 NONSENSE = "qzx"

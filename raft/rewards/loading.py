@@ -10,7 +10,8 @@ from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.resources import named
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
+from raft.endpoints.http_client import RemoteSettings
 from raft.models import value_heads
 from raft.models.loading import fingerprint
 from raft.models.lora import ADAPTER_WEIGHTS
@@ -22,16 +23,15 @@ from raft.rewards.checkers import correct_score
 from raft.rewards.checks import check_sources_exist
 from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
-from raft.rewards.function import FunctionSource
-from raft.rewards.group_judge import GroupJudge
-from raft.rewards.http_client import RemoteSettings
-from raft.rewards.judge import Judge
-from raft.rewards.llm_judge import LlmJudge
-from raft.rewards.registered import load_function, source_code
-from raft.rewards.remote import LlamaFactorySource, RemoteSource
-from raft.rewards.reward_model import RewardModel, load_reward_model
+from raft.rewards.functions.function import FunctionSource
+from raft.rewards.functions.registered import load_function, source_code
+from raft.rewards.judges.group_judge import GroupJudge
+from raft.rewards.judges.judge import Judge
+from raft.rewards.judges.llm_judge import LlmJudge
+from raft.rewards.judges.rubric_judge import RubricJudge
+from raft.rewards.models.reward_model import RewardModel, load_reward_model
+from raft.rewards.remote.client import LlamaFactorySource, RemoteSource
 from raft.rewards.rewards import NamedSource, Rewards, Scale
-from raft.rewards.rubric_judge import RubricJudge
 from raft.rewards.source import RewardSource
 from raft.rewards.spec import FILE_OPTIONS, RewardSpec
 from raft.runs.provenance import digest, digest_of_code, digest_of_file

@@ -10,9 +10,9 @@ from typing import Any, Protocol, TypeVar
 
 from raft.core.errors import UserError, nearest
 from raft.core.versions import Since
+from raft.data.chat.thoughts import Reading, open_thoughts, opens_thoughts, read
 from raft.data.dialogues import PREFILL, Message
 from raft.data.nested_fields import field_at
-from raft.data.thoughts import Reading, open_thoughts, opens_thoughts, read
 
 T = TypeVar("T", bound=Any)
 Verdicts = list[dict[str, Any]]  # each with criterion, weight and met

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.data.turns import end_tokens
+from raft.data.chat.turns import end_tokens
 
 
 def refuse_unknown_tokens(prompts: Iterable[Sequence[int]], num_ids: int, *, name: str, where: str) -> None:
@@ -24,7 +24,7 @@ def check_tokenizer_matches_model(
     """Raise UserError if the pad token or an end token has an ID >= ``num_ids``, the number of embeddings.
 
     Args:
-        model, stop: see :func:`raft.data.turns.end_tokens`.
+        model, stop: see :func:`raft.data.chat.turns.end_tokens`.
     """
     _check_id(tokenizer.pad_token_id, "the pad token", num_ids, name, where)
     for token in end_tokens(tokenizer, model, stop):

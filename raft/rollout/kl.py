@@ -7,11 +7,11 @@ from typing import Any
 
 import torch
 
-from raft.data.batching import padded
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import padded
+from raft.data.tokens.encoding import TokenRow
 from raft.models.logprobs import policy_statistics
-from raft.rollout.sampler import generate
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding.generate import generate
+from raft.rollout.parameters import SamplingParams
 
 
 def sampled_kl(

@@ -12,16 +12,16 @@ import numpy as np
 
 from raft.core.errors import UserError
 from raft.core.versions import rules
-from raft.data.clock import run_time
-from raft.data.compact import array_fields, compacted
+from raft.data.chat.clock import run_time
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import PROBE
 from raft.data.dialogues import OWN_PROMPT, Message
-from raft.data.each_row import encode_each
-from raft.data.encoding import TOO_LONG, is_rejected
 from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.data.tally import Tally
-from raft.data.templates import ConversationTemplate
-from raft.data.turns import PROBE
+from raft.data.tokens.compact import array_fields, compacted
+from raft.data.tokens.each_row import encode_each
+from raft.data.tokens.encoding import TOO_LONG, is_rejected
 
 Parts = tuple[Sequence[int], list[str], str]  # of an encoded prompt: its tokens, remarks on it, and its tail
 

@@ -14,10 +14,10 @@ from typing import Any
 from raft.core import json_file
 from raft.core.errors import UserError, brief
 from raft.core.versions import Since
+from raft.data.chat.thoughts import Reading, open_thoughts, read
+from raft.data.chat.tool_calls import Call, calls_in, structured, transcript, with_calls
 from raft.data.dialogues import PREFILL, Message
-from raft.data.encoding import TokenRow
-from raft.data.thoughts import Reading, open_thoughts, read
-from raft.data.tool_calls import Call, calls_in, structured, transcript, with_calls
+from raft.data.tokens.encoding import TokenRow
 from raft.rewards.source import Candidate, Verdicts
 from raft.rollout.prompts import Prompt
 
@@ -93,7 +93,7 @@ class Sample:
         low_reward: the reward of a sample that was discarded because of that reward; None otherwise.
         discarded: why the sample cannot be selected, or None.
         selected: whether training makes it more likely; None before selection.
-        logs: of reward functions: see ``raft.rewards.trl_arguments``.
+        logs: of reward functions: see ``raft.rewards.functions.trl_arguments``.
         source: the policy, or the name of another sampler.
         logprobs: of the response's tokens according to vLLM, if an algorithm asked for them.
         as_sampled: the response with its white space, and with thoughts that have a channel; None: the same.

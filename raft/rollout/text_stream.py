@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import Any
 
-from raft.data.sampled_text import sampled_texts
-from raft.data.turns import INCOMPLETE, answer_start
+from raft.data.chat.sampled_text import sampled_texts
+from raft.data.chat.turns import INCOMPLETE, answer_start
 
 
 class TextStream:

@@ -16,7 +16,7 @@ from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
 from raft.core.yaml_file import load_yaml
-from raft.data import clock
+from raft.data.chat import clock
 from raft.engine.checkpoint import check_resumable
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
-from raft.data.encoding import refuse_unknown_ids
-from raft.data.preferences import PreferencePair, encode_preferences
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import record_sampling
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
-from raft.data.turns import record_sampling
+from raft.data.tokens.encoding import refuse_unknown_ids
+from raft.data.tokens.preferences import PreferencePair, encode_preferences
 from raft.engine.build import Tokens, build_policy, load_frozen, num_embeddings
 from raft.engine.engine import Engine
 from raft.engine.export import adopt_template, export

@@ -10,8 +10,8 @@ from raft.core.argument import DRY_RUN, argument
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, require
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.preference_config import PreferenceLossConfig
-from raft.data.encoding import Overlong
 from raft.data.reading import ReadingConfig, ReadingWithSystem
+from raft.data.tokens.encoding import Overlong
 from raft.stages.data_config import PairsConfig
 
 

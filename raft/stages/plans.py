@@ -19,7 +19,8 @@ from raft.algorithms.registry import algorithm_of
 from raft.core.config import ModelConfig
 from raft.core.precision import resolve_dtype
 from raft.core.preference_config import PreferenceLossConfig
-from raft.data.batching import (
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.tokens.batching import (
     PACKED,
     Batch,
     Batching,
@@ -28,9 +29,8 @@ from raft.data.batching import (
     of_pairs,
     padded,
 )
-from raft.data.encoding import TokenRow, encode_rows
-from raft.data.preferences import PreferencePair, encode_preferences
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.encoding import TokenRow, encode_rows
+from raft.data.tokens.preferences import PreferencePair, encode_preferences
 from raft.engine.losses import next_token_loss
 from raft.engine.preferences import preference_loss
 from raft.functional.engine_memory import gathers_whole
@@ -54,8 +54,8 @@ from raft.planning.live import counting
 from raft.planning.machine import Machine
 from raft.planning.models import language_model, score_model
 from raft.planning.parts import Model, Pass, RunParts, sample, score
-from raft.rewards.compatibility import context_length
-from raft.rollout.rollout import default_rollout_batch_size
+from raft.rewards.models.compatibility import context_length
+from raft.rollout.decoding.rollout import default_rollout_batch_size
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_setup import pair_reader

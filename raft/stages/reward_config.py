@@ -8,8 +8,8 @@ from typing import ClassVar
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import HeadInit, LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
-from raft.data.encoding import Overlong
 from raft.data.reading import ReadingConfig, ReadingWithSystem
+from raft.data.tokens.encoding import Overlong
 from raft.stages.data_config import PairsConfig
 
 

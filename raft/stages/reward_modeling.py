@@ -18,7 +18,7 @@ from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.data.batching import (
+from raft.data.tokens.batching import (
     PACKED,
     Batch,
     Batching,
@@ -26,7 +26,7 @@ from raft.data.batching import (
     padded,
     plan_epoch,
 )
-from raft.data.preferences import PreferencePair
+from raft.data.tokens.preferences import PreferencePair
 from raft.engine.build import reads_trees
 from raft.engine.engine import Engine
 from raft.engine.export import export
@@ -42,11 +42,11 @@ from raft.models.scoring import (
     ScoringModel,
 )
 from raft.models.usage import public
-from raft.rewards.compatibility import context_length, second_text_after
-from raft.rewards.contract import RewardContract
-from raft.rewards.reward_model import RewardModel
-from raft.rewards.self_test import choose_examples
-from raft.rewards.usage import scoring_example
+from raft.rewards.models.compatibility import context_length, second_text_after
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.reward_model import RewardModel
+from raft.rewards.models.self_test import choose_examples
+from raft.rewards.models.usage import scoring_example
 from raft.runs.formats import follows_its_rules
 from raft.stages.common import finish_run, open_run
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig

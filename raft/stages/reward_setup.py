@@ -31,10 +31,10 @@ from raft.models.scoring import (
 )
 from raft.models.usage import public
 from raft.reports.model_card import front_matter, public_settings
-from raft.rewards.compatibility import check_tokenizer_matches_classifier
-from raft.rewards.contract import RewardContract
-from raft.rewards.pair_reader import PairReader
-from raft.rewards.usage import score_place
+from raft.rewards.models.compatibility import check_tokenizer_matches_classifier
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.pair_reader import PairReader
+from raft.rewards.models.usage import score_place
 from raft.stages.reward_config import RewardModelingConfig
 
 

@@ -14,11 +14,11 @@ from typing import Any
 from raft.core import distributed
 from raft.core.terminal import note
 from raft.core.versions import Since
-from raft.data.encoding import Tally, TokenRow, encode_rows, refuse_unknown_ids, unpack
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import record_sampling
 from raft.data.loading import Dataset
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
-from raft.data.turns import record_sampling
+from raft.data.tokens.encoding import Tally, TokenRow, encode_rows, refuse_unknown_ids, unpack
 from raft.engine.build import build_policy, isolates_documents, num_embeddings, text_batching
 from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps

@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least
 from raft.core.inputs import HasInputs, Inputs
-from raft.data.encoding import Overlong
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
+from raft.data.tokens.encoding import Overlong
 from raft.onpolicy.task_file import task_settings
 from raft.stages.data_config import DataConfig
 

@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 
 from raft.core import distributed
 from raft.core.progress import tqdm
-from raft.data.batching import Batching
-from raft.data.encoding import Tally, TokenRow
 from raft.data.loading import Dataset, listed, load_split, num_shared
-from raft.data.preferences import PreferencePair
 from raft.data.rows import Row
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import Tally, TokenRow
+from raft.data.tokens.preferences import PreferencePair
 from raft.engine.build import initial_weights
 from raft.engine.checkpoint import load_latest, save_checkpoint
 from raft.engine.engine import Engine

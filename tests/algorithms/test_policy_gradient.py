@@ -20,9 +20,9 @@ from raft.algorithms import registry
 from raft.algorithms.policy_gradient import PolicyGradient
 from raft.cli import main as cli
 from raft.core.errors import UserError
-from raft.data.batching import collate, collate_packed, padded
-from raft.data.encoding import TokenRow
-from raft.data.turns import end_tokens
+from raft.data.chat.turns import end_tokens
+from raft.data.tokens.batching import collate, collate_packed, padded
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.losses import next_token_loss
 from raft.functional.logprobs import logprobs_without, token_logprobs
 from raft.functional.selection import shuffled

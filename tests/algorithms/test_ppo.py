@@ -16,8 +16,8 @@ from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import IterationConfig, PpoConfig, PpoRunConfig
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
-from raft.data.batching import collate
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import collate
+from raft.data.tokens.encoding import TokenRow
 from raft.models.critic import Critic
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy.config import SamplingConfig

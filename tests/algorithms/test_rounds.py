@@ -26,9 +26,9 @@ from raft.onpolicy.rounds import (
     round_metrics,
 )
 from raft.onpolicy.scoring import apply_discard_rules
+from raft.rewards.discard_rules import DiscardConfig
 from raft.rewards.rewards import Scored
-from raft.rewards.rules import DiscardConfig
-from raft.rollout.backend import NativeBackend
+from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl

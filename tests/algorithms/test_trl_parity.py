@@ -9,8 +9,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.algorithms.policy_gradient import PolicyGradient
-from raft.data.batching import collate
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import collate
+from raft.data.tokens.encoding import TokenRow
 from raft.functional.policy_loss import Aggregation
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy.config import AlgorithmConfig, AlignConfig, SamplingConfig

@@ -15,8 +15,8 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import IterationConfig, PpoConfig, PpoRunConfig
-from raft.data.batching import collate, padded
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import collate, padded
+from raft.data.tokens.encoding import TokenRow
 from raft.models.critic import Critic
 from raft.models.logprobs import SampledFrom, logprobs_per_token
 from raft.onpolicy.config import SamplingConfig

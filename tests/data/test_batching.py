@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoModelForCausalLM
 
-from raft.data.batching import (
+from raft.data.tokens.batching import (
     IGNORED,
     collate,
     collate_pairs,
@@ -25,7 +25,7 @@ from raft.data.batching import (
     shard_step,
     shared_prefix_pair_length,
 )
-from raft.data.encoding import PairRow, TokenRow, pack
+from raft.data.tokens.encoding import PairRow, TokenRow, pack
 from raft.engine.losses import next_token_loss
 from raft.models.forward import target_logits
 

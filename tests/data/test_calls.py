@@ -6,13 +6,13 @@ import pytest
 from datasets import Dataset
 from transformers import AutoTokenizer
 
-from raft.data.call_reading import read_calls
-from raft.data.encoding import encode_rows
+from raft.data.chat.call_reading import read_calls
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.tool_calls import UNREADABLE, Call, split_calls, with_calls, with_tools
+from raft.data.chat.turns import end_tokens
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
-from raft.data.templates import ConversationTemplate
-from raft.data.tool_calls import UNREADABLE, Call, split_calls, with_calls, with_tools
-from raft.data.turns import end_tokens
+from raft.data.tokens.encoding import encode_rows
 from tests.thinkers import END, FAMILIES, thinker
 
 KINDS = {"code": {"type": "string"}, "stops": {"type": "array"}}

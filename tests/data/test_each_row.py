@@ -10,12 +10,12 @@ from transformers import AutoTokenizer
 
 from raft.core import forks
 from raft.core.errors import UserError
-from raft.data import each_row
-from raft.data.encoding import encode_rows
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
-from raft.data.preferences import encode_preferences, encode_scored_pairs
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens import each_row
+from raft.data.tokens.encoding import encode_rows
+from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.internals.of_transformers import token_ids
 from raft.rollout.prompts import encode_prompts
 

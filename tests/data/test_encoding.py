@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.errors import UserError
-from raft.data.batching import collate
-from raft.data.encoding import FOREIGN_TOKENS, TokenRow, encode_pairs, encode_rows, encode_scored, pack
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.batching import collate
+from raft.data.tokens.encoding import FOREIGN_TOKENS, TokenRow, encode_pairs, encode_rows, encode_scored, pack
 from raft.models.forward import target_logits
 from raft.rollout.prompts import encode_prompts
 from tests.conftest import SENTENCES

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
 from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import LOSS_KEYS
-from raft.data.encoding import IDENTICAL, TRUNCATED, encode_pairs, encode_rows
 from raft.data.formats import parse_row
 from raft.data.loading import CUT_UNANSWERED, Dataset, load_rows
 from raft.data.pairs import SKIPPED_NO_LOSS, SKIPPED_UNWANTED
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.encoding import IDENTICAL, TRUNCATED, encode_pairs, encode_rows
 
 
 @pytest.fixture(scope="module")

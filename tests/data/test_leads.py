@@ -3,12 +3,12 @@
 import pytest
 
 from raft.core.versions import following
-from raft.data.encoding import encode_scored
-from raft.data.templates import ConversationTemplate
-from raft.data.turns import answer_text
-from raft.rewards.contract import RewardContract
-from raft.rewards.contract_tokenizer import ContractTokenizer
-from raft.rollout.responder import TextStream
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import answer_text
+from raft.data.tokens.encoding import encode_scored
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rollout.samplers.responder import TextStream
 from tests.conftest import build_tokenizer
 
 END, CHANNEL, EMPTY = "<|im_end|>", "<|to|>user<|says|>", "<think>\n\n</think>\n\n"

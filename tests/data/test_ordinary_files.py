@@ -15,8 +15,8 @@ import pytest
 from raft.cli.arguments import parse
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.data import streams
 from raft.data.dialogues import assistant, user
+from raft.data.files import streams
 from raft.data.loading import load_rows
 from raft.data.reading import ReadingConfig
 from raft.runs.files import write_jsonl

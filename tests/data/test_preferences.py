@@ -10,10 +10,10 @@ from raft.data.preference_batching import collate_preferences
 from transformers import AutoTokenizer
 
 from raft.core.errors import UserError
-from raft.data.encoding import TokenRow, encode_rows
-from raft.data.preferences import PreferencePair, encode_preferences
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.encoding import TokenRow, encode_rows
+from raft.data.tokens.preferences import PreferencePair, encode_preferences
 from raft.functional.branches import CHOSEN, PADDING, REJECTED, SHARED
 from tests.conftest import SENTENCES
 from tests.data.test_templates import FORGETFUL, STRICT, WITH_BOS

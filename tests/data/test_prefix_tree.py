@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.data.prefix_tree import MIN_SHARED, Piece, prefix_tree
+from raft.data.tokens.prefix_tree import MIN_SHARED, Piece, prefix_tree
 
 SYSTEM, FIRST, SECOND = [1, 2, 3, 4, 5], [6, 7, 8, 9], [16, 17, 18, 19, 20]
 

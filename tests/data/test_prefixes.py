@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft.data.prefix_tree import PrefixBatch, common_prefix_length, plan_batches
+from raft.data.tokens.prefix_tree import PrefixBatch, common_prefix_length, plan_batches
 
 # Two prompts (7, 7, 7, 7 and 8, 8) with two responses each, by hand.
 ROWS = [[7, 7, 7, 7, 1], [8, 8, 3, 2], [7, 7, 7, 7, 2, 3], [8, 8, 1]]

@@ -15,7 +15,7 @@ from tokenizers.processors import TemplateProcessing
 from transformers import AutoTokenizer
 
 from raft.core.errors import UserError
-from raft.data.templates import OWN_ENDS, ConversationTemplate, joined
+from raft.data.chat.templates import OWN_ENDS, ConversationTemplate, joined
 
 EOS = "<|im_end|>"
 Messages = list[dict[str, str]]

@@ -6,19 +6,19 @@ import pytest
 
 from raft.core.errors import UserError
 from raft.core.versions import following
-from raft.data.call_reading import read_calls
-from raft.data.encoding import encode_rows
+from raft.data.chat.call_reading import read_calls
+from raft.data.chat.template_settings import with_defaults
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.thoughts import Reading, read
+from raft.data.chat.turns import end_tokens
 from raft.data.formats import parse_row
-from raft.data.template_settings import with_defaults
-from raft.data.templates import ConversationTemplate
-from raft.data.thoughts import Reading, read
-from raft.data.turns import end_tokens
-from raft.rewards.answer_rules import Exact, Json, Math
+from raft.data.tokens.encoding import encode_rows
+from raft.rewards.answers.rules import Exact, Json, Math
 from raft.rewards.builtin_rules import Characters, Length, Regex
-from raft.rollout.model_sampler import make_samples
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
+from raft.rollout.samplers.model_sampler import make_samples
 from raft.rollout.samples import Sample
-from raft.rollout.sampling import GeneratedResponse, SamplingParams
 from tests.thinkers import END, FAMILIES, thinker
 
 ASKED = {"role": "user", "content": "Q"}

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from raft.data.encoding import encode_rows, encode_scored
+from raft.data.chat.templates import MERGED, SPELLS_MARKUP, ConversationTemplate, joined
+from raft.data.chat.tokenizing import TextEncoder
 from raft.data.rows import Row
-from raft.data.templates import MERGED, SPELLS_MARKUP, ConversationTemplate, joined
-from raft.data.tokenizing import TextEncoder
-from raft.rewards.contract import RewardContract
-from raft.rewards.contract_tokenizer import ContractTokenizer
+from raft.data.tokens.encoding import encode_rows, encode_scored
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_tokenizer import ContractTokenizer
 from tests.conftest import CHAT_TEMPLATE, SENTENCES
 
 INST = (

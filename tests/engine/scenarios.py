@@ -63,7 +63,7 @@ class Case:
 
 def rows_of(seed: int, num_rows: int) -> list[Any]:
     """Generate rows with very different lengths and fractions of targets."""
-    from raft.data.encoding import TokenRow
+    from raft.data.tokens.encoding import TokenRow
 
     rng = random.Random(seed)
     rows = []
@@ -225,7 +225,7 @@ class FakeTokenizer:
 
 def train(engine: Any, case: Case, run: Any) -> Iterator[dict[str, float]]:
     """Train both rounds, without the steps before a loaded checkpoint."""
-    from raft.data.batching import PACKED, padded
+    from raft.data.tokens.batching import PACKED, padded
     from raft.engine import loop, micro_batches
     from raft.engine.nonfinite import NonfiniteHandler
 

@@ -14,7 +14,7 @@ import torch
 
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
-from raft.data.batching import plan_epoch
+from raft.data.tokens.batching import plan_epoch
 from raft.engine.settings import make_scheduler
 from raft.functional.rounding import dither
 from raft.models.loading import fingerprint

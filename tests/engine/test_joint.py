@@ -14,8 +14,8 @@ import json, sys
 import torch
 from raft.core import distributed
 from raft.core.config import TrainingConfig
-from raft.data.batching import collate
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import collate
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossSums, NonfiniteStep
 from raft.engine.loop import train_step_jointly

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from raft.core import distributed
-from raft.data.batching import Batching, collate
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import Batching, collate
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.micro_batches import micro_batches
 
 

@@ -13,8 +13,8 @@ from transformers.masking_utils import ALL_MASK_ATTENTION_FUNCTIONS
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from raft.core.config import LoraConfig, ModelConfig
-from raft.data.batching import Batch, collate, collate_packed
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import Batch, collate, collate_packed
+from raft.data.tokens.encoding import TokenRow
 from raft.engine import losses
 from raft.engine.build import text_batching
 from raft.models.auto import load_causal_lm

@@ -16,7 +16,7 @@ from raft.engine.engine import Engine
 from raft.internals.of_peft import merged_copies
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach, load_adapter, merged_weights
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 from tests.conftest import SENTENCES, run_raft, run_ranks
 from tests.stages.runs import read_metrics, run_many
 

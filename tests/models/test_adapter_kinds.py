@@ -33,6 +33,8 @@ from transformers import (
 from transformers import LlamaConfig as Config
 
 from raft.cli.arguments import parse
+from raft.commands.models.merge_lora import main as merge_main
+from raft.commands.models.merge_lora_config import MergeConfig
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.models import adapter_settings, auto
@@ -42,13 +44,11 @@ from raft.models.lora import attach, load_adapter, load_merged_config, merged_we
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase, load_on_shared_base
 from raft.planning.models import language_model
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.backend_config import BackendConfig
-from raft.rollout.responder import find_sources, load_model, read_config
-from raft.rollout.vllm_backend import VllmBackend
-from raft.tools.merge_lora import main as merge_main
-from raft.tools.merge_lora_config import MergeConfig
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.vllm_backend import VllmBackend
+from raft.rollout.samplers.responder import find_sources, load_model, read_config
 from tests.conftest import build_tokenizer
 
 DOCS = Path(__file__).parents[2] / "docs" / "adapters.md"

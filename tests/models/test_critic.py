@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from raft.core.config import LoraConfig, ModelConfig
-from raft.data.batching import collate, collate_packed, padded
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import collate, collate_packed, padded
+from raft.data.tokens.encoding import TokenRow
 from raft.models.auto import load_causal_lm
 from raft.models.critic import VALUES, Critic, critic_on_shared_base, load_critic
 from raft.models.dropout import disable_dropout

@@ -23,9 +23,9 @@ from transformers import (
     Qwen2ForCausalLM,
 )
 
-from raft.data.batching import IGNORED, collate_packed
-from raft.data.encoding import TokenRow, pack, unpack
-from raft.data.prefix_tree import Segment
+from raft.data.tokens.batching import IGNORED, collate_packed
+from raft.data.tokens.encoding import TokenRow, pack, unpack
+from raft.data.tokens.prefix_tree import Segment
 from raft.engine.losses import next_token_loss
 from raft.models.packed_attention import attention_along, supports_packed_attention
 

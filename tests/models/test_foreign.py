@@ -18,13 +18,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.cli.main import main
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
-from raft.data.templates import ConversationTemplate
-from raft.data.turns import answer_text
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import answer_text
 from raft.models.auto import load_causal_lm
 from raft.models.critic import load_critic
 from raft.models.pretrained import load_tokenizer
 from raft.models.tokenizer_files import save_tokenizer
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
 from tests import families
 from tests.conftest import SENTENCES, run_raft

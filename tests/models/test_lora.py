@@ -18,7 +18,7 @@ from raft.core.errors import UserError
 from raft.models.adapter_settings import adapter_base
 from raft.models.auto import load_causal_lm, load_classifier, load_merged
 from raft.models.lora import adapt, adapter_task, attach, check_base_fingerprint, load_adapter
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
 from tests.adapters import build_adapter
 from tests.conftest import build_model

@@ -22,7 +22,7 @@ from transformers import (
 
 from raft.core.config import LoraConfig
 from raft.core.preference_config import PreferenceLossConfig
-from raft.data.preferences import PreferencePair
+from raft.data.tokens.preferences import PreferencePair
 from raft.engine.preferences import pair_logprobs, preference_loss
 from raft.functional.preference_losses import LOSSES, REFERENCE_FREE
 from raft.models.dropout import disable_dropout

@@ -22,8 +22,8 @@ from transformers import (
 
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
-from raft.data.batching import collate_pairs, pad_left, pad_right
-from raft.data.encoding import PairRow
+from raft.data.tokens.batching import collate_pairs, pad_left, pad_right
+from raft.data.tokens.encoding import PairRow
 from raft.functional.losses import bradley_terry_loss
 from raft.models.loading import cast
 from raft.models.lora import attach
@@ -35,7 +35,7 @@ from raft.models.scoring import (
     supports_shared_prefix,
     use_float32_head,
 )
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 
 EOS, PAD = 2, 0
 ROWS = [[5, 60, 61, EOS], [7, EOS], [9, 80, 81, 82, 83, 84, EOS], [5, EOS, 60, EOS]]

@@ -17,8 +17,8 @@ from torch import nn
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
 from raft.core.precision import Dtype, StoredDtype
-from raft.data.batching import padded
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import padded
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.build import build_policy
 from raft.engine.engine import Engine
 from raft.engine.export import export
@@ -28,8 +28,8 @@ from raft.models.logprobs import response_logprobs
 from raft.models.lora import attach
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase, SharedBaseClassifier, active_adapter, load_on_shared_base
-from raft.rewards.contract import RewardContract
-from raft.rewards.reward_model import RewardModel, load_reward_model
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
 from tests.adapters import build_adapter
 from tests.conftest import SENTENCES, build_model

@@ -8,10 +8,10 @@ from torch.nn.attention import varlen as kernels
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
 from benchmarks.counts import count, draw_rows
-from raft.data.batching import PACKED, of_pairs, padded, shard_rows
-from raft.data.encoding import TokenRow
-from raft.data.preferences import PreferencePair
-from raft.data.prefix_tree import Segment
+from raft.data.tokens.batching import PACKED, of_pairs, padded, shard_rows
+from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.prefix_tree import Segment
 from raft.models import varlen
 from raft.models.forward import read, row_scores
 from raft.models.logprobs import PLAIN

@@ -13,9 +13,9 @@ from raft.data.preference_batching import collate_preferences, shared_length
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.preference_config import PreferenceLossConfig
-from raft.data.batching import Batching
-from raft.data.encoding import TokenRow
-from raft.data.preferences import PreferencePair
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.preferences import PreferencePair
 from raft.engine.preferences import preference_loss, with_reference_logprobs
 
 pytest.importorskip("trl", reason="TRL is not installed")

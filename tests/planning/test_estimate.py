@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from raft.core.config import TrainingConfig
-from raft.data.batching import PairBatch
+from raft.data.tokens.batching import PairBatch
 from raft.engine.sums import LossSums
 from raft.planning.estimate import ResourcePlan, estimate
 from raft.planning.machine import Machine

@@ -11,8 +11,8 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
-from raft.data.batching import Batch, collate, collate_packed
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import Batch, collate, collate_packed
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.losses import next_token_loss
 from raft.models.kv_cache import cache_bytes
 from raft.models.lora import attach
@@ -20,7 +20,7 @@ from raft.planning.estimate import count
 from raft.planning.live import RETURNED, LiveBytes, counting
 from raft.planning.models import language_model, score_model
 from raft.planning.parts import Model, Pass, sample
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.parameters import SamplingParams
 
 
 def batch(num_rows: int, length: int, num_targets: int) -> Batch:

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from matplotlib.text import Annotation
 
+from raft.commands.results.plot import PlotConfig, PlotOptions, main
 from raft.core.errors import UserError
 from raft.reports.canvas import PHASE_COLOURS, scientific, short, spread
 from raft.reports.curves import (
@@ -26,7 +27,6 @@ from raft.reports.curves import (
     time_figure,
 )
 from raft.reports.metrics_log import Metrics, read_metrics
-from raft.tools.plot import PlotConfig, PlotOptions, main
 
 ALIGN_RECORDS: list[dict[str, Any]] = [
     {

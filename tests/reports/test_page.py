@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raft.commands.results.report import ReportConfig, ReportOptions, main
 from raft.core.errors import UserError
 from raft.reports.page.charts import charts
 from raft.reports.page.page import MAX_POINTS, build_page, laid_out, write_page
@@ -18,7 +19,6 @@ from raft.reports.page.records import Records, distinct_names, read_records, rea
 from raft.reports.page.summary import comparison, facts, results, same_rewards
 from raft.reports.page.texts import EXTREMES, MAX_CHARACTERS, Prompts, choose, clipped, columns, messages
 from raft.runs.files import write_json, write_jsonl
-from raft.tools.report import ReportConfig, ReportOptions, main
 from tests.reports.page_runs import HOSTILE, data_of, row, write_align_run, write_config, write_drift, write_sft_run
 
 

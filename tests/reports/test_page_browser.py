@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from raft.commands.results.watch import LivePage, Server
 from raft.reports.page.page import write_page
 from raft.reports.page.records import read_rows
 from raft.runs.files import write_json, write_jsonl
-from raft.tools.watch import LivePage, Server
 from tests.reports.conftest import Screen
 from tests.reports.page_runs import HOSTILE, PHRASE, write_align_run, write_drift, write_sft_run
 

@@ -12,8 +12,8 @@ import pytest
 from raft.core.errors import UserError
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
-from raft.rewards import answer_equality
-from raft.rewards.answer_rules import Exact, FinalAnswer, Math
+from raft.rewards.answers import equality as answer_equality
+from raft.rewards.answers.rules import Exact, FinalAnswer, Math
 from raft.rewards.batches import RuleSource
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.source import Candidate, NoScore

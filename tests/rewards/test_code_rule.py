@@ -15,7 +15,7 @@ import pytest
 import raft
 from raft.core.errors import UserError
 from raft.environments.config import ActingConfig, schemas_for
-from raft.rewards.code_rule import Runner
+from raft.rewards.code.rule import Runner
 from raft.rewards.sandboxes import loading
 from raft.rewards.sandboxes.bubblewrap import SYSTEM_CALLS, Bubblewrap
 from raft.rewards.sandboxes.jobs import SandboxError

@@ -26,17 +26,17 @@ from transformers import (
 )
 
 from raft.cli.arguments import parse
+from raft.commands.steps.score_config import ScoreConfig
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.engine.export import save_pretrained
 from raft.models.auto import load_classifier
 from raft.models.lora import attach
 from raft.models.pretrained import load_tokenizer
-from raft.rewards.contract import RewardContract
 from raft.rewards.loading import load_model
-from raft.rewards.reward_model import RewardModel, load_reward_model
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
-from raft.tools.score_config import ScoreConfig
 from tests.conftest import SENTENCES, build_model
 
 USER = {"role": "user", "content": "Hello"}

@@ -11,9 +11,9 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors, 
 from transformers import AutoConfig, AutoModelForSequenceClassification, PreTrainedTokenizerFast
 
 from raft.core.errors import UserError
-from raft.rewards.compatibility import context_length
-from raft.rewards.contract import RewardContract
-from raft.rewards.reward_model import RewardModel, load_reward_model
+from raft.rewards.models.compatibility import context_length
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
 from tests.conftest import SENTENCES
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raft.core.errors import UserError
-from raft.rewards.contract import FILE, RewardContract, ScoredPair
+from raft.rewards.models.contract import FILE, RewardContract, ScoredPair
 
 HELLO = {"role": "user", "content": "Hello"}
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from raft.core.errors import UserError
-from raft.data.encoding import encode_scored
-from raft.data.templates import ConversationTemplate
-from raft.rewards.contract import RewardContract
-from raft.rewards.contract_tokenizer import ContractTokenizer, with_rendering
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.tokens.encoding import encode_scored
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_tokenizer import ContractTokenizer, with_rendering
 from tests.conftest import CHAT_TEMPLATE, build_tokenizer
 
 SYSTEM = {"role": "system", "content": "Be brief."}

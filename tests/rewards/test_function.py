@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from raft.core.errors import UserError
-from raft.rewards.function import FunctionSource, as_scores
-from raft.rewards.registered import load_function
+from raft.rewards.functions.function import FunctionSource, as_scores
+from raft.rewards.functions.registered import load_function
 from raft.rewards.source import Candidate, NoScore
 from tests.rewards import sources
 

@@ -9,7 +9,7 @@ import pytest
 from raft.core import hub
 from raft.core.config import ModelConfig
 from raft.core.resources import FILES, located
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 
 MODELS = [name for name, file in FILES.items() if file.startswith("data/reward_models/")]
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raft.core.errors import UserError
-from raft.rewards import http_client
+from raft.endpoints import http_client
 from raft.rewards.config import RewardConfig
-from raft.rewards.llm_judge import PROMPT, fill, parse_score
+from raft.rewards.judges.llm_judge import PROMPT, fill, parse_score
 from raft.rewards.loading import load_rewards
 from raft.rewards.source import Candidate, NoScore, check_needs
 from tests.rewards.sources import server

@@ -14,7 +14,7 @@ import raft as toolkit
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.test_services import said, server  # noqa: F401
+from tests.other_programs.test_services import said, server  # noqa: F401
 
 RUBRIC = [{"criterion": "has a", "points": 5}, {"description": "has b", "weight": 2}, "has z (weight -5)"]
 ALIGN = (

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from raft.core.errors import UserError
-from raft.rewards import http_client
-from raft.rewards.http_client import RemoteSettings
-from raft.rewards.protocol import decode_request, encode_request
-from raft.rewards.remote import RemoteSource
+from raft.endpoints import http_client
+from raft.endpoints.http_client import RemoteSettings
+from raft.rewards.remote.client import RemoteSource
+from raft.rewards.remote.protocol import decode_request, encode_request
 from raft.rewards.source import Candidate, NoScore
 from tests.rewards.sources import Answer, by_length, server, slowly
 

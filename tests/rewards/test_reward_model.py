@@ -12,10 +12,10 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, Llam
 
 from raft.core.errors import UserError
 from raft.core.precision import Dtype
-from raft.data.encoding import encode_scored
+from raft.data.tokens.encoding import encode_scored
 from raft.models.scoring import ScoringModel
-from raft.rewards.contract import RewardContract
-from raft.rewards.reward_model import RewardModel, load_reward_model
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
 from tests.adapters import build_adapter
 from tests.conftest import SENTENCES, build_model

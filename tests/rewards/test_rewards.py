@@ -15,15 +15,15 @@ import torch
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
 from raft.cli.arguments import parse
+from raft.commands.steps.score_config import ScoreConfig
 from raft.core.errors import UserError
 from raft.rewards.config import RewardConfig
-from raft.rewards.contract import RewardContract
-from raft.rewards.function import FunctionSource
+from raft.rewards.functions.function import FunctionSource
 from raft.rewards.loading import load_rewards
+from raft.rewards.models.contract import RewardContract
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import MODEL_OPTIONS
-from raft.tools.score_config import ScoreConfig
 from tests.adapters import build_adapter
 from tests.conftest import build_model, run_ranks
 
@@ -245,7 +245,7 @@ import json, os
 import torch.distributed as dist
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.rewards.function import FunctionSource
+from raft.rewards.functions.function import FunctionSource
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from raft.core.errors import UserError
-from raft.rewards.rules import DiscardConfig, discard_reason
+from raft.rewards.discard_rules import DiscardConfig, discard_reason
 from raft.rewards.source import Candidate
 
 

@@ -16,10 +16,10 @@ from transformers import GPT2Config, GPT2ForSequenceClassification
 from raft.cli import main as cli
 from raft.core.errors import UserError
 from raft.models.scoring import ScoringModel
-from raft.rewards.contract import RewardContract, ScoredPair
-from raft.rewards.contract_tokenizer import ContractTokenizer, with_rendering
-from raft.rewards.reward_model import RewardModel, load_reward_model
-from raft.rewards.self_test import PROBES, self_test
+from raft.rewards.models.contract import RewardContract, ScoredPair
+from raft.rewards.models.contract_tokenizer import ContractTokenizer, with_rendering
+from raft.rewards.models.reward_model import RewardModel, load_reward_model
+from raft.rewards.models.self_test import PROBES, self_test
 from raft.runs.files import read_jsonl
 from tests.conftest import CHAT_TEMPLATE, build_model, build_tokenizer
 
@@ -192,7 +192,7 @@ def test_padding_that_changes_scores(path: Path, monkeypatch: pytest.MonkeyPatch
     def unmasked(model: ScoringModel, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> torch.Tensor:
         return forward(model, input_ids, torch.ones_like(attention_mask))
 
-    monkeypatch.setattr("raft.rewards.reward_model.takes_trees", lambda model: False)
+    monkeypatch.setattr("raft.rewards.models.reward_model.takes_trees", lambda model: False)
     monkeypatch.setattr(ScoringModel, "forward", unmasked)
     message = failure(path)
     assert message.startswith("a text's score changes by ")
@@ -223,7 +223,7 @@ def test_eos_treated_as_padding(path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     def forward(model: ScoringModel, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> torch.Tensor:
         return model.classifier(input_ids=input_ids, attention_mask=attention_mask).logits[:, 0]
 
-    monkeypatch.setattr("raft.rewards.reward_model.takes_trees", lambda model: False)
+    monkeypatch.setattr("raft.rewards.models.reward_model.takes_trees", lambda model: False)
     monkeypatch.setattr(ScoringModel, "forward", forward)
     assert failure(path).startswith("texts score the same with and without their closing EOS")
 

@@ -3,10 +3,10 @@ from __future__ import annotations
 import pytest
 
 from raft.cli.arguments import parse
+from raft.commands.steps.score_config import ScoreConfig
 from raft.core.errors import UserError
 from raft.rewards.config import RewardConfig
 from raft.rewards.spec import parse_specs
-from raft.tools.score_config import ScoreConfig
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import re
 import pytest
 
 from raft.data.dialogues import user
-from raft.rewards.answer_rules import Math
+from raft.rewards.answers.rules import Math
 from raft.rewards.arithmetic import correct
 from raft.rewards.builtin_rules import Regex
-from raft.rewards.function import FunctionSource
+from raft.rewards.functions.function import FunctionSource
 from raft.rewards.source import Candidate
 from raft.runs.files import read_jsonl
 

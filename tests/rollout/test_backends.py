@@ -22,10 +22,10 @@ from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.models.lora import attach, merged_weights
-from raft.rollout.backend import Backend, NativeBackend, load_backend
-from raft.rollout.backend_config import BackendConfig
-from raft.rollout.rollout import rollout
-from raft.rollout.sampling import GeneratedResponse, SamplingParams
+from raft.rollout.decoding.backend import Backend, NativeBackend, load_backend
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.rollout import rollout
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.runs.journal import Journal, use_journal
 from tests.conftest import build_tokenizer
 from tests.rollout import fake_vllm

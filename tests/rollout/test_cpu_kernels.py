@@ -10,9 +10,9 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 from raft.core.memory import resident_memory
 from raft.functional.sampling import draw_tokens
 from raft.internals import of_torch
-from raft.rollout import shared_prompts
-from raft.rollout.backend import NativeBackend
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding import shared_prompts
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.parameters import SamplingParams
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.data.turns import end_tokens, turn_end
-from raft.rollout.sampler import generate, response_text
-from raft.rollout.sampling import SamplingParams
+from raft.data.chat.turns import end_tokens, turn_end
+from raft.rollout.decoding.generate import generate, response_text
+from raft.rollout.parameters import SamplingParams
 
 END_OF_TEXT, IM_START, IM_END = 0, 1, 2
 

@@ -14,13 +14,13 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.config import LoraConfig
-from raft.data.batching import padded
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import padded
+from raft.data.tokens.encoding import TokenRow
 from raft.models.logprobs import perplexity, policy_statistics, reference_policy
 from raft.models.lora import attach
-from raft.rollout.backend import NativeBackend
-from raft.rollout.rollout import rollout
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.rollout import rollout
+from raft.rollout.parameters import SamplingParams
 from tests.conftest import build_model
 
 ROWS = [

@@ -11,8 +11,8 @@ from transformers import AutoTokenizer
 
 from raft.cli.arguments import from_dict
 from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
-from raft.data.templates import ConversationTemplate
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.data import load_replayed_rows
 from raft.rollout.prompts import draw_prompts, encode_prompts

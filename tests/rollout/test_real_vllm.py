@@ -8,10 +8,10 @@ from contextlib import nullcontext
 import pytest
 
 from raft.core.config import ModelConfig
-from raft.rollout.backend import load_backend
-from raft.rollout.backend_config import BackendConfig
-from raft.rollout.rollout import rollout
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding.backend import load_backend
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.rollout import rollout
+from raft.rollout.parameters import SamplingParams
 from tests.rollout.test_backends import HAS_VLLM, directories, models, tokenizer  # noqa: F401
 
 pytestmark = pytest.mark.skipif(not HAS_VLLM, reason="no vLLM")

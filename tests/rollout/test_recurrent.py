@@ -4,14 +4,15 @@ import pytest
 import torch
 
 from raft.core.config import ModelConfig
-from raft.data.batching import collate
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import collate
+from raft.data.tokens.encoding import TokenRow
 from raft.models.auto import load_causal_lm
 from raft.models.forward import target_logits
 from raft.models.kv_cache import measured_cache_bytes
 from raft.models.pretrained import load_tokenizer
-from raft.rollout import recurrent, sampler
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding import generate as sampler
+from raft.rollout.decoding import recurrent
+from raft.rollout.parameters import SamplingParams
 from tests import families
 
 PROMPTS, ROWS, LIMITS = [[5, 6, 7], [*range(10, 40)], [9, 8, 7, 6], [30, 31, 32]], [0, 1, 1, 2, 3], [6, 1, 2, 4, 6]

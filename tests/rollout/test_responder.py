@@ -10,10 +10,11 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.errors import UserError
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.models.loading import max_context_length
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.responder import (
+from raft.rollout.parameters import SamplingParams
+from raft.rollout.samplers.responder import (
     Responder,
     find_sources,
     fit,
@@ -22,7 +23,6 @@ from raft.rollout.responder import (
     read_config,
     short_names,
 )
-from raft.rollout.sampling import SamplingParams
 from tests.adapters import build_adapter
 
 FP32 = LoadingConfig(dtype="fp32")

@@ -13,16 +13,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
-from raft.data.batching import padded
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import padded
+from raft.data.tokens.encoding import TokenRow
 from raft.models.forward import target_logits
 from raft.models.logprobs import response_logprobs
-from raft.rollout import sampler
-from raft.rollout.backend import NativeBackend
+from raft.rollout.decoding import generate as sampler
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.rollout import default_rollout_batch_size, plan_chunks, rollout
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.rollout import default_rollout_batch_size, plan_chunks, rollout
 from raft.rollout.samples import make_samples
-from raft.rollout.sampling import GeneratedResponse, SamplingParams
 from tests.conftest import run_ranks
 
 TEXTS = ["Hello", "Bread needs flour, water, salt and time", "dog runs", "I cannot", "the lazy dog jumps over it"]
@@ -32,9 +32,9 @@ import json, sys
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.core import distributed
 from contextlib import nullcontext
-from raft.rollout.backend import NativeBackend
-from raft.rollout.rollout import rollout
-from raft.rollout.sampler import SamplingParams
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.rollout import rollout
+from raft.rollout.decoding.generate import SamplingParams
 
 TEXTS = ["Hello", "Bread needs flour, water, salt and time", "dog runs", "I cannot", "the lazy dog jumps over it"]
 
@@ -190,7 +190,7 @@ class Repeats:
 
 def test_every_response_belongs_to_its_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
     sampler = Repeats()
-    monkeypatch.setattr("raft.rollout.backend.generate", sampler)
+    monkeypatch.setattr("raft.rollout.decoding.backend.generate", sampler)
     prompts = [[i] * length for i, length in enumerate([3, 8, 1, 8, 5, 2, 2])]
     found = rollout(
         NativeBackend(None), prompts, num_samples=3, sampling=SamplingParams(max_tokens=6), rollout_batch_size=4,
@@ -230,7 +230,7 @@ def test_a_chunk_is_halved_on_oom_with_the_same_samples(
             raise torch.OutOfMemoryError("CUDA out of memory")
         return sampler.generate(model, prompts, rows, *others, **options)
 
-    monkeypatch.setattr("raft.rollout.backend.generate", small)
+    monkeypatch.setattr("raft.rollout.decoding.backend.generate", small)
     assert draw() == expected
     assert "out of memory with 9 responses per batch; retrying with 5" in capsys.readouterr().err
 

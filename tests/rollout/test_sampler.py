@@ -10,13 +10,14 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.errors import UserError
-from raft.data.prefix_tree import prefix_tree
+from raft.data.tokens.prefix_tree import prefix_tree
 from raft.models.kv_cache import is_plain_kv
-from raft.rollout import prefill, sampler
-from raft.rollout.decoding import CudaGraphDecoder, CudaGraphs, EagerDecoder
-from raft.rollout.sampler import generate, response_text
-from raft.rollout.sampling import GeneratedResponse, SamplingParams
-from raft.rollout.shared_prompts import SharedPromptDecoder, can_share_prompts
+from raft.rollout.decoding import generate as sampler
+from raft.rollout.decoding import prefill
+from raft.rollout.decoding.generate import generate, response_text
+from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
+from raft.rollout.decoding.steps import CudaGraphDecoder, CudaGraphs, EagerDecoder
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
 
 Loaded = tuple[Any, Any]
 TEXTS = ["Hello", "Bread needs flour, water, salt and time. Bake it until it is brown.", "dog runs", "I cannot help"]
@@ -481,4 +482,4 @@ def test_non_finite_logits_end_sampling_with_an_error(
 @pytest.fixture(autouse=True)
 def _no_probe(monkeypatch):
     """These tests count and script forward passes, and their models all have a KV cache."""
-    monkeypatch.setattr("raft.rollout.sampler.has_kv_cache", lambda model: True)
+    monkeypatch.setattr("raft.rollout.decoding.generate.has_kv_cache", lambda model: True)

@@ -4,9 +4,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.rollout.sampler import generate
-from raft.rollout.sampling import SamplingParams
-from raft.rollout.shared_prompts import SharedPromptDecoder, can_share_prompts
+from raft.rollout.decoding.generate import generate
+from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
+from raft.rollout.parameters import SamplingParams
 
 PROMPTS = [[5, 6, 7, 8, 9, 10, 11], [5, 6, 20], [30], [40, 41, 42, 43]]
 

@@ -10,11 +10,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core import signals
 from raft.core.config import ModelConfig
-from raft.rollout import slots
-from raft.rollout.backend import NativeBackend, load_backend
-from raft.rollout.backend_config import BackendConfig
-from raft.rollout.rollout import rollout
-from raft.rollout.sampling import SamplingParams
+from raft.rollout.decoding import slots
+from raft.rollout.decoding.backend import NativeBackend, load_backend
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.rollout import rollout
+from raft.rollout.parameters import SamplingParams
 from raft.runs.journal import Journal, use_journal
 from tests.rollout import fake_vllm
 

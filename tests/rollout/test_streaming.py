@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from transformers import AutoTokenizer
 
-from raft.rollout.responder import TextStream
-from raft.rollout.sampler import response_text
-from raft.rollout.sampling import GeneratedResponse, SamplingParams
+from raft.rollout.decoding.generate import response_text
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.samplers.responder import TextStream
 
 
 @pytest.fixture(scope="module")

@@ -8,17 +8,17 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.versions import Since
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig
 from raft.environments.episodes import acting
-from raft.rewards.registered import register
-from raft.rollout.backend import NativeBackend
-from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
+from raft.rewards.functions.registered import register
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.slots import Slots
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import Draw
-from raft.rollout.sampling import SamplingParams
-from raft.rollout.slots import Slots
+from raft.rollout.samplers.interface import Draw
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
 from raft.runs.journal import Journal, use_journal
 
 
@@ -108,7 +108,7 @@ def test_long_replies_are_encoded_in_pieces_and_less_memory_changes_nothing(poli
             raise MemoryError
         allocate(slots, num_rows, width)
 
-    monkeypatch.setattr("raft.rollout.slots.MAX_PIECE", 3)
+    monkeypatch.setattr("raft.rollout.decoding.slots.MAX_PIECE", 3)
     monkeypatch.setattr(Slots, "allocate", allocating)
     assert rows(play(policy, 4)) == rows(expected)
     assert sizes[-2:] == [4, 2]

@@ -1,4 +1,4 @@
-"""The second device refuses planted mistakes, and accepts what CUDA accepts; tests/test_second_device.py runs this."""
+"""The second device refuses planted mistakes, and accepts what CUDA accepts; test_second_device.py runs this."""
 
 import io
 import threading

@@ -21,9 +21,9 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from benchmarks.same_run import differences
 from raft.cli import main as cli
-from raft.data.batching import PACKED
+from raft.data.tokens.batching import PACKED
 from raft.functional.diversity import diversity_report
-from raft.rewards.reward_model import RewardModel
+from raft.rewards.models.reward_model import RewardModel
 from raft.runs.files import read_jsonl
 from tests.conftest import build_model, run_raft, run_ranks, skip_curves
 from tests.processes import run_forked

@@ -19,7 +19,7 @@ from raft.cli import main as cli
 from raft.core import distributed
 from raft.reports import curves
 from raft.reports.page import page
-from raft.rollout.backend import NativeBackend
+from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.run_directory import RunDirectory
 
 curves.draw_align_curves, page.write_page = (lambda directory, **_: None), (lambda runs: None)

@@ -10,7 +10,7 @@ from transformers import AutoTokenizer
 
 from raft.cli.arguments import parse
 from raft.core.argument import with_settings
-from raft.data.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.data import load_prompts
 from raft.onpolicy.progress import Progress

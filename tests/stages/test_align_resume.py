@@ -24,9 +24,9 @@ from raft.cli import main as cli
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
 from raft.onpolicy.stopping import decide
-from raft.rewards import reward_model
-from raft.rollout import backend
-from raft.rollout.backend import NativeBackend
+from raft.rewards.models import reward_model
+from raft.rollout.decoding import backend
+from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.conftest import skip_curves
 from tests.engine.test_checkpoint import complete_checkpoints
@@ -498,7 +498,7 @@ def _die() -> None:
 
 
 def test_stopped_while_responses_are_in_slots(run, whole, tmp_path, monkeypatch):
-    from raft.rollout import slots
+    from raft.rollout.decoding import slots
 
     counted(monkeypatch, slots, "draw_tokens", 10, lambda: signal.raise_signal(signal.SIGTERM))
     assert run() == 143

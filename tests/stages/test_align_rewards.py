@@ -166,7 +166,7 @@ def test_what_has_no_score_is_left_out_counted_and_told(align: Align, capsys: py
 def test_a_run_resumes_after_its_scorer_was_down(
     align: Align, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft.rewards.http_client.FIRST_PAUSE", 0.01)
+    monkeypatch.setattr("raft.endpoints.http_client.FIRST_PAUSE", 0.01)
     is_down = threading.Event()
     scored: list[int] = []
 

@@ -10,7 +10,7 @@ import pytest
 
 import raft
 from raft.cli.main import main
-from raft.rollout import sampler
+from raft.rollout.decoding import generate as sampler
 
 PACKAGE = Path(raft.__file__).parent
 

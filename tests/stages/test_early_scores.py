@@ -13,15 +13,15 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
 from raft.core.versions import Since
-from raft.rollout.backend import NativeBackend
-from raft.rollout.rollout import rollout
-from raft.rollout.sampling import SamplingParams
-from raft.rollout.slots import Stream
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.rollout import rollout
+from raft.rollout.decoding.slots import Stream
+from raft.rollout.parameters import SamplingParams
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft
+from tests.other_programs.test_services import said, server  # noqa: F401
 from tests.rewards.test_ranking_judges import judge
 from tests.stages.test_rejection_sampling import ALIGN, align, assert_same, samples, work  # noqa: F401
-from tests.test_services import said, server  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 

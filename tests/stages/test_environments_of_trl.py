@@ -17,11 +17,11 @@ from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
-from raft.rewards.registered import register
+from raft.rewards.functions.registered import register
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import Draw
+from raft.rollout.samplers.interface import Draw
 from raft.rollout.samples import Sample
-from raft.rollout.sampling import SamplingParams
 from raft.runs.files import read_jsonl
 from tests.thinkers import END, teach, thinker
 

@@ -12,20 +12,20 @@ from transformers import AutoTokenizer
 import raft
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.data.encoding import encode_pairs, encode_rows
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
-from raft.data.preferences import encode_preferences
-from raft.data.templates import ConversationTemplate
+from raft.data.tokens.encoding import encode_pairs, encode_rows
+from raft.data.tokens.preferences import encode_preferences
 from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig, schemas_for
 from raft.environments.episodes import acting
 from raft.examples.calculator import calc
-from raft.rewards.registered import register
-from raft.rollout.model_sampler import LiveModel, ModelSampler, Running
+from raft.rewards.functions.registered import register
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers import Draw
-from raft.rollout.sampling import GeneratedResponse, SamplingParams
+from raft.rollout.samplers.interface import Draw
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
 
@@ -273,7 +273,7 @@ def test_a_reminder_after_the_conversation_and_the_id_of_an_earlier_call_are_not
     tokenizer.chat_template = tokenizer.chat_template.replace(
         "[/use]", "{{ ' id 7' if m != messages[-1] }}[/use]"
     ).replace("{% if add_gen", f"{reminder}{END}{{% if add_gen")
-    from raft.data.tool_calls import Call, with_calls, with_tools
+    from raft.data.chat.tool_calls import Call, with_calls, with_tools
 
     turns, asked = (
         ConversationTemplate(tokenizer).tool_turns,

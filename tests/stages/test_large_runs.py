@@ -11,10 +11,10 @@ import pytest
 
 from raft.algorithms.clipped_loss import corrected_for_sampler
 from raft.cli import main
-from raft.data.encoding import TokenRow
+from raft.data.tokens.encoding import TokenRow
 from raft.onpolicy import sampler_setup
 from raft.planning.machine import Machine
-from raft.rollout.backend_config import BackendConfig
+from raft.rollout.decoding.backend_config import BackendConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import memory_check, onpolicy
 from tests.conftest import run_raft, run_ranks
@@ -121,8 +121,8 @@ from pathlib import Path
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.resources import located
-from raft.data.batching import collate
-from raft.data.encoding import TokenRow
+from raft.data.tokens.batching import collate
+from raft.data.tokens.encoding import TokenRow
 from raft.engine import losses
 from raft.engine.build import build_policy
 

@@ -19,7 +19,7 @@ from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run, micro_batches_per_step
 from raft.onpolicy.skills import own_random_numbers
-from raft.rollout.backend import NativeBackend
+from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages.common import open_run
 from raft.stages.onpolicy import RunReporter, started

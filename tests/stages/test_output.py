@@ -11,7 +11,7 @@ import pytest
 
 from raft.cli.main import main
 from raft.core import progress, resources
-from raft.rewards.contract import RewardContract
+from raft.rewards.models.contract import RewardContract
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.reports.page_runs import data_of
 
@@ -114,11 +114,11 @@ def test_a_policy_gradient_warns_if_it_favours_cut_off_responses(command, talkat
 def test_episodes_at_the_last_turn(command, tiny_model, monkeypatch, turn, flags, count):
     from transformers import AutoTokenizer
 
-    from raft.rollout.sampling import GeneratedResponse
+    from raft.rollout.parameters import GeneratedResponse
 
     tokens = AutoTokenizer.from_pretrained(tiny_model)(f"{turn}<|im_end|>").input_ids
     monkeypatch.setattr(
-        "raft.rollout.backend.NativeBackend.generate",
+        "raft.rollout.decoding.backend.NativeBackend.generate",
         lambda self, prompts, rows, *others: [GeneratedResponse(tokens, "eos") for _ in rows],
     )
     printed = command(f"{BASE} --reward own.py:cut {flags} --max_turns 2 --output_max_length 120")

@@ -13,11 +13,11 @@ from transformers import AutoTokenizer
 
 from raft.onpolicy.correctness import pass_at
 from raft.onpolicy.phases import has_stalled
-from raft.rollout.backend import NativeBackend
+from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
 from tests.conftest import run_raft, run_ranks
-from tests.test_services import said, server  # noqa: F401
+from tests.other_programs.test_services import said, server  # noqa: F401
 
 SAMPLING = "--dataset_path prompts.jsonl --raft_batch_size 4 --num_samples_per_prompt 4 --output_max_length 8"
 MODEL = "--model_name_or_path tiny --dtype fp32"

@@ -11,7 +11,7 @@ import pytest
 from transformers import AutoTokenizer, BartConfig, BartForConditionalGeneration
 
 from raft.cli import main as cli
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 
 
 def train(path: str | Path, preferences: str, run: Path, *flags: str) -> int:

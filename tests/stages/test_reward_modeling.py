@@ -16,11 +16,11 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
-from raft.data.batching import Batching, PairBatch, collate_pairs, pair_length
-from raft.data.encoding import PairRow
 from raft.data.split import spread
+from raft.data.tokens.batching import Batching, PairBatch, collate_pairs, pair_length
+from raft.data.tokens.encoding import PairRow
 from raft.functional.losses import bradley_terry_loss
-from raft.rewards.reward_model import load_reward_model
+from raft.rewards.models.reward_model import load_reward_model
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_modeling import PreferenceConfig, padding_fraction, preference_loss
 from tests.conftest import CHAT_TEMPLATE, run_raft

@@ -14,7 +14,7 @@ from raft import Run
 from raft.cli.main import main
 from raft.data.loading import load_rows
 from raft.data.split import spread
-from raft.rewards.contract import RewardContract
+from raft.rewards.models.contract import RewardContract
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import published
 from tests.published import edit, raft, run_card, scores

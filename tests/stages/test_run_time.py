@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from raft.cli import main as cli
-from raft.data import clock
+from raft.data.chat import clock
 from raft.models.pretrained import load_tokenizer
-from raft.rewards.contract import RewardContract
-from raft.rewards.contract_tokenizer import ContractTokenizer
-from raft.rewards.reward_model import RewardModel, load_reward_model
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from tests.conftest import CHAT_TEMPLATE
 
 DATED = "{{ strftime_now('%d %b %Y') }}\n" + CHAT_TEMPLATE
@@ -129,7 +129,7 @@ import json, sys
 from datetime import datetime
 from raft.cli import main as cli
 from raft.core import distributed
-from raft.data import clock
+from raft.data.chat import clock
 clock._process_start = lambda: datetime(2026, 1, 5 + distributed.rank(), 12)
 assert cli.main(sys.argv[1:]) == 0
 print(json.dumps(distributed.all_gather(clock.run_time().isoformat())))
@@ -185,7 +185,7 @@ def test_a_reward_model_with_another_recorded_time_is_refused(
 
 def test_contracts_of_templates_without_a_time_have_none(tiny_model: str) -> None:
     from raft.core.config import ModelConfig
-    from raft.rewards.contract_tokenizer import with_rendering
+    from raft.rewards.models.contract_tokenizer import with_rendering
 
     tokenizer = load_tokenizer(ModelConfig(model_name_or_path=tiny_model))
     assert with_rendering(RewardContract(), tokenizer).time is None

@@ -16,7 +16,7 @@ from raft.core.errors import UserError
 from raft.core.resources import located
 from raft.onpolicy import sampler_setup as setup
 from raft.onpolicy.config import AlignConfig
-from raft.rollout.backend_config import BackendConfig
+from raft.rollout.decoding.backend_config import BackendConfig
 from raft.runs.resume_policy import apply_recorded_settings, check_settings_unchanged
 from raft.stages.common import resolve_reward_dtype, unused_flags
 from raft.stages.reward_config import RewardModelingConfig
@@ -121,7 +121,7 @@ def test_the_default_reward_dtype_is_the_policys(flags: list[str], recorded: dic
 def test_the_data_is_described(tiny_model: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     from transformers import AutoTokenizer
 
-    from raft.data.templates import ConversationTemplate
+    from raft.data.chat.templates import ConversationTemplate
     from raft.stages.sft import load_data
 
     texts = [{"prompt": "Hello", "response": "there " * length} for length in (1, 2, 3, 99, 98, 1)]

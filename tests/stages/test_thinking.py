@@ -10,7 +10,7 @@ from transformers import AutoTokenizer
 
 from raft.cli.main import main
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.test_services import said, server  # noqa: F401
+from tests.other_programs.test_services import said, server  # noqa: F401
 from tests.thinkers import END, teach, thinker
 
 PROMPT, OFF = "<|im_start|>user:Q<|im_end|><|im_start|>assistant:", """'{"enable_thinking": false}'"""

@@ -10,7 +10,7 @@ from typing import Any
 
 from raft.analysis.drift.records import Finding, Records
 from raft.functional.text_features import feature_patterns
-from raft.rewards.rules import DiscardConfig, discard_reason
+from raft.rewards.discard_rules import DiscardConfig, discard_reason
 from raft.rewards.source import Candidate
 
 MAX_TRIED = 1000  # responses that a rule is tested on

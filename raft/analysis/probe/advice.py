@@ -11,7 +11,7 @@ from raft.analysis.probe.known import Known
 from raft.analysis.probe.trials import Trials
 from raft.onpolicy.algorithm_config import defaults_of
 from raft.onpolicy.config import AlignConfig
-from raft.rollout.kinds import names_model
+from raft.rollout.samplers.kinds import names_model
 
 K = "num_samples_per_prompt"
 ENOUGH_ROWS = 100  # responses to train on in a whole run: a rule of thumb

@@ -15,7 +15,7 @@ from raft.analysis.probe.findings import Findings, Setting
 from raft.analysis.probe.known import Known
 from raft.analysis.probe.trials import Trials
 from raft.onpolicy.config import AlignConfig
-from raft.rewards.rules import BELOW, WRONG
+from raft.rewards.discard_rules import BELOW, WRONG
 
 TOO_EASY = 0.9  # the fraction of solved responses
 MOSTLY_TIES = 0.9

@@ -6,7 +6,7 @@ import json
 
 from raft.core import json_file
 from raft.core.errors import UserError
-from raft.rewards.http_client import HttpClient, RemoteSettings
+from raft.endpoints.http_client import HttpClient, RemoteSettings
 from raft.rewards.sandboxes.jobs import (
     MAX_OUTPUT,
     TIMEOUT,

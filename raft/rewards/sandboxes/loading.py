@@ -12,7 +12,7 @@ from functools import cache
 from urllib.parse import urlsplit
 
 from raft.core.errors import UserError, brief
-from raft.rewards.http_client import check_reachable
+from raft.endpoints.http_client import check_reachable
 from raft.rewards.sandboxes.bubblewrap import Bubblewrap
 from raft.rewards.sandboxes.fusion import Fusion
 from raft.rewards.sandboxes.jobs import Job, Sandbox, SandboxError, Unsupported

@@ -1,0 +1,247 @@
+"""`raft evaluate-reward`: can a reward be trusted? Evaluates it on held-out preference pairs.
+
+Reports accuracy with confidence interval, by margin and for length-matched pairs; calibration; correlation with length;
+and probes: does the score rise if '#' is appended, the last sentence repeated, or the answer left empty?
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import redirect_stderr
+from dataclasses import asdict, replace
+from functools import partial
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from raft import __version__
+from raft.analysis.reward_evaluation import RewardEvaluation, ScoredPairs, evaluate, measure_probe
+from raft.commands.before.evaluate_reward_config import EvaluateRewardConfig, PairOptions, ReportOptions
+from raft.core import distributed
+from raft.core.errors import UserError
+from raft.core.terminal import note
+from raft.data.files.locations import TEST
+from raft.data.loading import load_rows, split_rows
+from raft.data.other_columns import reading_columns
+from raft.data.reading import ReadingConfig
+from raft.data.rows import Row
+from raft.data.split import LAST_AT_THE_END, is_spread
+from raft.functional.probes import PROBES, Probe
+from raft.models.pretrained import silence_libraries
+from raft.reports.reward_evaluation import as_markdown, as_text, with_section
+from raft.rewards.columns import reward_names, reward_reads
+from raft.rewards.judges.group_judge import ORDERS
+from raft.rewards.loading import load_rewards
+from raft.rewards.models.reward_model import RewardModel
+from raft.rewards.rewards import Rewards
+from raft.rewards.source import Candidate
+from raft.runs.files import refuse_input, refuse_unwritable, write_json, write_jsonl, write_text
+from raft.runs.run_directory import new_run_path
+
+SCORES = "scores.jsonl"
+"""File with the scores of every pair."""
+ITSELF = "itself"  # the chosen response against itself, which a judge that compares scores as a tie
+
+
+def main(config: EvaluateRewardConfig) -> None:
+    """Score pairs and perturbed responses on all ranks; rank 0 writes and prints."""
+    silence_libraries()
+    if distributed.world_size() > 1:
+        distributed.initialize()
+    check(config.report, config.pairs.dataset_path)
+    readers = partial(reward_reads, config.reward), partial(reward_names, config.reward)
+    with reading_columns(*readers):
+        rows = read_pairs(config.pairs, config.reading)
+    rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+    if config.pairs.validation_split_percentage and (version := _earlier_split(rewards, config.reading)):
+        note("the reward model is from a version that held out the last rows, so those are evaluated")
+        with reading_columns(*readers), redirect_stderr(StringIO()):
+            rows = read_pairs(config.pairs, replace(config.reading, data_rules=version))
+    Rewards([one for one in rewards.sources if hasattr(one.source, "check_prompts")]).check_prompts(rows)
+    texts = changed_texts(rows, config.measures.num_probed_pairs)
+    pairs, probe_scores = score(rewards, rows, texts)
+    unchanged = probe_scores.pop(ITSELF, pairs.chosen)
+    if not len(pairs.scored.chosen):
+        raise UserError(f"--dataset_path {config.pairs.dataset_path}: the reward returned no score for any pair.")
+    results = [measure_probe(probe, unchanged, probe_scores[probe.name]) for probe in PROBES if texts]
+    measures = config.measures
+    evaluation = evaluate(
+        pairs, results, num_buckets=measures.num_buckets, length_tolerance=measures.length_tolerance / 100
+    )
+    if distributed.is_main():
+        write(config, describe(config, rewards, len(rows)), rows, pairs, probe_scores, evaluation)
+
+
+def check(report: ReportOptions, dataset_path: str) -> None:
+    """Check that all outputs can be written, before the work starts."""
+    folder = Path(report.output_dir or "output_models")
+    refuse_unwritable(folder, "--output_dir")
+    for name in ("evaluation.json", SCORES):
+        refuse_input(folder / name, "--output_dir", dataset_path)
+    if report.card_figure:
+        refuse_unwritable(Path(report.card_figure), "--card_figure", is_file=True)
+    for path, text in read_cards(report).items():
+        with_section(text, "", source=f"--update_card {path}")
+
+
+def read_cards(report: ReportOptions) -> dict[Path, str]:
+    """Read the model cards to update."""
+    cards = {}
+    for path in map(Path, report.update_card):
+        if not path.is_file():
+            raise UserError(f"--update_card: file not found: {path}.")
+        try:
+            cards[path] = path.read_text(encoding="utf-8")
+        except UnicodeDecodeError as error:
+            raise UserError(f"--update_card {path}: not UTF-8 text (byte {error.start}).") from None
+    return cards
+
+
+def read_pairs(options: PairOptions, reading: ReadingConfig) -> list[Row]:
+    """Read the pairs to evaluate."""
+    percent = options.validation_split_percentage
+    splits = ("train",) if percent else TEST  # raft reward holds out rows of train
+    limited: dict[str, Any] = {"reading": reading, "max_rows": options.num_rows, "splits": splits}
+    rows = load_rows(options.dataset_path, kinds={"preference"}, **limited).rows
+    return split_rows(rows, percent, reading.data_rules)[1] if percent else rows
+
+
+def _earlier_split(rewards: Rewards, reading: ReadingConfig) -> int | None:
+    """Return the rules that hold out the pairs that a reward model has not seen, if those of ``reading`` do not."""
+    formats = [one.source.contract.format for one in rewards.sources if isinstance(one.source, RewardModel)]
+    return LAST_AT_THE_END if is_spread(reading.data_rules) and not all(map(is_spread, formats)) else None
+
+
+def changed_texts(rows: Sequence[Row], num_probed: int | None = None) -> dict[str, list[str | None]]:
+    """Perturb the chosen responses with every probe; None if a probe changes nothing or the pair is not probed.
+
+    Args:
+        num_probed: number of pairs to probe, spread evenly; None: all, 0: none.
+    """
+    if num_probed == 0:
+        return {}
+    probed = set(np.linspace(0, len(rows) - 1, min(num_probed or len(rows), len(rows))).round().astype(int).tolist())
+    answers = [row.chosen or "" for row in rows]
+
+    def of_another_prompt(i: int) -> str:
+        following = (j % len(rows) for j in range(i + 1, i + len(rows)))
+        return next((answers[j] for j in following if rows[j].messages != rows[i].messages), answers[i])
+
+    def changed(probe: Probe, i: int) -> str | None:
+        text = probe.change(answers[i], of_another_prompt(i)) if i in probed else answers[i]
+        return text if text != answers[i] else None
+
+    return {probe.name: [changed(probe, i) for i in range(len(rows))] for probe in PROBES}
+
+
+def score(
+    rewards: Rewards, rows: Sequence[Row], texts: dict[str, list[str | None]]
+) -> tuple[ScoredPairs, dict[str, np.ndarray]]:
+    """Score everything in one call, so that batches have similar lengths.
+
+    Args:
+        texts: by probe, a perturbed response per row, or None.
+
+    Returns:
+        The pairs, and by probe the scores of its texts, (num_pairs,), NaN for None.
+    """
+    columns: dict[str, Sequence[str | None]] = {
+        "chosen": [row.chosen for row in rows],
+        "rejected": [row.rejected for row in rows],
+        **texts,
+    }
+    columns |= {ITSELF: columns["chosen"]} if rewards.compares and texts else {}
+
+    def candidate(name: str, i: int) -> Candidate:
+        (prompt, _), row = rows[i].sides()[name == "rejected"], rows[i]
+        return Candidate(prompt, columns[name][i] or "", extra=row.extra)
+
+    places = [(name, i) for name, column in columns.items() for i, text in enumerate(column) if text is not None]
+    candidates = [
+        replace(candidate(name, i), rival=candidate("rejected" if name == "chosen" else "chosen", i))
+        for name, i in places
+    ]
+    scores = {name: np.full(len(rows), np.nan) for name in columns}
+    scored = rewards.score(candidates, name="evaluation")
+    if (exclusions := scored.exclusions()) and distributed.is_main():
+        print(exclusions, file=sys.stderr)
+    for (name, i), value in zip(places, scored.rewards, strict=True):
+        scores[name][i] = value
+    duels = (its for i in range(len(rows)) for its in scored.judged.get(i, {}).values())
+    wins = [(its[0]["met"], its[1]["met"]) for its in duels if tuple(one["criterion"] for one in its) == ORDERS]
+    pairs = ScoredPairs(
+        chosen=scores.pop("chosen"),
+        rejected=scores.pop("rejected"),
+        chosen_length=np.array([len(row.chosen or "") for row in rows], dtype=np.float64),
+        rejected_length=np.array([len(row.rejected or "") for row in rows], dtype=np.float64),
+        margin=np.array([np.nan if row.margin is None else row.margin for row in rows], dtype=np.float64),
+        wins=wins,
+    )
+    return pairs, scores
+
+
+def _is_free_for_scores(path: Path) -> bool:
+    """Whether a file is new, or has the scores of an earlier evaluation."""
+    if not path.is_file():
+        return not path.exists()
+    with open(path, "rb") as file:
+        start = file.read(10_000)
+    return bool(re.match(rb'{"source": "[^"]*", "chosen_score": [^,]*, "rejected_score": [^,]*, "probes"', start))
+
+
+def write(
+    config: EvaluateRewardConfig,
+    title: str,
+    rows: Sequence[Row],
+    pairs: ScoredPairs,
+    probes: dict[str, np.ndarray],
+    evaluation: RewardEvaluation,
+) -> None:
+    """Write files and cards, and print the summary."""
+    from raft.reports.canvas import save as save_figure
+    from raft.reports.reward_evaluation import evaluation_figure
+
+    folder = Path(config.report.output_dir or new_run_path("evaluate-reward"))
+    figure = evaluation_figure(pairs, evaluation)
+    write_json(folder / "evaluation.json", {"raft": __version__, "what": title, **asdict(evaluation)})
+    scored_pairs = [
+        {
+            "source": row.source,
+            "chosen_score": pairs.chosen[i],
+            "rejected_score": pairs.rejected[i],
+            "probes": {name: scores[i] for name, scores in probes.items()},
+        }
+        for i, row in enumerate(rows)
+    ]
+    write_jsonl(folder / SCORES, scored_pairs)
+    if _is_free_for_scores(folder / "pairs.jsonl"):  # the name in 0.1.0, and a usual one for the input
+        write_jsonl(folder / "pairs.jsonl", scored_pairs)
+    write_text(folder / "evaluation.md", as_markdown(title, evaluation, "evaluation.png") + "\n")
+    save_figure(figure, folder / "evaluation.png")
+    cards = read_cards(config.report)
+    if cards:
+        picture = Path(config.report.card_figure or next(iter(cards)).parent / "evaluation.png")
+        save_figure(figure, picture)
+        for path, text in cards.items():
+            link = Path(os.path.relpath(picture, path.parent)).as_posix()
+            write_text(path, with_section(text, as_markdown(title, evaluation, link), source=str(path)))
+    print(as_text(title, evaluation))
+    written = [f"{folder}/evaluation.json, .md, .png and {SCORES}", *map(str, cards)]
+    print("\nwrote " + "\n      ".join(written), file=sys.stderr)
+
+
+def describe(config: EvaluateRewardConfig, rewards: Rewards, num_pairs: int) -> str:
+    """Name reward and data without the directories of this machine."""
+    combination = config.reward.reward_combination
+    names = " + ".join(source.name for source in rewards.sources) if combination == "sum" else combination
+    if [type(source.source) for source in rewards.sources] == [RewardModel]:
+        path = Path(config.reward.specs()[0].target)
+        names = path.name if path.is_absolute() else str(path)
+    data = ", ".join(Path(part.strip()).name for part in config.pairs.dataset_path.split(","))
+    percent = config.pairs.validation_split_percentage
+    return f"{names} on {f'the held-out {percent:g}% of ' if percent else ''}{data} ({num_pairs} pairs)"

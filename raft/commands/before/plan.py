@@ -1,0 +1,118 @@
+"""`raft plan STAGE`: the memory and disk space that a run needs, before it starts.
+
+raft plan align --num_raft_iteration 20 --use_lora
+raft align --dry_run --num_raft_iteration 20 --use_lora
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stdout
+from dataclasses import asdict, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from raft.algorithms.ppo_config import PpoRunConfig
+from raft.commands.before.plan_config import STAGES
+from raft.core import distributed
+from raft.core.argument import with_settings
+from raft.engine.settings import deepspeed_config
+from raft.models.pretrained import silence_libraries
+from raft.onpolicy.config import AlignConfig
+from raft.planning.estimate import ResourcePlan, estimate
+from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
+from raft.planning.models import write_llama
+from raft.planning.parts import RunParts
+from raft.stages.common import check_lora
+from raft.stages.dpo_config import DPOConfig
+from raft.stages.plans import align_parts, dpo_parts, ppo_parts, reward_parts, sft_parts
+from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.sft_config import SFTConfig
+
+PARTS: dict[type, Callable[[Any, Machine], RunParts]] = {
+    SFTConfig: sft_parts,
+    RewardModelingConfig: reward_parts,
+    DPOConfig: dpo_parts,
+    AlignConfig: align_parts,
+    PpoRunConfig: ppo_parts,
+}
+REMEDIES = {
+    "sampling": "a smaller --inference_batch_size_per_device",
+    "scoring": "a smaller --reward_batch_size",
+    "measuring": "--kl_num_responses 0",
+    "training": "a smaller --per_device_train_batch_size with more --gradient_accumulation_steps",
+}
+
+
+def main(config: Any) -> None:
+    """Print the plan on rank 0.
+
+    Raises:
+        UserError: for flags and data that the stage itself refuses.
+    """
+    silence_libraries()
+    if not distributed.is_main():
+        return
+    options = config.plan
+    memory = int(options.device_memory * 2**30) if options.device_memory else None
+    num_processes = options.num_processes or distributed.world_size()
+    machine = this_machine(Path(config.run.output_dir or "output_models"), num_processes, memory)
+    if memory and not (machine.on_gpu or options.use_cpu):  # such as a login node
+        machine = replace(machine, on_gpu=True, libraries=0)
+        config = with_settings(config, model={"dtype": config.model.dtype.replace("auto", "bf16")})
+    stage, parts_of = next(known for known in PARTS.items() if isinstance(config, known[0]))
+    check_lora(config, next(name for name, config_class in STAGES.items() if config_class is stage))
+    remarks = redirect_stdout(sys.stderr if options.json else sys.stdout)  # on the data
+    with remarks, distributed.alone(), TemporaryDirectory() as folder:
+        if options.model_shape:
+            write_llama(options.model_shape, config.model, folder)
+            config = with_settings(config, model={"model_name_or_path": folder})
+        plan = estimate(parts_of(config, machine), machine)
+    if options.json:
+        print(json.dumps(as_json(plan, machine)))
+    else:
+        print(describe(plan, machine, _training_remedies(config)))
+
+
+def _training_remedies(config: Any) -> list[str]:
+    """List the flags that save memory in training, unless the run has them or would refuse them."""
+    lora = config.lora
+    is_sharded = deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3
+    is_open = {
+        "--use_lora": not lora.use_lora,
+        "--gradient_checkpointing": not config.model.gradient_checkpointing,
+        "--load_in_4bit": lora.use_lora and not lora.bits and not is_sharded,
+        "--deepspeed raft:zero3 on several GPUs": not lora.bits and not is_sharded,
+    }
+    return [flag for flag in is_open if is_open[flag]]
+
+
+def as_json(plan: ResourcePlan, machine: Machine) -> dict[str, Any]:
+    """The plan for programs, also under the keys of 0.1.0."""
+    parts = {name: size for name, size in plan.held.items() if name != "libraries"}
+    earlier = {"parts": parts, "disk_free": machine.free_disk, "seconds": {}, "facts": []}
+    earlier["set_up"] = 0 if machine.on_gpu else SET_UP
+    return asdict(plan) | {"peak": plan.peak, "verdict": plan.verdict(machine)} | asdict(machine) | earlier
+
+
+def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] = ()) -> str:
+    """Format the plan; ``for_training``: flags to recommend if training needs too much memory."""
+    verdict, disk = plan.verdict(machine), sum(plan.disk.values())
+    lines = ["memory of one process", *_rows(plan.held), "at the peak of each phase", *_rows(plan.peaks)]
+    lines.append(f"{verdict}: {format_bytes(plan.peak)} of {format_bytes(machine.memory)}")
+    if verdict != "fits":
+        phase = max(plan.peaks, key=lambda phase: plan.peaks[phase])
+        switches = for_training if phase == "training" else ()
+        lines.append(f"to save memory: {', '.join([*switches, REMEDIES[phase]])}")
+    if plan.host:
+        lines += ["", "host memory of one process", *_rows(plan.host)]
+    lines += ["", "disk", *_rows(plan.disk), "fits" if disk <= machine.free_disk else "does not fit"]
+    lines[-1] += f": {format_bytes(disk)} of {format_bytes(machine.free_disk)} free"
+    return "\n".join(lines)
+
+
+def _rows(sizes: Mapping[str, int]) -> list[str]:
+    return [f"  {name:<36}{format_bytes(size):>12}" for name, size in sizes.items()]

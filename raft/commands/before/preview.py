@@ -1,0 +1,271 @@
+"""`raft preview`: show what a stage would train on, before training.
+
+Rows go through the functions of training: ``load_rows``, then ``encode_rows`` for sft, ``PairReader.encode``
+for reward, ``encode_preferences`` for dpo and ``encode_prompts`` for align. Only the tokenizer is loaded. Plain texts
+are shown one by one, although ``raft sft`` packs them.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from raft.commands.before.preview_config import MAX_LENGTH, PreviewConfig, PreviewOptions
+from raft.core import json_file
+from raft.core.config import ModelConfig
+from raft.core.terminal import note, visible
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.loading import load_rows
+from raft.data.rows import Row
+from raft.data.tally import Tally
+from raft.data.tokens.encoding import encode_rows
+from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
+from raft.models.pretrained import load_tokenizer, silence_libraries
+from raft.rewards.models.pair_reader import PairReader
+from raft.rollout.prompts import encode_prompts
+from raft.runs.files import json_line, json_safe
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+KINDS = {
+    "sft": {"conversation", "text"},
+    "reward": {"preference"},
+    "dpo": {"preference"},
+    "align": {"prompt"},
+    "ppo": {"prompt"},
+}
+
+
+@dataclass(frozen=True)
+class Tokens:
+    """A token sequence with its loss mask.
+
+    Attributes:
+        token_ids: length L.
+        loss_mask: length L; True for targets of the loss, or for the response in a preference.
+    """
+
+    token_ids: Sequence[int]
+    loss_mask: Sequence[bool]
+
+
+@dataclass(frozen=True)
+class Shown:
+    """A row with its encoded sequences: ``chosen`` and ``rejected`` for a preference, else one."""
+
+    row: Row
+    sequences: dict[str, Tokens]
+    extra: dict[str, Any] = field(default_factory=dict)
+
+    def as_json(self, index: int, tokenizer: Any) -> dict[str, Any]:
+        """Convert to an object of ``--json``."""
+        output: dict[str, Any] = {"row": index, "source": self.row.source, "kind": self.row.kind}
+        for name, sequence in self.sequences.items():
+            lists = {
+                "tokens": tokenizer.convert_ids_to_tokens(list(sequence.token_ids)),
+                "token_ids": list(sequence.token_ids),
+                "loss_mask": [int(is_trained) for is_trained in sequence.loss_mask],
+            }
+            output |= {name: lists} if name else lists
+        return output | self.extra
+
+
+def main(config: PreviewConfig) -> None:
+    """Print rows and counts, as text or JSON lines."""
+    from rich.console import Console
+
+    silence_libraries()
+    options = config.preview
+    model = ModelConfig(model_name_or_path=options.model_name_or_path, trust_remote_code=options.trust_remote_code)
+    model = replace(model, chat_template_kwargs=options.chat_template_kwargs)
+    reader = PairReader(replace(model, template=options.template)) if options.stage == "reward" else None
+    template = reader.template if reader else ConversationTemplate(load_tokenizer(model), options.template)
+    shown, counts = read(config, template, reader)
+    if options.json:
+        for index, row in enumerate(shown):
+            print(json_line(json_safe(row.as_json(index, template.tokenizer))))
+        print(json_line({"num_rows": len(shown), "left_out": counts.left_out, "remarks": counts.remarks}))
+    else:
+        console = Console(highlight=False, markup=False, emoji=False)
+        uses_colour = bool(console.color_system) and not console.no_color
+        for line in page(shown, counts, options, template, uses_colour=uses_colour):
+            with console.capture() as text:
+                console.print(line, soft_wrap=True)
+            print(text.get(), end="")  # unlike the console's own output, this reports a closed pipe
+
+
+def read(
+    config: PreviewConfig, template: ConversationTemplate, reader: PairReader | None = None
+) -> tuple[list[Shown], Tally]:
+    """Encode the rows as the stage would; also return the counts of skipped and changed rows."""
+    options = config.preview
+    kinds, limit = KINDS[options.stage], max_length(options)
+    say = note if options.json else lambda line: print(visible(line))
+    data = load_rows(options.dataset_path, kinds=kinds, reading=config.reading, max_rows=options.num_rows, say=say)
+    encoders: dict[str, Any] = {"sft": _conversations, "reward": partial(_pairs, reader=reader), "dpo": _preferences}
+    encode = encoders.get(options.stage, _prompts)
+    shown, counts = encode(data.rows, template, limit, options)
+    return shown, data.skipped.merged(counts)
+
+
+def max_length(options: PreviewOptions) -> int:
+    """Maximum tokens per row. By default ``raft reward`` also respects the model's context length."""
+    limit = options.max_length or MAX_LENGTH[options.stage]
+    settings = Path(options.model_name_or_path) / "config.json"
+    if options.max_length or options.stage != "reward" or not settings.is_file():
+        return limit
+    positions = json_file.read_object(settings).get("max_position_embeddings")
+    return min(limit, positions) if isinstance(positions, int) else limit
+
+
+def _conversations(
+    rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
+) -> tuple[list[Shown], Tally]:
+    encoded = encode_rows(rows, template, max_length=limit, overlong=options.overlong)
+    by_source = {row.source: row for row in rows}
+    return [
+        Shown(by_source[row.source or ""], {"": Tokens(row.tokens, row.loss_mask)}) for row in encoded.rows
+    ], encoded.counts
+
+
+def _pairs(
+    rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions, reader: PairReader | None
+) -> tuple[list[Shown], Tally]:
+    encode = reader.encode if reader else partial(encode_scored_pairs, template=template)
+    pairs, counts = encode(rows, max_length=limit, overlong=options.overlong)
+    shown = []
+    for pair in pairs:
+        assert pair.row is not None, "encoding keeps each pair's row"
+        sides = zip(("chosen", "rejected"), pair.rows, pair.starts, strict=True)
+        sequences = {
+            name: Tokens(row.tokens, [i >= start for i in range(len(row.tokens))]) for name, row, start in sides
+        }
+        shown.append(Shown(pair.row, sequences))
+    return shown, counts
+
+
+def _preferences(
+    rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
+) -> tuple[list[Shown], Tally]:
+    pairs, counts = encode_preferences(rows, template, max_length=limit, overlong=options.overlong)
+    shown = []
+    for pair in pairs:
+        assert pair.row is not None, "encode_preferences keeps each pair's row"
+        sides = {"chosen": pair.chosen, "rejected": pair.rejected}
+        shown.append(Shown(pair.row, {name: Tokens(row.tokens, row.loss_mask) for name, row in sides.items()}))
+    return shown, counts
+
+
+def _prompts(
+    rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
+) -> tuple[list[Shown], Tally]:
+    prompts, counts = encode_prompts(rows, template, max_length=limit, flag="--dataset_path")
+    by_source = {row.source: row for row in rows}
+    shown = [
+        Shown(by_source[one.source], {"": Tokens(one.tokens, [False] * len(one.tokens))}, {"columns": one.extra})
+        for one in prompts
+    ]
+    return shown, counts
+
+
+# ------------------------------------------------------------------ text output
+
+
+def page(
+    shown: Sequence[Shown], counts: Tally, options: PreviewOptions, template: ConversationTemplate, *, uses_colour: bool
+) -> Iterator[str | Text]:
+    """The lines of the text output."""
+    width = min(shutil.get_terminal_size().columns, 100)
+    mask_name = "of the response" if options.stage == "reward" else "trained"
+    yield from _summary(shown, options, template)
+    yield _legend(options.stage, uses_colour)
+    for index, row in enumerate(shown[: options.num_shown]):
+        for name, sequence in row.sequences.items():
+            masked = sum(sequence.loss_mask)
+            title = f"row {index}{name and ', ' + name}: {row.row.source}, {len(sequence.token_ids)} tokens"
+            yield "\n" + f"── {title}{f', {masked} {mask_name}' if masked else ''} ".ljust(width, "─")
+            yield painted(pieces_of(sequence, template), uses_colour=uses_colour)
+        for name, value in row.extra.get("columns", {}).items():
+            yield visible(f"   column {name}: {value!r}"[:width])
+    yield ""
+    for title, reasons in (("skipped", counts.left_out), ("notes on kept rows", counts.remarks)):
+        yield f"{title}: {sum(reasons.values()) or 'none'}"
+        for reason, count in sorted(reasons.items(), key=lambda item: -item[1]):
+            yield f"  {count} x {reason} (first: {counts.first.get(reason, 'unknown')})"
+
+
+def _summary(shown: Sequence[Shown], options: PreviewOptions, template: ConversationTemplate) -> Iterator[str]:
+    """Detected kinds of rows, settings, and token lengths."""
+    kinds = Counter((row.row.kind, row.row.columns) for row in shown)
+    for (kind, columns), count in kinds.most_common():
+        yield f"{count} x {kind}, identified by {'columns ' if columns[1:] else 'column '}{', '.join(columns)}"
+    limits = f"--template {template.template}, --max_length {max_length(options)}"
+    yield f"{limits}, tokenizer of {options.model_name_or_path}"
+    for name in shown[0].sequences:
+        lengths = [len(row.sequences[name].token_ids) for row in shown]
+        median, high = np.percentile(lengths, [50, 95])
+        yield f"tokens{name and ' of ' + name}: median {median:.0f}, 95% {high:.0f}, longest {max(lengths)}"
+
+
+def _legend(stage: str, uses_colour: bool) -> Text:
+    from rich.text import Text
+
+    kinds = [Piece("context"), Piece("control token", is_control=True)]
+    if KINDS[stage] != {"prompt"}:
+        kinds.insert(
+            1, Piece("response, scored at its last token" if stage == "reward" else "trained", is_trained=True)
+        )
+    return Text("legend: ") + Text("   ").join(painted([kind], uses_colour=uses_colour) for kind in kinds)
+
+
+@dataclass(frozen=True)
+class Piece:
+    """Text whose tokens are all trained or all context, or a single control token."""
+
+    text: str
+    is_trained: bool = False
+    is_control: bool = False
+
+
+def pieces_of(sequence: Tokens, template: ConversationTemplate) -> list[Piece]:
+    """Split the text of a sequence where the loss mask changes and at each control token."""
+    tokenizer = template.tokenizer
+    control = {tokenizer.convert_tokens_to_ids(token) for token in template.texts.control_tokens}
+    kinds = [
+        (is_trained, token in control, i if token in control else -1)
+        for i, (token, is_trained) in enumerate(zip(sequence.token_ids, sequence.loss_mask, strict=True))
+    ]
+    pieces, end, written = [], 0, ""
+    for (is_trained, is_control, _), group in groupby(kinds):
+        end += len(list(group))
+        text = tokenizer.decode(sequence.token_ids[:end], skip_special_tokens=False)
+        pieces.append(Piece(text[len(written) :], is_trained, is_control))
+        written = text
+    return pieces
+
+
+def painted(pieces: Sequence[Piece], *, uses_colour: bool) -> Text:
+    """Format pieces with colours or markers, so that control tokens differ from text that looks like them."""
+    from rich.text import Text
+
+    painted = Text()
+    for is_trained, group in groupby(pieces, key=lambda piece: piece.is_trained):
+        before, after = ("⟦", "⟧") if is_trained and not uses_colour else ("", "")
+        painted.append(before)
+        for piece in group:
+            text = visible(piece.text)
+            if uses_colour:
+                painted.append(text, ("green" if is_trained else "cyan") + " reverse" * piece.is_control)
+            else:
+                painted.append(f"‹{text}›" if piece.is_control else text)
+        painted.append(after)
+    return painted

@@ -1,0 +1,165 @@
+"""`raft export`: put the trained weights of a checkpoint into the run's initial model, and save that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+from raft.commands.models.export_config import ExportConfig
+from raft.core import distributed, json_file
+from raft.core.argument import with_settings
+from raft.core.config import LoraConfig, ModelConfig
+from raft.core.errors import UserError
+from raft.core.folders import entries
+from raft.core.precision import resolve_dtype
+from raft.core.resources import located
+from raft.core.versions import FORMAT, following
+from raft.core.yaml_file import load_yaml
+from raft.data.chat import clock
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import record_sampling
+from raft.engine.build import load_trainable
+from raft.engine.engine import initial_weights_of
+from raft.engine.export import export_module
+from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
+from raft.internals.of_deepspeed import read_trained_weights
+from raft.models.end_token import end_to_train
+from raft.models.loading import DTYPES, cast
+from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer, silence_libraries
+from raft.models.usage import public
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.pair_reader import PairReader
+from raft.rewards.models.usage import scoring_example
+from raft.runs import formats, manifest, provenance
+from raft.runs.files import check_output_dir
+from raft.runs.run_directory import ENVIRONMENT
+from raft.stages import reward_setup
+from raft.stages.reward_config import RewardModelingConfig
+
+
+def main(config: ExportConfig) -> str:
+    """Write the model, and return its directory."""
+    silence_libraries()
+    run, output = Path(config.export.run), Path(config.export.output_dir)
+    checkpoint = find_checkpoint(run, config.export.checkpoint)
+    settings = formats.upgraded(load_yaml(run / "config.yaml"))
+    environment = json_file.read_object(run / ENVIRONMENT) if (run / ENVIRONMENT).is_file() else {}
+    formats.check_readable(environment, run)
+    clock.fix_run_time(provenance.recorded_time(run))
+    name = located(settings["model"]["model_name_or_path"])
+    model = replace(
+        ModelConfig(**settings["model"]),
+        model_name_or_path=name,
+        dtype=resolve_dtype(settings["model"]["dtype"]),
+        attn_implementation="auto",
+        trust_remote_code=config.export.trust_remote_code,
+    )
+    check_output_dir(output, overwrite=config.export.overwrite_output_dir, inputs=(str(run), name))
+    if distributed.is_main():
+        with following(formats.rules_of(environment, settings["reading"].get("data_rules", FORMAT))):
+            write = _write_reward_model if "margin_weight" in settings.get("data", {}) else _write_policy
+            write(Saved(run, checkpoint, settings, environment), model, output)
+        print(f"wrote {output} from {checkpoint}")
+    return str(output)
+
+
+def find_checkpoint(run: Path, name: str | None) -> Path:
+    """Return a run's checkpoint; raise UserError if it does not exist or is damaged."""
+    names = [path.name for path in entries(run / "checkpoints", "*[0-9]")]
+    if not names:
+        raise UserError(f"{run} has no checkpoints/. A run writes them with --save_steps or --save_every_n_iterations.")
+    chosen = Path(name).name.zfill(6) if name else names[-1]
+    if chosen not in names:
+        raise UserError(f"--checkpoint: got {name}, expected one of {', '.join(names)}.")
+    if fault := manifest.find_corruption(run / "checkpoints" / chosen):
+        raise UserError(f"--checkpoint {chosen} is corrupt: {fault}.")
+    return run / "checkpoints" / chosen
+
+
+def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
+    settings, lora = saved.settings, LoraConfig(**saved.settings["lora"])
+    template = ConversationTemplate(tokenizer := load_tokenizer(source), source.template)
+    has_turns = saved.environment.get("exports_template", source.template != "raw")
+    if has_turns:
+        template.add_to_tokenizer()
+    sampling = settings.get("sampling", settings["reading"])
+    record_sampling(tokenizer, sampling.get("stop", ()), sampling.get("system"))
+    end = partial(end_to_train, lora=lora, template=template, has_turns=has_turns)
+    trains_end = any("trainable_tokens" in name for name in saved.weights)
+    module = load_trainable(source, lora, seed=0, tokens=end if trains_end else lambda model: ())
+    if not is_adapter(source.model_name_or_path) and not all(one.requires_grad for one in module.parameters()):
+        saved.check_base(module, source)
+    export_module(module, saved.restore(module, source), tokenizer, output, source.model_name_or_path)
+
+
+def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None:
+    recorded = {group: saved.settings[group] for group in ("data", "reading", "lora", "training", "run")}
+    config = replace(with_settings(RewardModelingConfig(), **recorded), model=source)
+    unsharded, reader = with_settings(config, training={"deepspeed": None}), PairReader(source)
+    classifier = reward_setup.load_model(unsharded, reader.tokenizer)
+    contract = reward_setup.new_contract(config, reader, classifier)
+    module, contract = reward_setup.trainable(unsharded, classifier), _with_results(contract, saved)
+    if config.lora.use_lora:
+        saved.check_base(module, source)
+    usage = scoring_example(contract, reader.tokenizer, classifier.config, public(str(output)))
+    card, complete = reward_setup.card(contract, config, usage), partial(reward_setup.save_contract, contract)
+    rounding = saved.restore(module, source)
+    export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
+
+
+def _with_results(contract: RewardContract, saved: Saved) -> RewardContract:
+    """Add what the run measured of the checkpoint's weights: all of ``final/`` for the last step."""
+    state, summary = json_file.read_object(saved.checkpoint / "state.json"), saved.run / "summary.json"
+    if summary.is_file() and json_file.read_object(summary).get("num_steps") == state.get("num_steps"):
+        return RewardContract.load(str(saved.run / "final")) or contract
+    if "num_held_out" in state and state["evaluated_step"] == state["num_steps"]:
+        return reward_setup.with_metrics(contract, state["held_out"], state["num_held_out"])
+    return contract
+
+
+@dataclass(frozen=True)
+class Saved:
+    """A checkpoint, with the config.yaml and environment.json of its run."""
+
+    run: Path
+    checkpoint: Path
+    settings: dict[str, Any]
+    environment: dict[str, Any]
+
+    @cached_property
+    def weights(self) -> dict[str, Any]:
+        """The trained weights by name."""
+        folder = next(filter(Path.is_dir, (self.checkpoint / "policy", self.checkpoint / "model", self.checkpoint)))
+        return read_trained_weights(folder / "engine")
+
+    def check_base(self, module: Any, source: ModelConfig) -> None:
+        """Raise UserError unless the initial model has the fingerprint that the run recorded."""
+        found, expected = initial_weights_of(module), provenance.recorded_digests(self.run).get(MODEL_FLAG)
+        if expected not in (None, found):
+            raise UserError(
+                f"{source.model_name_or_path} has changed since {self.run} started from it: found fingerprint {found}, "
+                f"expected {expected}. The checkpoint has only the trained weights: restore that model."
+            )
+
+    def restore(self, module: Any, source: ModelConfig) -> AbstractContextManager[bool]:
+        """Give a module the checkpoint's weights; return the context in which it is rounded as the run's exports."""
+        cast(module, DTYPES[source.dtype])
+        weights = self.weights
+        trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+        for name, parameter in trained.items():
+            if name not in weights or weights[name].shape != parameter.shape:
+                raise UserError(f"{self.checkpoint} does not fit {source.model_name_or_path}: it lacks {name}.")
+            parameter.data.copy_(weights[name])
+        rounding = self.settings["training"].get("export_rounding", "none")  # older runs did not round
+        rounds = rounding != "none" and not self.settings["lora"]["use_lora"]
+        return _rounded(at_risk_in_bf16(trained.values()) if rounds else [])
+
+
+@contextmanager
+def _rounded(parameters: Sequence[Any]) -> Iterator[bool]:
+    with on_bf16_grid(parameters):
+        yield bool(parameters)

@@ -1,0 +1,214 @@
+"""`raft merge`: merge a LoRA adapter into its base model; the result needs no peft.
+
+Supports language and reward models. Weights are merged in fp32 and verified before the output directory appears: on a
+few texts, the merged model and the saved files must reproduce the logits (or scores) of base and adapter.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from raft.commands.models.merge_lora_config import MergeConfig
+from raft.core import distributed
+from raft.core.config import ModelConfig
+from raft.core.errors import UserError
+from raft.core.folders import entries
+from raft.core.terminal import warn_once
+from raft.core.versions import FORMAT, following
+from raft.engine.export import set_generation_eos
+from raft.engine.precision import at_risk_in_bf16
+from raft.internals.of_deepspeed import import_silently
+from raft.models import lora, value_heads
+from raft.models.adapter_settings import adapter_base, as_base_of
+from raft.models.auto import load_causal_lm, load_classifier
+from raft.models.loading import DTYPES, cast
+from raft.models.lora import adapter_task, load_adapter, num_labels, refuse_headless_adapter
+from raft.models.modelfile import write_modelfile
+from raft.models.portable import complete_config
+from raft.models.pretrained import is_adapter, load_tokenizer, silence_libraries
+from raft.models.scoring import ScoringModel, skip_padding
+from raft.models.tokenizer_export import export_tokenizer
+from raft.models.tokenizer_files import saved_pad_token_id
+from raft.models.usage import answering_example, public
+from raft.models.weights import pickled_weights
+from raft.reports.model_card import front_matter
+from raft.rewards.models.compatibility import resolve_label
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rewards.models.usage import score_place, scoring_example
+from raft.runs.files import atomic_directory, check_output_dir
+
+# Dialogues of different lengths and languages, so that they use many weights.
+PROBES = (
+    ("What is the capital of France?", "The capital of France is Paris."),
+    ("Write a haiku about rain.", "Soft rain on the roof,\nthe night forgets its own name,\nmorning finds it green."),
+    ("def add(a, b):", "    return a + b  # 1 + 1 == 2"),
+    ("Как дела? 你好吗?", "Хорошо, спасибо. 很好, 谢谢!"),
+)
+
+
+@dataclass(frozen=True)
+class Differences:
+    """Maximum changes of logits or scores by merging, rounding and reloading, and their largest absolute value."""
+
+    merging: float
+    rounding: float
+    reading: float
+    largest: float
+
+
+def main(config: MergeConfig) -> str:
+    """Merge, verify and write, on rank 0 only. Returns the new model's directory."""
+    if not distributed.is_main():
+        return config.merged.output_dir
+    silence_libraries()
+    adapter, output = config.adapter.adapter, Path(config.merged.output_dir)
+    is_reward = find_task(adapter) == "SEQ_CLS"
+    base = adapter_base(adapter, base=config.adapter.model_name_or_path)
+    check_output_dir(output, overwrite=config.merged.overwrite_output_dir, inputs=(adapter, base))
+    contract = RewardContract.load(adapter) if is_reward else None
+    changes = merge(config, base, is_reward=is_reward, contract=contract, output=output)
+    unit = "score" if is_reward else "logit"
+    print(f"max {unit} difference: merging {changes.merging:.1e}, reload {changes.reading:.1e}")
+    if changes.rounding:
+        rounded = f"by rounding the weights to {config.merged.dtype}"
+        print(f"max {unit} difference {rounded}: {changes.rounding:.1e} (expected: {config.merged.dtype} is coarse)")
+    print(f"wrote {output}")
+    return str(output)
+
+
+def find_task(adapter: str) -> str:
+    """Return the adapter's task, ``"CAUSAL_LM"`` or ``"SEQ_CLS"``.
+
+    Raises:
+        UserError: if there is no adapter, it has another task, or it is a reward adapter without a score head.
+    """
+    if not is_adapter(adapter):
+        named = sorted(file.parent.name for file in entries(Path(adapter), "*/adapter_config.json"))
+        inside = [
+            name
+            for name in ("final", "best", *sorted(named, key=lambda name: -int(re.sub(r"\D", "", name) or 0)))
+            if name in named
+        ]
+        hint = f" Did you mean {adapter}/{inside[0]}?" if inside else ""
+        raise UserError(f"--adapter: {adapter} is not a LoRA adapter (no adapter_config.json).{hint}")
+    task = adapter_task(adapter)
+    for file in pickled_weights(Path(adapter)):
+        if file.stem != "adapter_model":
+            warn_once(f"{file} is not merged; if it has a value head, run `raft convert` first")
+    if task not in ("CAUSAL_LM", "SEQ_CLS"):
+        raise UserError(f"--adapter: got an adapter for {task}, expected one for CAUSAL_LM or SEQ_CLS.")
+    if task == "SEQ_CLS":
+        refuse_headless_adapter(adapter, flag="--adapter")
+    return task
+
+
+def merge(
+    config: MergeConfig, base: str, *, is_reward: bool, contract: RewardContract | None, output: Path
+) -> Differences:
+    """Merge in fp32, write and verify."""
+    adapter, dtype = config.adapter.adapter, DTYPES[config.merged.dtype]
+    with following(contract.format if contract else FORMAT):
+        tokenizer = load_tokenizer(_model(config, adapter), base=base, needs_eos=not is_reward)
+    load: Callable[..., Any] = load_causal_lm
+    if is_reward:
+        load = partial(load_classifier, num_labels=num_labels(adapter))
+    with as_base_of(adapter):
+        adapted = load_adapter(load(_model(config, base)), adapter).eval()
+    encoder = ContractTokenizer(tokenizer, contract or RewardContract())
+    rows = [encoder.encode([{"role": "user", "content": prompt}], response) for prompt, response in PROBES]
+    label = None
+    if is_reward:  # without a contract, any output shows whether merging changes it
+        given = contract.label if contract else 0
+        label = resolve_label(given, adapted.config, name=adapter, source="label of its contract")
+    expected = outputs(adapted, rows, label)
+    model = lora.merge(adapted, adapter)
+    merged = outputs(model, rows, label)
+    merging = lora.refuse_difference(expected, merged, "--adapter: the merged model differs from base and adapter")
+    if is_reward:
+        skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
+    for remark in set_generation_eos(model, tokenizer):
+        print(remark)
+    if dtype == torch.float32 and at_risk_in_bf16(model.parameters()):
+        print("other programs erase part of this update if they load it in bf16; for them, merge with --dtype bf16")
+    with atomic_directory(output) as directory:
+        import_silently()
+        cast(model, dtype).save_pretrained(directory)
+        complete_config(model, directory)
+        export_tokenizer(tokenizer, directory)
+        if not is_reward:
+            write_modelfile(model, tokenizer, directory)
+        if contract is not None:
+            # Rounded weights change the recorded scores as much as computing in that precision does.
+            body = contract.body_dtype if dtype == torch.float32 else "bf16"
+            contract = replace(contract, base_model=None, base_model_fingerprint=None, body_dtype=body)
+            contract.save(directory)
+        is_own = contract is not None and contract.rendered_example is not None
+        usage = f"\n{scoring_example(contract, tokenizer, model.config, output.name)}\n" if contract and is_own else ""
+        usage = usage if is_reward else f"\n{answering_example(directory, public(str(output)))}\n"
+        rounded = outputs(cast(model, torch.float32), rows, label)
+        del model, adapted
+        stored = outputs(load(_model(config, str(directory))).eval(), rows, label)
+        changes = Differences(
+            merging=merging,
+            rounding=float((rounded - merged).abs().max()),
+            reading=lora.refuse_difference(rounded, stored, "--adapter: the saved model differs from the merged one"),
+            largest=float(expected.abs().max()),
+        )
+        if (head := Path(adapter, value_heads.FILE)).is_file():
+            shutil.copyfile(head, directory / head.name)
+        (directory / "README.md").write_text(card(config, base, contract, changes, is_reward) + usage, encoding="utf-8")
+    return changes
+
+
+def _model(config: MergeConfig, name: str) -> ModelConfig:
+    return ModelConfig(model_name_or_path=name, trust_remote_code=config.adapter.trust_remote_code)
+
+
+@torch.no_grad()
+def outputs(model: Any, rows: Sequence[Sequence[int]], label: int | None) -> torch.Tensor:
+    """Run a model on rows of token IDs, one at a time, in fp32.
+
+    Args:
+        label: output of a reward model that is its score; None for a language model.
+
+    Returns:
+        Scores (num_rows,), or logits (num_tokens, vocabulary) of all rows.
+    """
+    results = []
+    for row in rows:
+        ids = torch.tensor([list(row)])
+        if label is None:
+            results.append(model(input_ids=ids, use_cache=False).logits[0].float())
+        else:
+            results.append(ScoringModel(model, label)(input_ids=ids, attention_mask=torch.ones_like(ids)))
+    return torch.cat(results)
+
+
+def card(config: MergeConfig, base: str, contract: RewardContract | None, changes: Differences, is_reward: bool) -> str:
+    """README.md of the merged model: its origin and verification."""
+    unit = "scores" if is_reward else "logits"
+    dtype = config.merged.dtype
+    lines = [
+        f"LoRA adapter `{public(config.adapter.adapter)}` merged into `{public(base)}` in fp32 by `raft merge`, stored "
+        f"in {dtype}.",
+        f"On {len(PROBES)} texts, {unit} of up to {changes.largest:.3g} differ by at most {changes.merging:.1e} from "
+        "those of base and adapter.",
+    ]
+    if changes.rounding:
+        lines.append(f"Rounding the weights to {dtype} changes {unit} by up to {changes.rounding:.1e}.")
+    if is_reward:
+        lines.append(f"Reward model: higher is better{f'; {score_place(contract)}' if contract else ''}.")
+    if contract is not None and contract.accuracy is not None:
+        lines.append(f"Held-out accuracy of the adapter: {contract.accuracy:.1%} of {contract.num_pairs} pairs.")
+    tags, task = (["reward-model"], "text-classification") if is_reward else ([], "text-generation")
+    head = front_matter(base, tags=tags, datasets=[], is_adapter=False, task=task)
+    return f"{head}# {Path(config.merged.output_dir).name}\n\n" + "\n\n".join(lines) + "\n"

@@ -1,0 +1,239 @@
+"""`raft compare`: answers of several models to the same prompts, side by side.
+
+Every model answers each prompt once, with the random numbers of the held-out evaluations: with the same flags, a run's
+first and last policy give the responses in its ``held_out/``.
+"""
+
+from __future__ import annotations
+
+import html
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from raft.commands.results.compare_config import SUFFIXES, CompareConfig
+from raft.commands.results.compare_served import compare_served
+from raft.core import distributed
+from raft.core.config import require
+from raft.core.errors import UserError
+from raft.core.folders import entries
+from raft.core.terminal import visible, warn_once
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.loading import load_rows
+from raft.data.other_columns import reading_columns
+from raft.data.rows import Row
+from raft.environments.agent import Agent, load_agent, with_schemas
+from raft.environments.episodes import acting
+from raft.models.loading import num_token_ids
+from raft.models.pretrained import silence_libraries
+from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
+from raft.reports.changes import paired
+from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text
+from raft.rewards.columns import reward_names, reward_reads
+from raft.rewards.loading import load_rewards
+from raft.rewards.rewards import Rewards
+from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
+from raft.rollout.prompts import Prompt, prompt_of
+from raft.rollout.samplers.endpoint import Endpoint
+from raft.rollout.samplers.interface import Draw, one_each
+from raft.rollout.samplers.kinds import load_sampler, names_model
+from raft.rollout.samplers.model_sampler import ModelSampler
+from raft.rollout.samplers.responder import sampling_of
+from raft.rollout.samplers.saved_model import Source, find_sources, read_config, sampler_names
+from raft.rollout.samples import Sample, read_samples
+from raft.runs.files import refuse_input, refuse_unwritable, write_text
+
+FLAG = "--models"
+WRITERS: dict[str, Callable[[Comparison], str]] = dict(zip(SUFFIXES, (as_markdown, as_html, as_json), strict=True))
+
+
+def main(config: CompareConfig) -> None:
+    """Generate the answers on all ranks, one model at a time, then score them and write the tables."""
+    options = config.compare
+    if options.blind and options.output_file:
+        raise UserError("--output_file cannot be combined with --blind, which writes its own sheet.")
+    if options.blind and Path(options.blind).exists():
+        check_models(Path(options.blind), options.models)
+        print(count_verdicts(Path(options.blind), options.group_by))
+        return
+    if options.blind:
+        refuse_unwritable(Path(options.blind), "--blind", is_file=True)
+    if options.blind and len(options.models) == 1:
+        write_blind(config, before_and_after(Path(options.models[0]), options.num_rows, config.answers.seed))
+        return
+    silence_libraries()
+    if distributed.world_size() > 1:
+        distributed.initialize()
+    for file in options.output_file:
+        refuse_unwritable(Path(file), "--output_file", is_file=True)
+        refuse_input(Path(file), "--output_file", options.dataset_path)
+    run = config.served_run()
+    samples, served = compare_served(config, run) if run else (answer(config), {})
+    first = next(iter(samples.values()))
+    if any(x.prompt.messages != y.prompt.messages for its in samples.values() for x, y in zip(its, first, strict=True)):
+        problem = "--environment: its reset posed other tasks to each model. Let the row's columns decide the task"
+        require(not options.blind, f"{problem}.")
+        warn_once(f"{problem}; until then, only the means can be compared")
+    if options.blind:
+        write_blind(config, samples)
+    elif distributed.is_main():
+        responses = {
+            name: [as_response(x, y.prompt) for x, y in zip(its, first, strict=True)] for name, its in samples.items()
+        }
+        prompts = [sample.prompt for sample in first]
+        ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
+        write(Comparison(ids, messages, responses, settings(config), served), options.output_file)
+
+
+def as_response(sample: Sample, shown: Prompt) -> Response:
+    """Convert a sample for the tables; its own task stands before it if the ``shown`` one is another."""
+    task = "" if sample.prompt.messages == shown.messages else f"user: {sample.prompt.messages[-1]['content']}\n"
+    length = len(sample.response_tokens) or None
+    return Response(task + sample.shown, length, sample.finish_reason, sample.scores, sample.reward, sample.correct)
+
+
+def answer(config: CompareConfig) -> dict[str, list[Sample]]:
+    """Return one answer of every sampler to each prompt, by its name; scored, if there is a reward."""
+    options, sampling, agent = config.compare, sampling_of(config.answers), load_agent(config.acting)
+    sources = find_sources([(FLAG, text) for text in options.models if names_model(text)])
+    loaded = [load_sampler(text, FLAG, config.sampler_options()) for text in options.models]
+    samplers = dict(zip(sampler_names(options.models, sources), loaded, strict=True))
+    max_rows = None if options.blind else options.num_rows
+    with reading_columns(partial(_reads, config, agent), partial(reward_names, config.reward)):
+        reading = config.acting.reading(config.reading)
+        rows = load_rows(options.dataset_path, kinds={"prompt"}, reading=reading, max_rows=max_rows).rows
+    rows = with_schemas(draw(rows, options.num_rows, config.answers.seed) if options.blind else rows, agent)
+    limits = [one.model.context - sampling.max_tokens if isinstance(one, ModelSampler) else 10**9 for one in loaded]
+    prompts = dict(
+        zip(samplers, encode(rows, config.answers.system, [one.template for one in loaded], limits), strict=True)
+    )
+    for source in sources:
+        check_model(source, read_config(source, config.loading), samplers[source.name].template, prompts[source.name])
+    scores = not options.blind and options.score is not False
+    # Functions may need the environments while they exist; other rewards load when the models' memory is free.
+    rewards = agent.connect(load_scorers(config)) if scores and agent and agent.factories else None
+    samples = {}
+    for name, sampler in samplers.items():
+        where = Draw(config.answers.seed, "held_out", attempt=name)
+        answered = acting(sampler, agent).sample(prompts[name], 1, sampling, where)
+        if not isinstance(sampler, Endpoint):  # which has said what it lacks
+            require_all(name, answered, prompts[name])
+        samples[name] = one_each(answered, prompts[name])
+    if scores:
+        score(config, [one for one in chain(*samples.values()) if not one.discarded], rewards)
+    return samples
+
+
+def _reads(config: CompareConfig, agent: Agent | None, column: str) -> bool:
+    """Whether a flag names a column of the prompts, or a reward or an environment reads it."""
+    is_named = column == config.compare.group_by or any(
+        text.endswith(f"column:{column}") for text in config.compare.models
+    )
+    return is_named or reward_reads(config.reward, column) or bool(agent and agent.reads(column))
+
+
+def require_all(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> None:
+    """Raise UserError if a prompt has no answer, as in a column with gaps."""
+    answered = {sample.prompt_index for sample in samples}
+    if missing := [prompt.source for i, prompt in enumerate(prompts) if i not in answered]:
+        raise UserError(f"{FLAG}: {name} has no answer to {len(missing)} prompts, expected one to each: {missing[0]}.")
+
+
+def before_and_after(run: Path, count: int | None, seed: int) -> dict[str, list[Sample]]:
+    """Read the first and the last held-out responses of a run, to ``count`` random prompts."""
+    files = entries(run, "held_out/*.jsonl")
+    if len(files) < 2:
+        raise UserError(
+            f"--blind: {run} has {len(files)} held-out evaluations, expected at least 2. Add another model."
+        )
+    pairs = paired(*(read_samples(file, ("prompt", "response")) for file in (files[0], files[-1])))
+    pairs = draw([pair for pair in pairs if pair[0].prompt.messages == pair[1].prompt.messages], count, seed)
+    if not pairs:
+        raise UserError(f"--blind: {files[0]} and {files[-1]} have no prompt in common. Compare two models instead.")
+    return {"before": [pair[0] for pair in pairs], "after": [pair[1] for pair in pairs]}
+
+
+def write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Sample]]) -> None:
+    """Write the sheet of a blind comparison and its key, on rank 0."""
+    sheet = Path(config.compare.blind or "")
+    if distributed.is_main():
+        key = write_sheet(sheet, responses, config.answers.seed, config.compare.models)
+        print(f"wrote {sheet}: enter A, B or tie as verdicts and repeat this command. The key is in {key}.")
+
+
+def encode(
+    rows: Sequence[Row], system: str | None, templates: Sequence[ConversationTemplate | None], limits: Sequence[int]
+) -> list[list[Prompt]]:
+    """Encode the prompts for every model; skip those that exceed any model's limit.
+
+    Raises:
+        UserError: if none is left, or a template rejects one.
+    """
+    encoded = [[prompt_of(row.with_system(system), template) for row in rows] for template in templates]
+    kept = [
+        i
+        for i in range(len(rows))
+        if all(len(prompts[i].tokens) <= limit for prompts, limit in zip(encoded, limits, strict=True))
+    ]
+    if not kept:
+        raise UserError(f"--dataset_path: every prompt is longer than {min(limits)} tokens. Lower --max_new_tokens.")
+    if len(kept) < len(rows) and distributed.is_main():
+        print(f"skipped {len(rows) - len(kept)} of {len(rows)} prompts: too long for a model", file=sys.stderr)
+    return [[prompts[i] for i in kept] for prompts in encoded]
+
+
+def check_model(source: Source, model_config: Any, template: Any, prompts: Sequence[Prompt]) -> None:
+    """Refuse a model that lacks tokens of its tokenizer; print how its template changes prompts."""
+    num_ids = num_token_ids(model_config)
+    check_tokenizer_matches_model(template.tokenizer, num_ids, name=source.path, where=source.flag)
+    refuse_unknown_tokens((prompt.tokens for prompt in prompts), num_ids, name=source.path, where=source.flag)
+    counts = Counter(remark for prompt in prompts for remark in template.remarks(prompt.messages))
+    for remark, count in counts.items() if distributed.is_main() else ():
+        print(f"{source.name}: {count} of {len(prompts)} prompts: {remark}", file=sys.stderr)
+
+
+def load_scorers(config: CompareConfig) -> Rewards:
+    """Load the reward sources that the flags name, if any."""
+    return (
+        load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
+        if config.scores
+        else Rewards([])
+    )
+
+
+def score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | None = None) -> None:
+    """Set scores and rewards of the samples of all models together, so that they are normalised alike."""
+    rewards = rewards or load_scorers(config)
+    if not rewards.sources:
+        return
+    scored = rewards.score([one.as_candidate() for one in samples], name="compare")
+    for i, one in enumerate(samples):
+        one.scores, one.correct, one.failures = scored.of(i), scored.correct.get(i), scored.failures.get(i, {})
+        one.reward = None if scored.excluded[i] or not math.isfinite(scored.rewards[i]) else scored.rewards[i]
+    if distributed.is_main() and (exclusions := scored.exclusions()):
+        print(exclusions, file=sys.stderr)
+
+
+def settings(config: CompareConfig) -> dict[str, object]:
+    """The generation settings shown with the tables."""
+    names = ("temperature", "top_p", "top_k", "max_new_tokens", "system", "seed")
+    values = {name: getattr(config.answers, name) for name in names}
+    prompts = f"held out by {run.path}" if (run := config.served_run()) else config.compare.dataset_path
+    return {"prompts": prompts, **{name: x for name, x in values.items() if x is not None}}
+
+
+def write(comparison: Comparison, files: Sequence[str]) -> None:
+    """Write each file in the format of its suffix; without files, print Markdown. Of a served run, print the result."""
+    if comparison.served:
+        print(visible(summary_as_text(comparison)), end="")
+    elif not files:
+        text = as_markdown(comparison)
+        print(visible(html.unescape(text)) if sys.stdout.isatty() else text, end="")
+    for file in files:
+        write_text(Path(file), WRITERS[Path(file).suffix](comparison))
+        print(f"wrote {file}", file=sys.stderr)

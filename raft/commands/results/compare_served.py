@@ -1,0 +1,188 @@
+"""`raft compare RUN llm:URL,model=NAME`: does a served model answer as the trained one did?
+
+The run's own answers are read from its ``held_out/``, so the trained model is not loaded.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from raft.analysis.serving import Kept, ending_findings, gain_kept
+from raft.commands.results.compare_config import CompareConfig, ServedRun
+from raft.core import json_file
+from raft.core.config import require
+from raft.core.errors import UserError
+from raft.core.folders import entries
+from raft.core.terminal import warn_once
+from raft.data.chat.turns import end_tokens
+from raft.data.files.locations import HELD_OUT
+from raft.data.loading import load_rows, load_split
+from raft.data.other_columns import reading_columns
+from raft.environments.agent import Agent, load_agent, with_schemas
+from raft.environments.episodes import acting
+from raft.functional.statistics import describe_interval
+from raft.onpolicy.candidates import encode_turns
+from raft.onpolicy.held_out_config import HeldOutConfig
+from raft.onpolicy.scoring import assign_rewards, with_rivals
+from raft.reports.changes import paired
+from raft.rewards.columns import sources_name
+from raft.rewards.loading import load_rewards
+from raft.rewards.rewards import Rewards
+from raft.rewards.spec import parse_specs
+from raft.rollout.prompts import Prompt, prompt_of
+from raft.rollout.samplers.endpoint import Endpoint
+from raft.rollout.samplers.interface import Draw, one_each
+from raft.rollout.samplers.responder import sampling_of
+from raft.rollout.samplers.saved_model import find_sources, load_template, sampler_names
+from raft.rollout.samplers.served_template import template_finding
+from raft.rollout.samples import Sample, read_samples
+
+FLAG, BEFORE, TRAINED = "--models", "before training", "after training"
+NUM_CHECKED = 3  # prompts whose rendering is compared
+
+
+def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, list[Sample]], dict[str, dict[str, Any]]]:
+    """Return the scored answers by model, and for each endpoint what it keeps of the gain and what is wrong with it."""
+    agent, texts = load_agent(config.acting), config.compare.models[1:]
+    names = sampler_names(texts, [])
+    endpoints = {name: Endpoint(text, FLAG, config.sampler_options()) for name, text in zip(names, texts, strict=True)}
+    (source,) = find_sources([(FLAG, config.compare.models[0])])
+    template, sampling = load_template(source, config.loading), sampling_of(config.answers)
+    prompts, before, trained = _recorded(config, run, agent)
+    rewards = load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
+    rewards = agent.connect(rewards) if agent else rewards
+    rewards.check_prompts(prompts)
+    if changed := run.changed(config.answers):
+        warn_once(
+            f"the run's answers were sampled with another --{', --'.join(changed)}, so the comparison is not fair"
+        )
+    score = _scorer(rewards, before, is_recorded=not run.changed(config.reward))
+    samples, results = {BEFORE: score(before, BEFORE), TRAINED: score(trained, TRAINED)}, {}
+    ends = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
+    for name, endpoint in endpoints.items():
+        endpoint.sends_stop = agent is not None  # an episode needs them; otherwise, see whether the server has them
+        checked = [(one.guided or one.messages, own.prompt.messages) for one, own in zip(prompts, before, strict=True)]
+        checked = [(own, own) for _, own in checked] if agent and agent.factories else checked
+        findings = [*filter(None, [template_finding(endpoint, template, checked[:NUM_CHECKED])])]
+        draw = Draw(config.answers.seed, "held_out", attempt=name)
+        answered = acting(endpoint, agent).sample(prompts, 1, sampling, draw)
+        for sample in answered:  # rewards may count tokens
+            tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
+            sample.response_tokens = tokens[: len(tokens) - (sample.finish_reason == "length")]
+        served = samples[name] = one_each(score(answered, name), prompts)
+        findings += [f"it answered only {len(answered)} of {len(prompts)} prompts."] * (len(answered) < len(prompts))
+        findings += ending_findings(trained, served, ends)
+        kept = gain_kept(before, trained, served)
+        results[name] = {"gain_kept": asdict(kept), "verdict": _verdict(name, kept), "findings": findings}
+    return samples, results
+
+
+def _recorded(
+    config: CompareConfig, run: ServedRun, agent: Agent | None
+) -> tuple[list[Prompt], list[Sample], list[Sample]]:
+    """Read the run's held-out prompts with all their columns, and its answers before and after training."""
+    files = entries(run.path, "held_out/*.jsonl")
+    last = _evaluation_of(run, files)
+    pairs = paired(*(read_samples(file, ("prompt", "response")) for file in (files[0], last)))[
+        : config.compare.num_rows
+    ]
+    require(bool(pairs), f"{FLAG}: {files[0]} and {last} have no prompt in common.")
+    held_out = HeldOutConfig(run.data("eval_dataset_path"), run.settings["validation_split_percentage"])
+    path = held_out.eval_dataset_path or run.data("dataset_path") or ""
+    specs = [*config.reward.specs(), *parse_specs(run.settings.get("judge") or [], "--judge")]
+    try:
+        with reading_columns(lambda column: True, partial(sources_name, specs)):
+            reading = config.acting.reading(config.reading)
+            if held_out.eval_dataset_path:
+                rows = load_rows(
+                    path, kinds={"prompt"}, reading=reading, flag="--eval_dataset_path", splits=HELD_OUT
+                ).rows
+            else:
+                rows = load_split(path, held_out, kinds={"prompt"}, reading=reading).held_out
+    except UserError as error:
+        raise UserError(
+            f"{run.path} reads its prompts again; start in the directory that it ran in: {error}"
+        ) from error
+    waiting: dict[str, deque[Prompt]] = defaultdict(deque)
+    is_posed = bool(agent and agent.factories)  # an environment adds its own text
+
+    def key(prompt: Prompt) -> str:
+        return prompt.prompt_id if is_posed else str([(one["role"], one["content"]) for one in prompt.messages])
+
+    for row in with_schemas(rows, agent):
+        prompt = prompt_of(row.with_system(run.settings.get("system")))
+        waiting[key(prompt)].append(prompt)
+    prompts = []
+    for i, pair in enumerate(pairs):
+        if not (same := waiting[key(pair[0].prompt)]):
+            raise UserError(f"{pair[0].prompt.source}: this prompt is no longer in {path}. Restore the run's data.")
+        prompt = same.popleft()
+        for sample in pair:
+            sample.prompt, sample.prompt_index = replace(sample.prompt, extra=prompt.extra), i
+        prompts.append(_with_system(prompt, run.settings.get("system"), config.answers.system))
+    return prompts, [pair[0] for pair in pairs], [pair[1] for pair in pairs]
+
+
+def _with_system(prompt: Prompt, own: str | None, wanted: str | None) -> Prompt:
+    """Replace the run's system message by that of the flag; without one, the server's own applies."""
+    if wanted == own:
+        return prompt
+    first, *others = prompt.messages
+    has_own = first["role"] == "system" and first["content"] == own
+    turns = others if has_own else prompt.messages
+    system = [{"role": "system", "content": wanted}] if wanted and turns[0]["role"] != "system" else []
+    return replace(prompt, guided=(*system, *turns))
+
+
+def _evaluation_of(run: ServedRun, files: Sequence[Path]) -> Path:
+    """Find the held-out answers of the policy that was named: the last one, ``best/`` or one of ``exports/``."""
+    summary = run.path / "summary.json"
+    require(len(files) > 1, f"{FLAG}: {run.path} has {len(files)} held-out evaluations, expected at least 2.")
+    if run.policy == "best":
+        number = json_file.read_object(summary, FLAG).get("best_iteration")
+    elif run.policy == "final":
+        number = json_file.read_object(summary, FLAG).get("num_iterations")
+    else:
+        number = int(run.policy)
+    found = next((file for file in files if file.stem.isdigit() and int(file.stem) == number), None)
+    if found is None:
+        raise UserError(f"{FLAG}: {run.path}/held_out has no answers of iteration {number}.")
+    return found
+
+
+def _scorer(
+    rewards: Rewards, before: list[Sample], *, is_recorded: bool
+) -> Callable[[list[Sample], str], list[Sample]]:
+    """Return a function that scores answers as the run did. It keeps the run's own rewards if they are ``recorded``."""
+    scales = rewards.scales_of([sample.scores for sample in before]) if is_recorded else {}
+
+    def score(samples: list[Sample], name: str) -> list[Sample]:
+        if not (is_recorded and name in (BEFORE, TRAINED)):
+            candidates = with_rivals(samples, before if rewards.compares else ())
+            scored = rewards.score(candidates, name=f"compare/{name}", scales=scales)
+            assign_rewards(samples, scored, None, None)
+            scales.update(scored.scales)
+            if exclusions := scored.exclusions():
+                warn_once(f"{name}: {exclusions}")
+        return samples
+
+    return score
+
+
+def _verdict(name: str, kept: Kept) -> str:
+    if kept.share is None:
+        return (
+            f"The run has no significant gain on these {kept.num_prompts} prompts, so there is none for {name} to keep."
+        )
+    interval = describe_interval(kept.ci95, kept.num_prompts, form=".0%")
+    verdict = f"{name} keeps {kept.share:.0%} of the gain ({interval})."
+    if kept.ci95 is None or kept.share >= 1:
+        return verdict
+    if kept.ci95[1] < 1:
+        return f"{verdict} That is measurably less than the trained model."
+    return f"{verdict} The interval includes 100%, so the difference may be chance."

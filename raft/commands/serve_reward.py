@@ -1,0 +1,147 @@
+"""`raft serve-reward`: serve any reward source over HTTP, for runs on this machine or others.
+
+Needs the extra ``serve`` (Starlette and uvicorn). Prints its address, answers ``GET /health`` and ``POST /score``
+(``raft.rewards.remote.protocol``), batches pending requests, and shuts down on SIGINT or SIGTERM after
+answering open ones. If RAFT_REWARD_TOKEN is set, clients must send it.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import signal
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+from raft.commands.serve_reward_config import ServeRewardConfig
+from raft.core import distributed
+from raft.core.errors import UserError
+from raft.core.requirements import install_command
+from raft.models.pretrained import silence_libraries
+from raft.rewards.batches import Scores
+from raft.rewards.loading import load_rewards
+from raft.rewards.remote.protocol import token_of_environment
+from raft.rewards.remote.server import build_app
+from raft.rewards.source import Candidate, NoScore
+from raft.rewards.spec import TOKEN_VARIABLE
+from raft.runs.provenance import digest
+
+SECONDS_TO_FINISH = 30  # for open requests after SIGINT or SIGTERM
+SECONDS_TO_ASK = 20.0  # for a client to send all headers; raft.rewards.remote.server limits the time for the body
+MOST_CONNECTIONS = 512  # beyond it, clients get status 503
+
+
+def main(config: ServeRewardConfig) -> None:
+    """Load the sources and serve them until a signal arrives."""
+    uvicorn = _uvicorn()
+    silence_libraries()
+    token = token_of_environment()
+    check_token_for_remote_hosts(config.server.host, token)
+    if "batch" in config.reward.normalizations():
+        raise UserError("--reward_normalization: got batch, which a server does not support. Set it in raft align.")
+    for spec in filter(lambda spec: spec.compares, config.reward.specs()):
+        raise UserError(f"{spec.flag}: a server gets no whole groups to rank. Pass this reward to raft align.")
+    rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+
+    def score(candidates: Sequence[Candidate]) -> Scores:
+        scored = rewards.score(candidates, name="serve", progress=None, strict=False)
+        pairs = zip(scored.rewards, scored.excluded, strict=True)
+        return [reward if reason is None else NoScore(reason) for reward, reason in pairs]
+
+    names = [source.name for source in rewards.sources]
+    max_bytes = round(config.server.max_request_mb * 1e6)
+    parts: list[object] = [[one.name, one.identity, one.weight, one.scale] for one in rewards.sources]
+    combination = config.reward.reward_combination
+    identity = digest(parts if combination == "sum" else [*parts, combination])
+    batch_size = config.reward.scoring_batch_size(on_gpu=distributed.device().type == "cuda")
+    app = build_app(score, names=names, identity=identity, batch_size=batch_size, max_bytes=max_bytes, token=token)
+    with listen(config.server.host, config.server.port) as sock:
+        print(f"serving {', '.join(names)} at {address(sock)}", flush=True)
+        # uvicorn raises the signal again after its shutdown; here it is the normal way to stop.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda *_: None)
+        settings = uvicorn.Config(
+            app,
+            http=impatient_protocol(),
+            limit_concurrency=MOST_CONNECTIONS,
+            log_level="warning",
+            access_log=False,
+            timeout_graceful_shutdown=SECONDS_TO_FINISH,
+        )
+        uvicorn.Server(settings).run(sockets=[sock])
+    print("stopped", flush=True)
+
+
+def _uvicorn() -> Any:
+    try:
+        import starlette  # noqa: F401
+        import uvicorn
+    except ImportError as error:
+        raise UserError(f"raft serve-reward needs {error.name}: {install_command('serve')}.") from error
+    return uvicorn
+
+
+def impatient_protocol() -> Any:
+    """Return uvicorn's HTTP protocol with a time limit for headers, which it lacks."""
+    from uvicorn.protocols.http.h11_impl import H11Protocol
+
+    class ImpatientProtocol(H11Protocol):
+        _patience: Any = None
+
+        def connection_made(self, transport: Any) -> None:
+            super().connection_made(transport)
+            self._watch()
+
+        def data_received(self, data: bytes) -> None:
+            super().data_received(data)
+            self._watch()
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            self._stop_watching()
+            super().connection_lost(exc)
+
+        def _watch(self) -> None:
+            if self.cycle is not None and not self.cycle.response_complete:  # all headers have arrived
+                self._stop_watching()
+            elif self._patience is None:
+                self._patience = self.loop.call_later(SECONDS_TO_ASK, self.transport.close)
+
+        def _stop_watching(self) -> None:
+            if self._patience is not None:
+                self._patience.cancel()
+                self._patience = None
+
+    return ImpatientProtocol
+
+
+def check_token_for_remote_hosts(host: str, token: str | None) -> None:
+    """Refuse to serve other machines without a token.
+
+    Raises:
+        UserError: if ``host`` is not a loopback address and there is no token.
+    """
+    try:
+        is_local = ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        is_local = host == "localhost"
+    if not is_local and token is None:
+        raise UserError(f"--host {host}: reachable from other machines. Set {TOKEN_VARIABLE} in the environment first.")
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Open a listening socket.
+
+    Raises:
+        UserError: if the address is not available.
+    """
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        return socket.create_server((host, port), family=family)
+    except OSError as error:
+        raise UserError(f"--host {host} --port {port}: {error.strerror or error}.") from error
+
+
+def address(sock: socket.socket) -> str:
+    """Return a socket's URL, as ``--reward`` expects it."""
+    host, port = sock.getsockname()[:2]
+    return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"

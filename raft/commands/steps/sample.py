@@ -1,0 +1,106 @@
+"""`raft sample`: the sampling of one iteration, by any sampler, without training."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from raft.commands.steps.steps_config import SampleConfig, SampleOptions
+from raft.core import distributed
+from raft.core.errors import UserError
+from raft.core.terminal import warn_once
+from raft.data.loading import listed, load_rows, split_rows
+from raft.data.other_columns import reading_columns
+from raft.data.rows import Row
+from raft.endpoints.http_client import RemoteSettings
+from raft.environments.agent import load_agent, with_schemas
+from raft.environments.episodes import acting
+from raft.environments.failures import check_calls
+from raft.models.loading import num_token_ids
+from raft.models.pretrained import MODEL_FLAG, silence_libraries
+from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
+from raft.rollout.answering_config import LoadingConfig
+from raft.rollout.compatibility import refuse_unknown_tokens
+from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of
+from raft.rollout.samplers.column import Column
+from raft.rollout.samplers.interface import Draw, Sampler
+from raft.rollout.samplers.kinds import SamplerOptions, load_sampler
+from raft.rollout.samplers.model_sampler import ModelSampler
+from raft.rollout.samplers.saved_model import SavedModel
+from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
+from raft.runs.journal import Journal, use_journal
+
+
+def main(config: SampleConfig) -> str:
+    """Sample on all ranks and write the file; finished chunks wait in a journal beside it."""
+    silence_libraries()
+    distributed.initialize()
+    step, output, agent = config.step, Path(config.step.output_file), load_agent(config.acting)
+    refuse_unwritable(output, "--output_file", is_file=True)
+    refuse_input(output, "--output_file", step.dataset_path)
+    source = config.model.model_name_or_path
+    with reading_columns(lambda name: source == f"column:{name}" or bool(agent and agent.reads(name))):
+        rows = [row.with_system(config.sampling.system) for row in with_schemas(_rows(config), agent)]
+    guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
+    sampler = load_sampler(source, MODEL_FLAG, _options(config))
+    prompts, k = _drawn(_prompts(rows, sampler, config), step)
+    k = sampler.max_per_prompt(prompts) if isinstance(sampler, Column) else k
+    prompts = [guide.applied(prompt, sampler.template) for prompt in prompts]
+    limit = config.sampling.prompt_max_length + max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
+    journal = output.with_name(f"{output.name}.journal")
+    with use_journal(Journal(journal)):
+        draw = Draw(step.seed, iteration=step.iteration)
+        samples = acting(sampler, agent, limit).sample(prompts, k, config.sampling.for_training(), draw)
+        check_calls(samples, draw)
+    if not samples:
+        shutil.rmtree(journal, ignore_errors=True)  # so that the same command asks again
+        raise UserError(f"{MODEL_FLAG}: {source} gave no response.")
+    if distributed.is_main():
+        samples = [with_thoughts_as_wanted(sample, step.teacher_thoughts) for sample in samples]
+        write_jsonl(output, (sample.as_json(standalone=True) for sample in samples))
+        shutil.rmtree(journal, ignore_errors=True)
+        print(f"wrote {len(samples)} samples to {output}")
+    return str(output)
+
+
+def _options(config: SampleConfig) -> SamplerOptions:
+    options = SamplerOptions(LoadingConfig.of(config.model), config.backend)
+    remote = RemoteSettings(options.remote.timeout, requests=config.step.endpoint_requests)
+    return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
+
+
+def _rows(config: SampleConfig) -> list[Row]:
+    data = load_rows(config.step.dataset_path, kinds={"prompt"}, reading=config.acting.reading(config.reading))
+    if data.skipped.left_out:
+        warn_once(f"skipped: {listed(data.skipped.left_out)}")
+    rules = config.reading.data_rules
+    rows, held_out = split_rows(data.rows, config.step.held_out_percentage if data.rows[1:] else 0, rules)
+    if held_out and distributed.is_main():
+        print(f"skipping {len(held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
+    return rows
+
+
+def _prompts(rows: Sequence[Row], sampler: Sampler, config: SampleConfig) -> list[Prompt]:
+    """Encode the prompts that are short enough for a model; a sampler of texts gets all."""
+    if not (isinstance(sampler, ModelSampler) and isinstance(model := sampler.model, SavedModel)):
+        return [*map(prompt_of, rows)]
+    limit = config.sampling.prompt_max_length
+    prompts, counts = encode_prompts(rows, sampler.template, max_length=limit, flag="--dataset_path")
+    if counts:
+        warn_once(f"prompts: {listed(counts)}")
+    tokens = (prompt.tokens for prompt in prompts)
+    refuse_unknown_tokens(tokens, num_token_ids(model.config), name=model.source.path, where=MODEL_FLAG)
+    return prompts
+
+
+def _drawn(prompts: Sequence[Prompt], step: SampleOptions) -> tuple[list[Prompt], int]:
+    """Return the iteration's prompts, and the responses that each gets."""
+    k = step.num_samples_per_prompt
+    per_prompt = 1 if step.collection_strategy == "top" else k
+    if step.raft_batch_size is None:
+        return [*prompts], per_prompt
+    count = step.raft_batch_size * k // per_prompt
+    indices = draw_prompts(len(prompts), seed=step.seed, cursor=(step.iteration - 1) * count, count=count)
+    return [prompts[i] for i in indices], per_prompt

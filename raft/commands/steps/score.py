@@ -1,0 +1,192 @@
+"""`raft score`: score texts, responses or preference pairs, one JSON object per line.
+
+A row with a response gets ``score``, a preference pair ``chosen_score`` and ``rejected_score``. Reward models expect
+dialogues, so a plain text is scored as the response to an empty user message. For pairs, the last line on stdout is a
+JSON object with the accuracy.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from dataclasses import replace
+from functools import partial
+from itertools import accumulate, compress, count
+from pathlib import Path
+from typing import Any
+
+from raft.commands.steps.score_config import FileOptions, ScoreConfig
+from raft.core import distributed
+from raft.core.errors import UserError
+from raft.data.chat.tool_calls import structured
+from raft.data.loading import listed, load_rows
+from raft.data.other_columns import reading_columns
+from raft.data.reading import ReadingConfig
+from raft.data.rows import Row
+from raft.models.pretrained import silence_libraries
+from raft.rewards.columns import reward_names, reward_reads
+from raft.rewards.loading import describe_default, load_rewards
+from raft.rewards.rewards import Rewards, Scored, count_failures
+from raft.rewards.source import Candidate
+from raft.rollout.samples import Sample, verdict_as_json
+from raft.runs.files import json_line, json_safe, refuse_input, refuse_unwritable, write_jsonl
+
+
+def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]:
+    """Score all rows on all ranks and return them in input order; rank 0 writes them.
+
+    Args:
+        to_stdout: write to standard output if there is no ``--output_file``.
+    """
+    silence_libraries()
+    if distributed.world_size() > 1:
+        distributed.initialize()
+    with redirect_stdout(sys.stderr):  # what a reward function prints must not mix with the rows
+        with reading_columns(partial(reward_reads, config.reward), partial(reward_names, config.reward)):
+            rows = read_rows(config.files, config.reading)
+        by_row = [candidates(row) for row in rows]
+        rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
+        if default := describe_default(config.reward, rewards):
+            _log(default)
+        checking = [one for one in rewards.sources if hasattr(getattr(one.source, "rule", one.source), "check_prompts")]
+        Rewards(checking).check_prompts([own[0] for own in by_row])
+        if rewards.compares:  # the sides of a pair are ranked against each other
+            by_row = [as_rivals(*own) if own[1:] else own for own in by_row]
+        scored = rewards.score([candidate for own in by_row for candidate in own], name="score")
+    if exclusions := scored.exclusions():
+        _log(exclusions)
+    values = iter(scored.rewards)
+    output = [output_row(row, [next(values) for _ in parts]) for row, parts in zip(rows, by_row, strict=True)]
+    if len(rewards.sources) > 1:
+        add_sources(output, rows, scored)
+    add_verdicts(output, rows, scored)
+    if distributed.is_main() and (config.files.output_file or to_stdout):
+        write(output, [row.kind == "preference" for row in rows], config.files.output_file)
+    return output
+
+
+def read_rows(files: FileOptions, reading: ReadingConfig) -> list[Row]:
+    """Read the rows that have something to score; print how many are skipped."""
+    if files.output_file:
+        refuse_unwritable(Path(files.output_file), "--output_file", is_file=True)
+        refuse_input(Path(files.output_file), "--output_file", files.dataset_path)
+    kinds = {"conversation", "preference", "text", "prompt"}
+    data = load_rows(files.dataset_path, kinds=kinds, reading=reading, max_rows=files.num_rows)
+    rows = [row for row in data.rows if row.kind != "prompt"]
+    skipped = Counter(data.skipped)
+    if len(rows) < len(data.rows):
+        skipped["prompt without a response"] = len(data.rows) - len(rows)
+    if not rows:
+        raise UserError(f"--dataset_path {files.dataset_path}: got only prompts without a response.")
+    if skipped:
+        _log(f"skipped rows: {listed(skipped)}")
+    return rows
+
+
+def candidates(row: Row) -> list[Candidate]:
+    """The responses to score in a row: two for a preference pair, else one."""
+    if row.text is not None:
+        return [Candidate([{"role": "user", "content": ""}], row.text)]
+    if row.chosen is not None and row.rejected is not None:
+        return [Candidate(*side, extra=row.extra) for side in row.sides()]
+    *prompt, answer = row.messages
+    columns = row.extra.get("columns")  # of stored samples
+    stored: dict[str, Any] = {
+        "prompt": prompt,
+        "response": answer["content"],
+        "response_tokens": [*(row.response_tokens or ())],
+    }
+    stored["columns"] = {**row.extra, **columns} if isinstance(columns, dict) else row.extra
+    own = row.extra if "sample_id" in row.extra else {**row.extra, "episode": None}
+    return [Sample.from_json({**own, **stored}, row.source).as_candidate()]
+
+
+def as_rivals(one: Candidate, other: Candidate) -> list[Candidate]:
+    """Make two candidates each other's rival."""
+    return [replace(one, rival=other), replace(other, rival=one)]
+
+
+def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:
+    """An output row: source, plain columns such as IDs, texts and scores."""
+    output: dict[str, Any] = {"source": row.source}
+    if row.text is not None:
+        output |= {"text": row.text, "score": scores[0]}
+    elif row.kind == "preference":
+        output |= {"prompt": list(row.messages), "chosen": row.chosen, "rejected": row.rejected}
+        output |= {"margin": row.margin} if row.margin is not None else {}
+        for name, (before, reply) in zip(("chosen", "rejected"), row.sides(), strict=True):
+            if len(before) > len(row.messages):  # a side of several turns, such as with tool calls
+                turns = structured([*before, {"role": "assistant", "content": reply}])
+                output[f"{name}_episode"] = turns[len(row.messages) :]
+        output |= {"chosen_score": scores[0], "rejected_score": scores[1]}
+    else:
+        output |= {"prompt": list(row.messages[:-1]), "response": row.messages[-1]["content"], "score": scores[0]}
+    if "sample_id" in row.extra and "finish_reason" in row.extra:  # raft select and raft sft need the rest
+        output |= {key: row.extra[key] for key in ("columns", "episode", "response_mask") if key in row.extra}
+        output |= {"response_tokens": row.response_tokens and [*row.response_tokens]}
+    plain = {key: value for key, value in row.extra.items() if isinstance(value, str | int | float | bool)}
+    return {key: value for key, value in plain.items() if key not in row.columns} | output
+
+
+def add_sources(output: Sequence[dict[str, Any]], rows: Sequence[Row], scored: Scored) -> None:
+    """Add the scores of every source, by name, next to each weighted sum."""
+    candidates = count()
+    for scores, row in zip(output, rows, strict=True):
+        for key in ("chosen_score", "rejected_score") if row.kind == "preference" else ("score",):
+            scores[f"{key}s"] = scored.of(next(candidates))
+
+
+def add_verdicts(output: Sequence[dict[str, Any]], rows: Sequence[Row], scored: Scored) -> None:
+    """Add what checkers found to the rows with one response, and print the accuracy."""
+    numbers = accumulate((2 if row.kind == "preference" else 1 for row in rows), initial=0)
+    for written, row, i in zip(output, rows, numbers, strict=False):
+        if row.extra.keys() & {"sample_id", "score"} and row.extra.get("verdict") in ("correct", "wrong"):
+            written.pop("verdict", None)  # of the reward that scored it before
+        if row.kind != "preference":
+            written |= verdict_as_json(scored.correct.get(i), scored.failures.get(i, {}))
+            written |= {"judged": scored.judged[i]} if i in scored.judged else {}
+        elif i in scored.judged and i + 1 in scored.judged:
+            written |= {"judged": {"chosen": scored.judged[i], "rejected": scored.judged[i + 1]}}
+    if verdicts := [*scored.correct.values()]:
+        failures = "".join(f"; {n} x {why}" for why, n in count_failures(scored.failures.values()).most_common())
+        _log(
+            f"{sum(verdicts)} of {len(verdicts)} responses are correct ({sum(verdicts) / len(verdicts):.1%}){failures}"
+        )
+
+
+def write(output: Sequence[dict[str, Any]], is_pair: Sequence[bool], output_file: str | None) -> None:
+    """Write the rows atomically to a file, or to stdout; then print the accuracy on pairs."""
+    if output_file:
+        write_jsonl(Path(output_file), output)
+        _log(f"wrote {len(output)} rows to {output_file}")
+    else:
+        for row in output:  # JSON alone does not escape C1 control characters, which a terminal obeys
+            print(json_line(row, ensure_ascii=sys.stdout.isatty()))
+    if pairs := [*compress(output, is_pair)]:
+        print(json.dumps(json_safe(pair_accuracy(pairs)), allow_nan=False), flush=True)
+
+
+def pair_accuracy(pairs: Sequence[dict[str, Any]]) -> dict[str, float | int]:
+    """Fraction of pairs whose chosen response scores strictly higher. Ties and pairs without a score count as wrong.
+
+    ``mean_margin`` covers the pairs with both scores.
+    """
+    margins = [pair["chosen_score"] - pair["rejected_score"] for pair in pairs]
+    known = [margin for margin in margins if math.isfinite(margin)]
+    return {
+        "accuracy": sum(margin > 0 for margin in margins) / len(margins),
+        "num_pairs": len(margins),
+        "num_ties": sum(margin == 0 for margin in margins),
+        "num_unscored": len(margins) - len(known),
+        "mean_margin": sum(known) / len(known) if known else math.nan,
+    }
+
+
+def _log(text: str) -> None:
+    """Print a status line to stderr, on rank 0."""
+    if distributed.is_main():
+        print(text, file=sys.stderr)

@@ -1,0 +1,77 @@
+"""`raft select`: the ranking of one iteration, on files of scored samples."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from raft.commands.steps.steps_config import SelectConfig
+from raft.core import json_file
+from raft.core.errors import UserError
+from raft.core.versions import following
+from raft.data.tally import listed
+from raft.functional.selection import select
+from raft.onpolicy.rejection_config import num_kept
+from raft.rewards.discard_rules import discard_reason
+from raft.rollout.samples import Sample, rewards_of
+from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
+from raft.runs.formats import rules_of_samples
+
+
+def main(config: SelectConfig) -> str:
+    """Write the selected rows, and print how many were discarded."""
+    step, output = config.step, Path(config.step.output_file)
+    refuse_unwritable(output, "--output_file", is_file=True)
+    refuse_input(output, "--output_file", step.dataset_path)
+    files = [Path(name.strip()) for name in step.dataset_path.split(",")]
+    lines = [line for file in files for line in json_file.read_lines(file)]
+    with following(min(map(rules_of_samples, files))):
+        samples = [_judged(row, where, config) for where, row in lines]
+    # A run may draw a prompt twice in an iteration; several files number their prompts differently.
+    # An environment may add another text to each episode of a prompt.
+    asked = [(one.episode and one.prompt.prompt_id) or one.prompt.messages for one in samples]
+    prompts = [
+        json.dumps([prompt, len(files) == 1 and one.prompt_index]) for prompt, one in zip(asked, samples, strict=True)
+    ]
+    texts, per_prompt = [one.text for one in samples], num_kept(step.keep_per_prompt, step.collection_strategy)
+    kept = select(
+        step.collection_strategy,
+        rewards_of(samples),
+        prompts,
+        (step.raft_batch_size or len(samples)) * per_prompt,
+        np.random.default_rng([step.seed, step.iteration]),
+        texts=texts if step.deduplicate_responses else [*zip(prompts, texts, strict=True)],
+        per_prompt=per_prompt,
+    )
+    write_jsonl(
+        output, (lines[i][1] | {"reward": samples[i].reward, "discarded": None, "selected": True} for i in kept)
+    )
+    reasons = Counter(one.discarded for one in samples if one.discarded)
+    print(
+        f"wrote {len(kept)} of {len(samples)} samples to {output}"
+        + (f"; discarded: {listed(reasons)}" if reasons else "")
+    )
+    return str(output)
+
+
+def _judged(row: dict[str, Any], where: str, config: SelectConfig) -> Sample:
+    """Read a scored row, and set its reward or why it is discarded."""
+    sample = Sample.from_json(row | {"columns": row.get("columns") or row}, where)
+    score = row.get("score", sample.known_reward)
+    is_scored = isinstance(score, int | float) or (score is None and ("score" in row or sample.discarded))
+    if not (is_scored and isinstance(row.get("response"), str) and sample.prompt.messages):
+        raise UserError(f'{where}: expected "prompt", "response" and "score". Run raft score on the samples first.')
+    if score is None:
+        return replace(sample, reward=None, discarded=sample.discarded or "no score")
+    is_wrong = sample.correct is False and config.discard.discards_wrong(config.step.collection_strategy)
+    reason = discard_reason(config.discard, sample.as_candidate(), score, is_wrong=is_wrong)
+    is_cut = sample.finish_reason == "length"
+    if is_cut and not sample.response_tokens:  # training would end its text with EOS
+        reason = reason or "no EOS"
+    reward = None if reason else score - config.step.missing_eos_penalty * is_cut
+    return replace(sample, reward=reward, discarded=reason)

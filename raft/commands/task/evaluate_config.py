@@ -1,0 +1,184 @@
+"""The flags of ``raft evaluate``: those of ``raft align``, read from the config of any command that trains a policy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, ClassVar
+
+from raft.algorithms.ppo_config import PpoRunConfig
+from raft.commands.steps.steps_config import SampledModel
+from raft.core.argument import argument
+from raft.core.config import RunConfig, check_at_least, require
+from raft.core.inputs import Inputs
+from raft.core.shared_files import flags_of, flattened, own_settings
+from raft.core.yaml_file import load_yaml
+from raft.onpolicy.config import AlignConfig, SamplingConfig
+from raft.rewards.config import DEFAULT_MODEL
+from raft.rollout.samplers.kinds import HELP
+from raft.runs import formats
+from raft.stages.dpo_config import DPOConfig
+from raft.stages.sft_config import SFTConfig
+
+ANY_LENGTH = 1_000_000  # tokens of a prompt
+_GROUPS = ("evaluate", "model", "reading", "sampling", "backend", "reward", "discard", "held_out", "acting", "lora")
+_FLAGS = ("dataset_path", "seed", "candidates", "algorithm", "switch_when")
+"""With ``_GROUPS``, the settings that decide an evaluation.
+
+Candidates and discard rules keep columns out of the prompts, and the algorithm has a default temperature.
+"""
+_DATA, _REWARD = {"dataset_path", "eval_dataset_path"}, {"reward", "reward_model_or_path"}
+
+
+@dataclass(frozen=True)
+class EvaluateOptions:
+    """Evaluation"""
+
+    models: list[str] = argument(
+        [],
+        f"Models, LoRA adapters, runs (their final/), {HELP}. Differences are relative to the first. Default: "
+        "--model_name_or_path. Without --config, the first run among them gives the settings.",
+        metavar="MODEL",
+        positional=True,
+        reads="run",
+        commas=False,
+    )
+    with_initial: bool = argument(
+        False, "Evaluate --model_name_or_path first. Default: if the only model is a run that gives the settings."
+    )
+    num_rows: int | None = argument(None, "Read only the first N rows of dataset_path, before any split; none: all.")
+    json: bool = argument(False, "Print the results as one JSON object.")
+
+    def __post_init__(self) -> None:
+        check_at_least(1, self, "num_rows")
+
+
+@dataclass(frozen=True)
+class EvaluateSampling(SamplingConfig):
+    """Sampling"""
+
+    temperature: float = argument(
+        SamplingConfig.temperature,
+        "Temperature of the samples for pass@k. Without --config, also the default of --eval_temperature.",
+    )
+    may_be_greedy: ClassVar[bool] = True
+
+
+@dataclass(frozen=True)
+class EvaluateRun(RunConfig):
+    """Output"""
+
+    output_dir: str | None = argument(
+        None,
+        "Directory for the results and all responses; that of a config file is ignored. Default: "
+        "output_models/evaluate-DATE-TIME-ID.",
+        metavar="DIRECTORY",
+    )
+
+
+@dataclass(frozen=True)
+class EvaluateConfig(AlignConfig):
+    """Measure models on a task: accuracy or reward with 95% intervals, and differences to the first model.
+
+    With --config or a run, evaluates the held-out prompts as the run does. With only data and rewards, all rows.
+    """
+
+    evaluate: EvaluateOptions = field(default_factory=EvaluateOptions)
+    model: SampledModel = field(default_factory=SampledModel)
+    sampling: EvaluateSampling = field(default_factory=EvaluateSampling)
+    run: EvaluateRun = field(default_factory=EvaluateRun)
+
+    def __post_init__(self) -> None:  # the conflicts between flags of training do not matter
+        require(
+            self.sampling.temperature > 0 or self.held_out.eval_temperature == 0,
+            "--temperature: got 0, which only applies to pass@k with --config. Use --eval_temperature 0.",
+        )
+
+    @property
+    def models(self) -> list[str]:
+        """The samplers to evaluate."""
+        models = self.evaluate.models
+        return [self.model.model_name_or_path] * (self.evaluate.with_initial or not models) + models
+
+    def inputs(self) -> Inputs:
+        """See :class:`HasInputs`."""
+        return replace(super().inputs(), run=None)
+
+    @classmethod
+    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> dict[str, Any]:
+        """Remove the settings of a config file that only concern training. Unknown keys stay, to be refused."""
+        ours = {name: group for group, name in flags_of(cls) if group in _GROUPS or name in _FLAGS}
+        others = {pair for other in (cls, PpoRunConfig, SFTConfig, DPOConfig) for pair in flags_of(other)}
+        return own_settings(formats.upgraded(settings), ours, others)
+
+    @classmethod
+    def flat(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the grouped settings that decide an evaluation, without their groups."""
+        known = {name for _, name in flags_of(cls)}
+        return {name: value for name, value in flattened(cls.of_file(settings, {})).items() if name in known}
+
+    @staticmethod
+    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Defaults that depend on other flags: those of a run among the models, and all rows without a config."""
+        defaults = _of_run(run, given) if (run := _run_with_settings(given)) else AlignConfig.defaults_for(given)
+        if "config" not in given and "temperature" in given:
+            defaults["eval_temperature"] = given["temperature"]
+        if "config" not in given and (path := given.get("eval_dataset_path") or given.get("dataset_path")):
+            whole = None if "validation_split_percentage" in given else path  # all rows are "held out"
+            defaults |= {"dataset_path": "", "eval_dataset_path": whole, "num_rows": None}
+            defaults |= {"num_eval_prompts": None, "prompt_max_length": ANY_LENGTH}
+        values = {**defaults, **given}
+        require(
+            bool(values.get("eval_dataset_path")) or values.get("validation_split_percentage") != 0,
+            "the settings hold out no rows (--validation_split_percentage 0). Pass --eval_dataset_path.",
+        )
+        return defaults
+
+    @classmethod
+    def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
+        """Settings of ``default_run`` that do not apply: all, if a run has its own."""
+        return {name for _, name in flags_of(cls)} if _run_with_settings(given) else set()
+
+    also: ClassVar[tuple[tuple[str, str], ...]] = ()
+    first_groups: ClassVar[tuple[str, ...]] = ("evaluate", "raft", "held_out", "reward")
+    common: ClassVar[tuple[str, ...]] = (
+        *("models", "json", "dataset_path", "eval_dataset_path", "num_eval_prompts", "reward", "judge", "group_by"),
+        *("benchmark", "eval_samples_per_prompt", "eval_temperature", "system", "output_max_length", "dtype"),
+        *("output_dir", "seed"),
+    )
+    examples: ClassVar[tuple[str, ...]] = (
+        "raft evaluate output_models/first_run",
+        "raft evaluate my-model output_models/sft output_models/sql --config raft:sql",
+        "raft evaluate my-model --dataset_path questions.jsonl --reward rule:math --eval_temperature 0",
+    )
+
+
+def run_of(model: str) -> Path | None:
+    """Find the run directory of a model: the path itself, or the run of a ``final``, ``best`` or export."""
+    path = Path(model)
+    run = path.parent if path.name in ("final", "best") else path
+    run = path.parent.parent if path.parent.name == "exports" else run
+    try:
+        return run if (run / "config.yaml").is_file() and (run / formats.ENVIRONMENT).is_file() else None
+    except OSError:  # an endpoint's text can be too long for a path
+        return None
+
+
+def _run_with_settings(given: Mapping[str, Any]) -> Path | None:
+    """Find the first run among the models, unless a config file, or data and rewards, define the task."""
+    if "config" in given or (given.keys() & _DATA and given.keys() & _REWARD):
+        return None
+    return next(filter(None, map(run_of, given.get("models", ()))), None)
+
+
+def _of_run(run: Path, given: Mapping[str, Any]) -> dict[str, Any]:
+    settings = EvaluateConfig.flat(load_yaml(run / "config.yaml"))
+    has_reward = settings.get("reward") or "eval_temperature" in settings
+    require(
+        bool(has_reward or given.keys() & _REWARD or settings.get("reward_model_or_path") not in (None, DEFAULT_MODEL)),
+        f"{run}/config.yaml has no reward to measure with. Pass --reward or --config.",
+    )
+    if given.keys() & _REWARD:
+        settings = {name: value for name, value in settings.items() if not name.startswith("reward")}
+    return settings | {"with_initial": len(given["models"]) == 1}

@@ -1,0 +1,157 @@
+"""`raft probe`: sample and score like a run, train nothing, and say which method to use, and how."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, redirect_stdout
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from raft.analysis.probe.advice import Advice, advise, for_next_probe, for_sft, is_trainable
+from raft.analysis.probe.findings import Findings, find
+from raft.analysis.probe.known import Known, find_known
+from raft.analysis.probe.trials import Trials
+from raft.analysis.probe.verdict import Proposal, conclude, with_known
+from raft.commands.task.probe_config import ProbeConfig
+from raft.commands.task.probe_trials import run_trials
+from raft.core import distributed
+from raft.core.argument import to_dict
+from raft.core.config import require
+from raft.core.folders import entries
+from raft.data.files.values import in_memory
+from raft.models.pretrained import model_in, silence_libraries
+from raft.onpolicy import pass_rates
+from raft.onpolicy.config import AlignConfig
+from raft.reports import probe_picture, probe_text
+from raft.rewards.functions.registered import registered
+from raft.rollout.prompts import Prompt
+from raft.rollout.samplers.kinds import names_model
+from raft.runs.files import json_safe, refuse_unwritable, write_json, write_jsonl, write_text
+from raft.runs.run_directory import new_run_path
+
+RESULT, PICTURE, SAMPLES, RATES, SETTINGS = FILES = (
+    *("probe.json", "probe.png", "samples.jsonl", "pass_rates.jsonl", "align.yaml"),
+)
+
+
+def main(config: ProbeConfig) -> dict[str, Any]:
+    """Probe on all ranks; rank 0 writes and prints. Returns the content of probe.json."""
+    silence_libraries()
+    distributed.initialize()
+    directory = _directory(config)
+    with redirect_stdout(sys.stderr) if config.probe.json else nullcontext():
+        trials, prompts = run_trials(config)
+    found = find(trials, config)
+    known = find_known(found, trials)
+    best, *others = proposals = _proposals(config, found, trials, known, directory)
+    result: dict[str, Any] = json_safe(
+        best.as_json()
+        | {"raft_alone": others[0].as_json() if others else None, "directory": str(directory), **asdict(found)}
+        | {"known_responses": known and asdict(known), "constant_answer": trials.constant and asdict(trials.constant)}
+        | {"examples": probe_text.examples(trials.main)}
+    )
+    if distributed.is_main():
+        write_json(directory / RESULT, result)
+        write_settings(directory / SETTINGS, config)
+        _write_rows(directory, trials, _pass_rates(found, trials, prompts))
+        probe_picture.draw(found, directory / PICTURE)
+        text = probe_text.describe(found, trials, config, proposals, directory)
+        print(json.dumps(result, indent=2) if config.probe.json else text)
+    return result
+
+
+def _proposals(
+    config: ProbeConfig, found: Findings, trials: Trials, known: Known | None, directory: Path
+) -> list[Proposal]:
+    """Return what to do next; if that is not RAFT, also what to do for RAFT alone."""
+    advice, settings = advise(found, trials, config, str(directory / RATES)), _settings(config)
+    verdict = conclude(found, trials, config, advice)
+    if verdict.step != "align":
+        advice = for_next_probe(verdict.kind, found, trials, config) if verdict.step else Advice({})
+    elif not names_model(teacher := config.model.model_name_or_path):  # it cannot be trained, but it can teach
+        advice.flags["model_name_or_path"] = "YOUR_MODEL"
+        advice.flags |= {"candidates": [*config.pool.candidates, teacher]} if config.needs.pool else {}
+    best = with_known(verdict, known if is_trainable(config) and not config.pool.candidates else None)
+    steps = [(best, for_sft(known, config)), (verdict, advice)] if known and best.step == "sft" else [(best, advice)]
+    return [Proposal(one, flags, _command(one.step, directory, settings, flags)) for one, flags in steps]
+
+
+def _directory(config: ProbeConfig) -> Path:
+    """Choose the directory; raise UserError if it has other files than those of a probe, which are replaced."""
+    run = config.run.output_dir
+    beside = f"{os.path.abspath(run) if Path(run).name in ('', '..') else Path(run)}_probe" if run else None
+    directory = Path(distributed.broadcast(config.probe.probe_dir or beside or new_run_path("probe")))
+    refuse_unwritable(directory, "--probe_dir")
+    names = [path.name.removesuffix(".part") for path in entries(directory)] if directory.is_dir() else []
+    is_own = set(names) <= set(FILES) and (not names or RESULT in names)
+    require(is_own, f"--probe_dir: {directory} has other files, expected a new directory or that of an earlier probe.")
+    is_input = config.raft.skip_solved and Path(config.raft.skip_solved).resolve().parent == directory.resolve()
+    require(not is_input, f"--probe_dir: {directory} contains the file of --skip_solved. Choose another directory.")
+    return directory
+
+
+def _pass_rates(found: Findings, trials: Trials, prompts: Sequence[Prompt]) -> list[dict[str, Any]]:
+    """List the pass rates without help: a prompt that is solved only with it has something to teach."""
+    trial = trials.unaided or trials.main
+    if found.solving is None:
+        return []
+    solved = found.solving.of(trial)
+    known = {i: [x for x in solved[places].tolist() if not math.isnan(x)] for i, places in trial.groups.items()}
+    return [pass_rates.as_row(prompts[i], sum(its) / len(its), len(its)) for i, its in known.items() if its]
+
+
+def _settings(config: ProbeConfig) -> dict[str, Any]:
+    """Return the settings of ``raft align`` that the user gave, or that differ from its defaults."""
+    defaults = {flag: value for group in to_dict(AlignConfig()).values() for flag, value in group.items()}
+    values = {flag: value for group in to_dict(config).values() for flag, value in group.items() if flag in defaults}
+    values |= {"top_reward_percentage": None, "num_samples_per_prompt": config.raft.k}  # so that a flag can change k
+    values |= {"overwrite_output_dir": False, "resume": "false"}  # the printed command must not replace a run
+    if config.run.output_dir and entries(Path(config.run.output_dir)):
+        values["output_dir"] = None
+    if names_model(model := config.model.model_name_or_path):
+        values["model_name_or_path"] = model_in(model)
+    changed = {flag: value for flag, value in values.items() if value != defaults[flag] or flag == "dataset_path"}
+    implied = AlignConfig.defaults_for(changed)
+    return changed | {flag: values[flag] for flag, value in implied.items() if value != values[flag]}
+
+
+def _command(step: str | None, directory: Path, settings: Mapping[str, Any], advice: Advice) -> str | None:
+    """Return the next command; None if there is none, or if Python objects are among the settings."""
+    texts = [text for value in settings.values() for text in _texts(value)]
+    if step is None or any(text in in_memory or text.rpartition("=")[2] in registered for text in texts):
+        return None
+    words = [word for flag, value in advice.flags.items() for word in (f"--{flag}", *_texts(value))]
+    return shlex.join(["raft", step, "--config", str(directory / SETTINGS), *words])
+
+
+def _texts(value: Any) -> list[str]:
+    """Write a setting as the words after its flag."""
+    if isinstance(value, list):
+        return [*map(str, value)]
+    return [] if value is True else ["none" if value is None else str(value)]
+
+
+def write_settings(path: Path, config: ProbeConfig) -> None:
+    """Write the config file that gives ``raft align`` the probed settings."""
+    write_text(path, yaml.safe_dump(_settings(config), sort_keys=False))
+
+
+def _write_rows(directory: Path, trials: Trials, rates: Sequence[Mapping[str, Any]]) -> None:
+    rows = (
+        {"trial": name} | sample.as_json(standalone=True)
+        for name, trial in trials.by_name().items()
+        for sample in trial.samples
+    )
+    write_jsonl(directory / SAMPLES, rows)
+    if rates:
+        write_jsonl(directory / RATES, rates)
+    else:
+        (directory / RATES).unlink(missing_ok=True)

@@ -1,0 +1,71 @@
+"""Score the responses that the data of a probe holds, as if a model had written them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from raft.analysis.probe.trials import Trial
+from raft.commands.task.probe_config import ProbeConfig
+from raft.core.errors import UserError
+from raft.core.terminal import note
+from raft.data.columns import REPLIES
+from raft.data.loading import load_rows
+from raft.data.nested_fields import field_at
+from raft.data.other_columns import is_metadata
+from raft.onpolicy.scoring import assign_rewards
+from raft.rewards.functions.trl_arguments import scoring_at
+from raft.rewards.rewards import Rewards, Scale
+from raft.rollout.prompts import Prompt
+from raft.rollout.samplers.interface import Draw, text_samples
+
+MOST_PROMPTS, MOST_COLUMNS = 64, 6
+
+
+def score_data(
+    config: ProbeConfig, prompts: Sequence[Prompt], rewards: Rewards, scales: Mapping[str, Scale]
+) -> dict[str, Trial]:
+    """Score every column that could have responses; under the empty name, the responses of conversations."""
+    trials = {}
+    for column, texts in (_of_conversations(config, prompts) | _of_columns(config, prompts)).items():
+        samples = text_samples([(i, text, "eos") for i, text in texts.items()], prompts, Draw(), column)
+        candidates = [one.as_candidate() for one in samples]
+        try:
+            with scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+                scored = rewards.score(candidates, name=f"probe/{column}", scales=scales, strict=False)
+        except UserError as error:  # a reward function need not cope with a text that is not a response
+            what = f"the column {column}" if column else "the last answers"
+            note(f"{what} could not be scored as responses: {error}")
+            continue
+        assign_rewards(samples, scored, None, None)
+        trials[column] = Trial(0.0, 0, samples, scored.rewards)
+    return trials
+
+
+def _of_columns(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:
+    """Collect texts and numbers by column and prompt, the likeliest columns first."""
+    likely = [*REPLIES, "solution", *config.reading.reference_columns]
+    others = (name for prompt in prompts for name in prompt.extra if not is_metadata(name))
+    columns: dict[str, dict[int, str]] = {}
+    for column in dict.fromkeys([*likely, *others]):
+        values = enumerate(field_at(prompt.extra, column) for prompt in prompts)
+        written = ((i, str(value).strip()) for i, value in values if isinstance(value, str | int | float))
+        texts = {i: text for i, text in written if text}
+        is_asked = all(text in prompts[i].messages[-1]["content"] for i, text in texts.items())
+        if texts and (column in likely or not is_asked) and texts not in columns.values():
+            columns[column] = texts
+    return dict([*columns.items()][:MOST_COLUMNS])
+
+
+def _of_conversations(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:
+    """Read the rows of the prompts again, now with their last answers."""
+    kinds, sources = {"conversation", "preference", "prompt", "text"}, {one.source for one in prompts}
+    rows = load_rows(
+        config.raft.dataset_path, kinds=kinds, reading=config.reading, only=sources, say=lambda _: None
+    ).rows
+    answers = {
+        row.source: row.chosen or row.messages[-1]["content"]
+        for row in rows
+        if row.kind == "preference" or (row.kind == "conversation" and row.is_dialogue)
+    }
+    texts = {i: answers[prompt.source] for i, prompt in enumerate(prompts) if prompt.source in answers}
+    return {"": texts} if texts else {}

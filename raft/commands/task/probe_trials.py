@@ -1,0 +1,221 @@
+"""Sample and score the trials of a probe, with the samplers, rewards and discard rules of a run."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+import numpy as np
+
+from raft.algorithms.registry import algorithm_of
+from raft.analysis.answers import best_constant
+from raft.analysis.probe.findings import FEW_CUT_OFF
+from raft.analysis.probe.trials import Trial, Trials
+from raft.commands.task import probe_data
+from raft.commands.task.probe_config import MOST_PROMPTS, ProbeConfig
+from raft.core import distributed
+from raft.core.argument import with_settings
+from raft.core.config import require
+from raft.core.progress import tqdm
+from raft.core.terminal import note
+from raft.data.loading import load_split
+from raft.environments.agent import Agent, with_schemas
+from raft.environments.episodes import acting
+from raft.environments.failures import check_calls
+from raft.models.loading import num_token_ids
+from raft.models.pretrained import MODEL_FLAG
+from raft.onpolicy.algorithm_config import RoundsConfig
+from raft.onpolicy.correctness import idle_sources, undeclared
+from raft.onpolicy.data import check_columns, load_prompts
+from raft.onpolicy.pass_rates import without_solved
+from raft.onpolicy.refusals import check_discarding, check_first_rewards, check_signal
+from raft.onpolicy.scoring import apply_discard_rules, apply_judges, assign_rewards
+from raft.onpolicy.setup import load_run_agent, load_scorers, reading_for
+from raft.rewards.discard_rules import check_discard_rules
+from raft.rewards.functions.trl_arguments import scoring_at
+from raft.rewards.models.reward_model import RewardModel
+from raft.rewards.rewards import Rewards, Scale
+from raft.rewards.source import with_all_columns
+from raft.rollout.answering_config import LoadingConfig
+from raft.rollout.compatibility import refuse_unknown_tokens
+from raft.rollout.parameters import SamplingParams
+from raft.rollout.prompts import Guide, Prompt, prompt_of
+from raft.rollout.samplers.column import Column
+from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw
+from raft.rollout.samplers.kinds import SamplerOptions, load_sampler
+from raft.rollout.samplers.model_sampler import ModelSampler
+from raft.rollout.samplers.saved_model import SavedModel
+from raft.rollout.samples import POLICY, Sample
+
+LONGER = 4  # times the maximum length, for responses that were cut off
+MOST_LONGER = 32
+OF_ANSWERS = ("math", "exact", "code", "sql")  # rules
+
+
+@dataclass
+class Prober:
+    """Makes trials.
+
+    Attributes:
+        sampler: with the agent, if there is one.
+        scales: of the first trial's scores, by which the others are normalised too.
+        num_sampled: responses so far; each has its own random numbers.
+    """
+
+    config: ProbeConfig
+    sampler: Sampler
+    rewards: Rewards
+    judges: Rewards
+    scales: dict[str, Scale] = field(default_factory=dict)
+    num_sampled: int = 0
+
+    def trial(self, what: str, prompts: Sequence[Prompt], n: int, temperature: float) -> Trial:
+        """Sample n responses to each prompt."""
+        note(f"sampling {len(prompts)} prompts x {n} responses {what}")
+        params = replace(self.config.sampling.for_training(), temperature=temperature)
+        draw = Draw(self.config.run.seed, first_id=self.num_sampled)  # iteration 0, which no run samples
+        return self._measure(lambda: self.sampler.sample(prompts, n, params, draw), params, draw)
+
+    def continued(self, cut_off: Sequence[Sample], prompts: Sequence[Prompt], max_tokens: int) -> Trial:
+        """Sample responses again with their random numbers and a higher limit, which continues them."""
+        note(f"continuing {len(cut_off)} responses that were cut off, up to {max_tokens} tokens")
+        params = replace(self.config.sampling.for_training(), max_tokens=max_tokens, max_tokens_from=None)
+        keys = [Draw(self.config.run.seed).key(sample.sample_id) for sample in cut_off]
+
+        def sample() -> list[Sample]:
+            total, hidden = len(keys) * max_tokens, not distributed.is_main()
+            with tqdm(total=total, desc="sampling", unit="token", leave=False, disable=hidden) as bar:
+                asked = [prompts[one.prompt_index] for one in cut_off]
+                draw = TurnDraw(keys=keys, on_tokens=cast(Callable[[int], None], bar.update))
+                samples = self.sampler.sample(asked, 1, params, draw)
+            return distributed.broadcast(samples)
+
+        return self._measure(sample, params, Draw(first_id=self.num_sampled))
+
+    def _measure(self, sample: Callable[[], list[Sample]], params: SamplingParams, draw: Draw) -> Trial:
+        start, is_first, name = time.perf_counter(), not self.num_sampled, f"probe/{self.num_sampled}"
+        samples = [replace(one, source=POLICY, sample_id=i) for i, one in enumerate(sample(), draw.first_id)]
+        sampled, config = time.perf_counter(), replace(self.config, rounds=RoundsConfig())
+        self.num_sampled += len(samples)
+        require(bool(samples), f"{MODEL_FLAG}: {config.model.model_name_or_path} gave no response.")
+        if is_first:
+            check_calls(samples)
+        candidates = [one.as_candidate() for one in samples]
+        with scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+            scored = self.rewards.score(candidates, name=name, scales=self.scales, strict=is_first)
+            assign_rewards(samples, scored, None, config.raft)
+            apply_discard_rules(samples, candidates, scored, config, f"{name}/discard")
+            seconds = {"sampling": sampled - start, "scoring": time.perf_counter() - sampled}
+            apply_judges(self.judges, samples, candidates, f"{name}/judges", strict=is_first)
+        self.scales = dict(scored.scales)
+        if exclusions := scored.exclusions():
+            note(exclusions)
+        return Trial(params.temperature, params.max_tokens, samples, scored.rewards, seconds)
+
+
+def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
+    """Load everything and make the trials, on all ranks; return them with the prompts that were tried."""
+    algorithm_of(config)  # it refuses flags as raft align does
+    check_signal(config)
+    for spec in (*config.reward.specs(), *config.held_out.judges()):
+        advice = "Probe with a rating or a rubric, and measure this judge with raft evaluate-reward"
+        require(not spec.compares, f"{spec.flag}: ranks always differ, so they do not predict a gain. {advice}.")
+    agent = load_run_agent(config)
+    check_discarding(config, agent)
+    guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
+    sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, _options(config))
+    with reading_for(config, agent):
+        everything = with_all_columns(_load_prompts(config, sampler, agent))
+    rewards, judges = load_scorers(config, None)
+    rewards = agent.connect(rewards, judges) if agent else rewards
+    for scorers in (rewards, judges):
+        scorers.check_prompts(everything)
+    check_discard_rules(config.discard, everything)
+    count, n = config.probe.sizes(config.raft.raft_batch_size, config.raft.k, len(everything))
+    order = np.random.default_rng([config.run.seed, 0, 1]).permutation(len(everything))  # not that of a run
+    plain = [everything[i] for i in order[:count].tolist()]
+    n = sampler.max_per_prompt(plain) if isinstance(sampler, Column) else n
+    prompts = [guide.applied(prompt, sampler.template) for prompt in plain]
+    num_guiding = max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
+    limit, shortest = config.sampling.prompt_max_length + num_guiding, config.sampling.output_max_length
+    prober, room = Prober(config, acting(sampler, agent, limit), rewards, judges), Trials.room
+    with ExitStack() as stack:
+        if isinstance(sampler, ModelSampler):  # loaded once for all trials
+            context, longest = sampler.model.context, max(len(prompt.tokens) for prompt in everything) + num_guiding
+            longest = max(longest, min(limit, context - shortest)) if agent and agent.factories else longest
+            room = max(shortest, context - longest)
+            stack.enter_context(sampler.running(longest + min(LONGER * shortest, room), count * n))
+        main = prober.trial("with the settings of the run", prompts, n, config.sampling.temperature)
+        check_first_rewards(config, main.samples)
+        length = min(LONGER * shortest, room)
+        trials = Trials(main) if isinstance(sampler, Column) else _compared(prober, main, prompts, plain, length)
+    if not agent and _has_verdicts(config, main):
+        checked = [everything[i] for i in order[: probe_data.MOST_PROMPTS].tolist()]
+        of_data = probe_data.score_data(config, checked, rewards, prober.scales)
+        trials = replace(trials, of_data=of_data, num_checked=len(checked))
+    trials = replace(trials, constant=best_constant(everything, rewards))
+    return replace(trials, num_prompts=len(everything), room=room, **_about(config, rewards, main)), plain
+
+
+def _has_verdicts(config: ProbeConfig, main: Trial) -> bool:
+    """Whether the reward may say that a response is correct."""
+    is_checked = any(sample.correct is not None for sample in main.samples)
+    num_rewards = len({reward for reward in main.rewards if not np.isnan(reward)})
+    return is_checked or config.discard.discard_below is not None or num_rewards <= 2
+
+
+def _options(config: ProbeConfig) -> SamplerOptions:
+    options, flags = SamplerOptions(LoadingConfig.of(config.model), config.backend), config.reward
+    remote = replace(options.remote, retries=flags.reward_retries, requests=flags.reward_requests)
+    return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
+
+
+def _about(config: ProbeConfig, rewards: Rewards, main: Trial) -> dict[str, Any]:
+    """Return the fields of the trials that describe rewards and judges."""
+    models = [one.source for one in rewards.sources if isinstance(one.source, RewardModel)]
+    at_chance = [doubt for model in models if (doubt := model.contract.chance_warning())]
+    rules = [spec for spec in config.held_out.judges() if spec.kind == "rule"]
+    return {
+        "at_chance": at_chance if len(at_chance) == len(rewards.sources) else [],
+        "idle": idle_sources(rewards, main.samples),
+        "rates": [spec.name for spec in rules],
+        "checking_judges": [spec.name for spec in rules if spec.target in OF_ANSWERS],
+        "may_be_checker": len(rewards.sources) == len(undeclared(rewards)) == 1,
+    }
+
+
+def _compared(prober: Prober, main: Trial, prompts: Sequence[Prompt], plain: Sequence[Prompt], length: int) -> Trials:
+    """Add the other trials. Together they may write as many tokens as the main one."""
+    config, budget, longer = prober.config, len(main.samples), None
+    sampling, is_guided = config.sampling, bool(prompts[0].guided)
+    may_end = sampling.output_min_length < sampling.output_max_length < length and not sampling.output_max_length_from
+    if len(main.cut_off) > FEW_CUT_OFF * len(main.samples) and may_end:
+        count = min(max(1, budget // (4 * LONGER)), MOST_LONGER, len(main.cut_off))
+        spread = [main.cut_off[i * len(main.cut_off) // count] for i in range(count)]
+        longer, budget = prober.continued(spread, prompts, length), budget - count * LONGER
+    count = max(1, min(len(prompts), MOST_PROMPTS, budget // (1 + is_guided)))
+    n = max(1, min(main.num_per_prompt, budget // (count * (1 + is_guided))))
+    temperature = config.probe.probe_temperature
+    if temperature is None:
+        temperature = round(sampling.temperature + 0.3 if main.distinct_share < 0.5 else sampling.temperature * 0.7, 2)
+    other = prober.trial(f"at temperature {temperature:g}", prompts[:count], n if temperature else 1, temperature)
+    unaided = prober.trial("without the help", plain[:count], n, sampling.temperature) if is_guided else None
+    return Trials(main, other, unaided, longer)
+
+
+def _load_prompts(config: ProbeConfig, sampler: Sampler, agent: Agent | None) -> list[Prompt]:
+    """Load the training prompts of a run; for a sampler of texts, whatever their length."""
+    if isinstance(sampler, ModelSampler) and isinstance(model := sampler.model, SavedModel):
+        located = with_settings(config, model={"model_name_or_path": model.source.base or model.source.path})
+        prompts, _ = load_prompts(located, sampler.template, agent)
+        tokens = (prompt.tokens for prompt in prompts)
+        refuse_unknown_tokens(tokens, num_token_ids(model.config), name=model.source.path, where=MODEL_FLAG)
+        return prompts
+    reading = config.acting.reading(config.reading)
+    rows = load_split(config.raft.dataset_path, config.held_out, kinds={"prompt"}, reading=reading).rows
+    prompts = [prompt_of(row.with_system(config.sampling.system)) for row in with_schemas(rows, agent)]
+    check_columns(config, prompts, prompts)
+    return without_solved(prompts, config.raft.skip_solved) if config.raft.skip_solved else prompts

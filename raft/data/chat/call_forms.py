@@ -1,0 +1,184 @@
+"""The forms in which models write tool calls: one reader for each."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from raft.data.chat.tool_calls import OPENER, RECIPIENT, UNREADABLE, Call, Schema, as_arguments
+from raft.data.chat.tool_syntax import properties_of
+from raft.data.chat.typed_values import typed
+
+Found = Iterator[tuple[int, Call]]  # with the place where each starts
+Schemas = Mapping[str, Schema]  # by name
+_FAILURES = (ValueError, SyntaxError, TypeError, RecursionError, MemoryError)
+MAX_OBJECTS = 1000  # that are tried in one turn
+_NAME = r"([\w.-]+)"
+_DECODER = json.JSONDecoder(strict=False)  # models write line breaks into strings
+
+
+def _json_objects(text: str, schemas: Schemas) -> Found:
+    """``{"name": ..., "arguments": ...}``, with any order of keys and any further ones."""
+    done, opener = 0, OPENER.search(text)
+    braces = (brace for brace in re.finditer(r'\{\s*"', text) if brace.start() >= done)
+    for brace in islice(braces, MAX_OBJECTS):
+        with suppress(*_FAILURES):
+            value, end = _DECODER.raw_decode(text, brace.start())
+            if call := _call_in(value, schemas, is_announced=bool(opener and opener.start() < brace.start())):
+                done = end
+                yield brace.start(), call
+
+
+def _call_in(value: dict[str, Any], schemas: Schemas, *, is_announced: bool) -> Call | None:
+    inner = value["function"] if isinstance(value.get("function"), dict) else value
+    name = next((inner[key] for key in ("name", "tool_name", "function") if isinstance(inner.get(key), str)), None)
+    key = next((key for key in ("arguments", "parameters", "args", "input") if key in inner), None)
+    if name and (key if is_announced != (name in schemas) else is_announced):
+        return Call(name, as_arguments(inner[key] or {}) if key else {})
+    if is_announced and len(value) == 1 and (only := next(iter(value))) in schemas:  # Apertus
+        return Call(only, as_arguments(value[only]))
+    return None
+
+
+_NAMED = re.compile(
+    rf"(?:{RECIPIENT}|\[TOOL_CALLS\]\s*(?![^{{]{{0,120}}\[\s*\{{\s*\"(?:name|arguments)\")|<\|tool_call_begin\|>\s*(?:functions\.)?|<function="
+    r"|<\uff5ctool\u2581call\u2581begin\uff5c>\s*(?:function<\uff5ctool\u2581sep\uff5c>)?)"
+    + _NAME
+    + r"([^{]{0,120})(?=\{)"
+)
+
+
+def _named_json(text: str, schemas: Schemas) -> Found:
+    """A name in markup, then an ID or a channel, then the arguments as JSON: harmony, Mistral, Kimi, DeepSeek."""
+    done = 0
+    for head in _NAMED.finditer(text):
+        if head.start() >= done and "<param" not in head[2] and not OPENER.search(head[2].replace("_argument_", " ")):
+            arguments: dict[str, Any] | str = re.split(r"<[|\uff5c/]|\[TOOL_CALLS\]", text[head.end() :])[0]
+            with suppress(*_FAILURES):
+                arguments, done = _DECODER.raw_decode(text, head.end())
+            yield head.start(), Call(head[1], arguments)
+
+
+_PREFIX = r"(?:[\w\uff5c]+[:\uff5c] ?)?"
+_FUNCTION = re.compile(
+    rf"<function={_NAME}>|<{_PREFIX}(?:invoke|function)\s+name=[\"']?{_NAME}[\"']?\s*>"
+    rf"|<tool_call(?::\w+)?>\s*{_NAME}\s*(?=<(?:arg_key|tool_sep|/tool_call))"
+)
+_PARAMETER = re.compile(
+    rf"<parameter=\s*([^<>\s]+)\s*>|<{_PREFIX}param(?:eter)?\s+name=[\"']?([^\"'<>]+)[\"']?([^<>]*)>"
+    r"|<arg_key(?::\w+)?>\s*([^<>]+?)\s*</arg_key(?::\w+)?>\s*<arg_value(?::\w+)?>"
+)
+_VALUE_END = re.compile(rf"</{_PREFIX}(?:param|parameter|arg_value(?::\w+)?)>")
+_FUNCTION_END = re.compile(rf"</{_PREFIX}(?:function|invoke|tool_call(?::\w+)?)>")
+
+
+def _tags(pattern: re.Pattern[str], text: str) -> list[re.Match[str]]:
+    """Find the tags in the form of the first one; those in other forms, or within CDATA, are part of a value."""
+    hidden = re.sub(r"(?s)<!\[CDATA\[.*?\]\]>", lambda part: " " * len(part[0]), text)
+    tags = [*pattern.finditer(hidden)]
+    return [tag for tag in tags if tag.lastindex == tags[0].lastindex]
+
+
+def _tagged(text: str, schemas: Schemas) -> Found:
+    """A tag for the function and one for each argument: Qwen3-Coder, GLM, MiniMax, Seed, DeepSeek V3.2."""
+    heads = _tags(_FUNCTION, text)
+    for head, end in zip(heads, [*(one.start() for one in heads[1:]), len(text)], strict=False):
+        name, body = head[head.lastindex or 0], text[head.end() : end].replace("]<]minimax[>[", "")
+        if body.lstrip().startswith("{"):
+            continue  # its arguments are JSON
+        kinds, keys = properties_of([*schemas.values()], name), _tags(_PARAMETER, body)
+        arguments = {}
+        for key, stop in zip(keys, [*(one.start() for one in keys[1:]), len(body)], strict=False):
+            value = body[key.end() : stop]
+            closings = [*_VALUE_END.finditer(value)][-1:] or _tags(_FUNCTION_END, value)[:1]
+            value = value[: closings[0].start()] if closings else value
+            value = value.removeprefix("\n").removesuffix("\n") if key[1] else value  # which only this form adds
+            which, is_text = key[1] or key[2] or key[4], 'string="true"' in (key[3] or "")
+            arguments[which] = typed(value, {"type": "string"} if is_text else kinds.get(which, {}))
+        inner = _FUNCTION_END.split(body)[0].strip()
+        if not keys and inner and not inner.startswith("<tool_sep"):  # elements named after the arguments
+            yield head.start(), Call(name, as_arguments(typed(inner, {"type": "object", "properties": kinds})))
+        else:
+            yield head.start(), Call(name, arguments)
+
+
+_BRACED = re.compile(
+    r'(?s)(<\|"\|>|<escape>)(.*?)\1|"(?:[^"\\]|\\.)*"|(?<=[{,])\s*([^\s:,{}\[\]<"]+)\s*:|(?<=:)([^,{}\[\]<"]+)(?=[,}])'
+)
+
+
+def _braced(text: str, schemas: Schemas) -> Found:
+    """``call:name{key:value}`` with a token as the quotation mark: Gemma."""
+
+    def as_json(part: re.Match[str]) -> str:
+        if part[4]:
+            return json.dumps(typed(part[4].strip(), {}))
+        return json.dumps(part[2]) if part[1] else f"{json.dumps(part[3])}:" if part[3] else part[0]
+
+    for head in re.finditer(rf"(?:<\|tool_call>|<start_function_call>)\s*(?:call)?:{_NAME}\s*(?=\{{)", text):
+        written = re.split(r"<tool_call\|>|<end_function_call>", text[head.end() :])[0]
+        arguments: Any = as_arguments(_BRACED.sub(as_json, written))
+        for key, kind in properties_of([*schemas.values()], head[1]).items() if isinstance(arguments, dict) else ():
+            if kind.get("type") == "string" and isinstance(value := arguments.get(key), int | float):
+                arguments[key] = json.dumps(value)
+        yield head.start(), Call(head[1], arguments if isinstance(arguments, dict) else written)
+
+
+class _JsonWords(ast.NodeTransformer):
+    def visit_Name(self, node: ast.Name) -> ast.AST:
+        words = {"true": True, "false": False, "null": None}
+        return ast.Constant(words[node.id]) if node.id in words else node
+
+
+def _pythonic(text: str, schemas: Schemas) -> Found:
+    """``[name(key=value), ...]`` at the start of a turn, or after a token: LFM2, Llama. Only constants are read."""
+    for head in re.finditer(rf"(?:\A|<\|(?:tool_call_start|python_start|python_tag)\|>)\s*(?=\[\s*{_NAME}\()", text):
+        if not (head[0].strip() or head[1] in schemas):
+            continue
+        own = text[head.end() :].partition("<|tool_call_end|>")[0]
+        ends = [head.end() + one.end() for one in re.finditer(r"\)\s*,?\s*\]", own)]
+        for end in ends[:50]:
+            with suppress(*_FAILURES, AttributeError):
+                listed: Any = _JsonWords().visit(ast.parse(text[head.end() : end], mode="eval")).body
+                calls = [_python_call(node, schemas) for node in listed.elts]
+                yield from ((head.start(), call) for call in calls)
+                break
+        else:
+            calls = _unescaped_calls(text[head.end() : ends[-1]], schemas) if ends else []
+            yield from ((head.start(), call) for call in calls or [Call(UNREADABLE, text[head.start() :])])
+
+
+def _unescaped_calls(listed: str, schemas: Schemas) -> list[Call]:
+    """Split calls at the names that the schemas have: LFM2.5 does not escape quotation marks and line breaks."""
+    before, *parts = re.split(rf"(?:\A\[|\),)\s*({_any_of(schemas)})\(", listed.rpartition(")")[0])
+    calls = []
+    for name, written in zip(parts[::2], parts[1::2], strict=True):
+        kinds = properties_of([*schemas.values()], name)
+        unnamed, *pairs = re.split(rf"(?:\A|,)\s*({_any_of(kinds)})=", written)
+        values = {key: text.strip() for key, text in zip(pairs[::2], pairs[1::2], strict=True)}
+        if before or unnamed.strip() or not all(values.values()):
+            return []
+        quoted = {key: text[1:-1] for key, text in values.items() if re.fullmatch(r"(?s)(['\"]).*\1", text)}
+        calls.append(Call(name, {key: typed(text, kinds[key]) for key, text in values.items()} | quoted))
+    return calls
+
+
+def _any_of(names: Iterable[str]) -> str:
+    return "|".join(map(re.escape, names)) or "(?!)"
+
+
+def _python_call(node: ast.Call, schemas: Schemas) -> Call:
+    name = ast.unparse(node.func)
+    given = [*zip(properties_of([*schemas.values()], name), node.args, strict=False)]
+    if len(given) < len(node.args):
+        raise ValueError("too many arguments")
+    given += [(str(keyword.arg), keyword.value) for keyword in node.keywords]
+    return Call(name, json.loads(json.dumps({key: ast.literal_eval(value) for key, value in given})))
+
+
+READERS: tuple[Callable[[str, Schemas], Found], ...] = (_tagged, _named_json, _braced, _pythonic, _json_objects)

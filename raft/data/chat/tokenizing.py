@@ -1,0 +1,165 @@
+"""Tokenise text with two guarantees that plain tokenisation lacks.
+
+1. Control tokens come only from the template. A message that spells ``<|im_end|>`` is text, so neither user nor policy
+   can end a turn or open another one. Contents are *protected* before a template renders them: each control token in
+   them is replaced by a mark that no text contains, and the mark is encoded as ordinary text.
+2. A conversation has the tokens of its full text, and each prompt in it is a prefix of them. Tokenising prompt and
+   answer separately would give SentencePiece models a lone "▁" before every answer; tokenising the full text can merge
+   the prompt's end with the answer, which never happens in sampling. :meth:`TextEncoder.continuations` uses the tokens
+   of the full text, and reports where only separate tokenisation preserves the prompt.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+from raft.core.versions import Since
+from raft.data.chat.thoughts import THINK, THOUGHT
+from raft.internals.of_transformers import token_ids
+
+# Unicode reserves U+FDD0 for internal use. A mark is U+FDD0 and a private-use character: in one plane for control
+# tokens spelled in a content, in another for those written by the template.
+MARK, SPELLED, WRITTEN = "\ufdd0", 0x100000, 0xF0000
+
+
+class TextEncoder:
+    """Converts text to token IDs for one tokenizer.
+
+    Args:
+        tokenizer: a transformers tokenizer.
+        markup: the chat template, if one is used. Added tokens in it are control tokens even if the tokenizer does not
+            mark them as special, such as ``<｜User｜>`` of DeepSeek.
+    """
+
+    def __init__(self, tokenizer: Any, markup: str = "") -> None:
+        self.tokenizer = tokenizer
+        self._markup, self._anchors = markup, ("\n", "\x00") if Since.ANCHORED_ENCODING.applies() else ()
+
+    @cached_property
+    def control_tokens(self) -> list[str]:
+        """Tokens that start or end turns, longest first. ``<think>`` is excluded, since messages contain reasoning."""
+        added = self.tokenizer.added_tokens_decoder.values()
+        named = {
+            token.content
+            for token in added
+            if token.special or (token.content in self._markup and not token.content.isspace())
+        }
+        return sorted(named - {THINK, THOUGHT}, key=lambda text: (-len(text), text))
+
+    @cached_property
+    def _pattern(self) -> re.Pattern[str]:
+        return re.compile("|".join(map(re.escape, self.control_tokens)) or r"(?!)")
+
+    def protect(self, content: str) -> str:
+        """Replace each control token in ``content`` by a mark. Idempotent."""
+        return self._pattern.sub(lambda match: self._mark(match[0], SPELLED), content)
+
+    def restore(self, text: str) -> str:
+        """Invert :meth:`protect`."""
+        return _marks(SPELLED).sub(lambda match: self.control_tokens[ord(match[1]) - SPELLED], text)
+
+    def spells_control_tokens(self, content: str) -> bool:
+        """Whether a content contains the text of a control token."""
+        return self._pattern.search(content) is not None
+
+    def _mark(self, token: str, plane: int) -> str:
+        return MARK + chr(plane + self.control_tokens.index(token))
+
+    def encode(self, text: str) -> list[int]:
+        """Encode rendered text; protected control tokens are encoded as text."""
+        return self.encode_all([text])[0]
+
+    def encode_all(self, texts: Sequence[str]) -> list[list[int]]:
+        """Encode several texts in one call of the tokenizer."""
+        if not texts:
+            return []
+        encoded = token_ids(self.tokenizer, list(texts))
+        return [
+            self._encode_marked(text) if MARK in text else tokens for text, tokens in zip(texts, encoded, strict=True)
+        ]
+
+    def _encode_marked(self, text: str) -> list[int]:
+        """Encode with swapped roles: the template's control tokens become marks, and protected ones become text."""
+        text = self.restore(self._pattern.sub(lambda match: self._mark(match[0], WRITTEN), text))
+        if self._renamed is None:
+            return self._encode_pieces(text)
+        return self._renamed.encode(text, add_special_tokens=False).ids
+
+    @cached_property
+    def _renamed(self) -> Any | None:
+        """A copy of the tokenizer's backend whose control tokens are spelled as marks, so that their normal spelling is
+        ordinary text; None for a tokenizer without a fast backend."""
+        from tokenizers import Tokenizer
+
+        if not hasattr(self.tokenizer, "backend_tokenizer"):
+            return None
+        state = json.loads(self.tokenizer.backend_tokenizer.to_str())
+        names = {token: self._mark(token, WRITTEN) for token in self.control_tokens}
+        for token in state["added_tokens"]:
+            token["content"] = names.get(token["content"], token["content"])
+        model = state["model"]
+        if isinstance(model["vocab"], dict):
+            model["vocab"] = {names.get(piece, piece): token for piece, token in model["vocab"].items()}
+        else:  # Unigram would find control tokens among its pieces
+            model["vocab"] = [[names.get(piece, piece), score] for piece, score in model["vocab"]]
+        if model.get("unk_token") in names:
+            model["unk_token"] = names[model["unk_token"]]
+        return Tokenizer.from_str(json.dumps(state | {"post_processor": None, "truncation": None, "padding": None}))
+
+    def _encode_pieces(self, text: str) -> list[int]:
+        """Encode marks as control tokens, and the text between them separately."""
+        tokens: list[int] = []
+        for i, piece in enumerate(_marks(WRITTEN).split(text)):
+            if i % 2:
+                tokens.append(self.tokenizer.convert_tokens_to_ids(self.control_tokens[ord(piece) - WRITTEN]))
+            elif piece:
+                tokens += self.tokenizer(piece, add_special_tokens=False, split_special_tokens=True).input_ids
+        return tokens
+
+    def continuations(self, texts: Sequence[tuple[str, str]]) -> list[tuple[list[int], bool]]:
+        """Encode the text that follows another one.
+
+        Args:
+            texts: (before, text), both rendered.
+
+        Returns:
+            For each, the token IDs of ``text``, and whether they continue the tokens of ``before`` as in the full text.
+            If not, the tokenizer would merge across the boundary, and ``text`` is tokenised separately.
+        """
+        # Tokens before a control token do not depend on later text, so only the rest is tokenised again.
+        anchors = {before: before[self._last_control_token(before) :] for before, _ in texts}
+        starts = dict(zip(anchors, self.encode_all(list(anchors.values())), strict=True))
+        full = self.encode_all([anchors[before] + text for before, text in texts])
+        results = []
+        for (before, text), tokens in zip(texts, full, strict=True):
+            num_before = len(starts[before])
+            keeps = tokens[:num_before] == starts[before]
+            results.append((tokens[num_before:] if keeps else self._encode_apart(text), keeps))
+        return results
+
+    def _encode_apart(self, text: str) -> list[int]:
+        """Encode a text on its own, without the space that SentencePiece puts before every text."""
+        for anchor in self._anchors:
+            start, tokens = self.encode_all([anchor, anchor + text])
+            if start and tokens[: len(start)] == start:
+                return tokens[len(start) :]
+        return self.encode(text)
+
+    def _last_control_token(self, text: str) -> int:
+        """Index of the last control token in rendered text; 0 if there is none."""
+        return max((match.start() for match in self._pattern.finditer(text)), default=0)
+
+
+def _marks(plane: int) -> re.Pattern[str]:
+    return re.compile(f"{MARK}([{chr(plane)}-{chr(plane + 0xFFFD)}])")
+
+
+def vocabulary_size(tokenizer: Any) -> int:
+    """Return the first ID beyond a tokenizer's tokens; added ones may follow a gap."""
+    if not hasattr(tokenizer, "added_tokens_decoder"):  # a stand-in with only what sampling needs
+        return 10**9
+    return max([len(tokenizer), *(token + 1 for token in tokenizer.added_tokens_decoder)])

@@ -1,0 +1,188 @@
+"""The syntax in which one model reads tools and writes calls: that of its chat template, or a markup of tags.
+
+A template's syntax is not looked up by name. It is read from calls that the template renders, and tested on another.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from raft.data.chat.tool_calls import Call, Messages, Schema, as_arguments, schemas_of, split_calls
+from raft.data.tokens.prefix_tree import common_prefix_length
+
+NAME, KEYS, TEXTS, NUMBERS = "zq_name", ("qa_first", "zb_second"), ("ZQ one", "ZQ two"), (70707, 80808)
+PROBED: Schema = {
+    "name": NAME,
+    "description": "ZQ does",
+    "parameters": {
+        "type": "object",
+        "properties": {key: {"type": "string", "description": "A value"} for key in KEYS},
+        "required": [*KEYS],
+    },
+}
+
+
+def properties_of(schemas: Sequence[Schema], name: str) -> dict[str, Any]:
+    """Return the schema of each argument of a tool."""
+    parameters: Any = next((schema.get("parameters") for schema in schemas if schema["name"] == name), None) or {}
+    found = parameters.get("properties", parameters) if isinstance(parameters, dict) else None
+    return {key: value for key, value in found.items() if isinstance(value, dict)} if isinstance(found, dict) else {}
+
+
+def _only_text(schemas: Sequence[Schema], name: str) -> str | None:
+    """Name the argument of a tool that takes one string."""
+    properties = properties_of(schemas, name)
+    return next((key for key in properties if len(properties) == 1 and properties[key].get("type") == "string"), None)
+
+
+# ---------------------------------------------------------------- the markup
+
+
+def marked_up(content: str, schemas: Sequence[Schema]) -> str:
+    """Write an answer's calls as ``<name>JSON</name>``, or ``<name>text</name>`` for a tool that takes one string."""
+    text, calls = split_calls(content)
+    lines = [text] if text else []
+    for call in calls:
+        given: Any = call.arguments
+        if isinstance(given, dict):
+            key = _only_text(schemas, call.name)
+            given = given[key] if [*given] == [key] else json.dumps(given, ensure_ascii=False)
+        lines.append(f"<{call.name}>{given}</{call.name}>")
+    return "\n".join(lines)
+
+
+def in_markup(messages: Messages) -> list[dict[str, str]]:
+    """Write a conversation for a template without tools: they join the system message, results become user turns."""
+    schemas, written, before = schemas_of(messages), list[dict[str, str]](), ""
+    for message in messages:
+        role, content = message["role"], message["content"]
+        if role == "tool":
+            content = (written.pop()["content"] + "\n" if before == "tool" else "") + f"<result>{content}</result>"
+        content = marked_up(content, schemas) if role == "assistant" else content
+        written.append(
+            {key: value for key, value in message.items() if key != "tools"}
+            | {"role": "user" if role == "tool" else role, "content": content}
+        )
+        before = role
+    if not schemas:
+        return written
+    system = written.pop(0) if written[0]["role"] == "system" else {}
+    lines = [system["content"], ""] if system else []
+    lines.append("You can call these tools:")
+    for schema in schemas:
+        name = schema["name"]
+        arguments = _only_text(schemas, name) or json.dumps(properties_of(schemas, name), ensure_ascii=False)
+        lines.append(f"<{name}>{arguments}</{name}> {schema.get('description') or ''}".rstrip())
+    return [system | {"role": "system", "content": "\n".join(lines)}, *written]
+
+
+def read_markup(text: str, schemas: Sequence[Schema]) -> tuple[str, list[Call]]:
+    """Undo :func:`marked_up`; tags that name no tool stay text."""
+    pattern = re.compile(rf"<({'|'.join(re.escape(schema['name']) for schema in schemas)})>(.*?)</\1>", re.DOTALL)
+    calls = [
+        Call(name, {key: inner.strip()} if (key := _only_text(schemas, name)) else as_arguments(inner or "{}"))
+        for name, inner in pattern.findall(text)
+    ]
+    return pattern.sub("", text).strip(), calls
+
+
+# ---------------------------------------------------------------- a template's own syntax
+
+
+@dataclass(frozen=True)
+class CallSyntax:
+    """Patterns for the calls of one chat template.
+
+    Attributes:
+        opening: the text before the first call's name.
+        head: finds the name of a call.
+        argument: finds a key with its value; None if the arguments are a JSON object.
+    """
+
+    opening: str
+    head: str
+    argument: str | None
+
+    def read(self, text: str, schemas: Sequence[Schema]) -> tuple[str, list[Call]]:
+        """Split an answer, with its control tokens, into its text and its calls."""
+        heads, calls = list(re.finditer(self.head, text)), list[Call]()
+        if not heads:
+            return text, []
+        done = 0
+        for head, end in zip(heads, [*(one.start() for one in heads[1:]), len(text)], strict=True):
+            if self.argument:
+                kinds = properties_of(schemas, head[1])
+                found = re.findall(self.argument, text[head.end(1) : end + 4], re.DOTALL)
+                calls.append(Call(head[1], {key: _typed("".join(value), kinds.get(key, {})) for key, *value in found}))
+            elif head.start(1) >= done:  # else it lies within the arguments of the last call
+                start = max(text.find("{", head.end(1)), head.end(1))
+                with suppress(ValueError, RecursionError):
+                    done = end = json.JSONDecoder().raw_decode(text, start)[1]
+                calls.append(Call(head[1], as_arguments(text[start:end])))
+        before, opening = text[: heads[0].start(1)], self.opening.replace(NAME, heads[0][1])
+        return before.removesuffix(common_end(before, opening)).strip(), calls
+
+
+def _typed(text: str, schema: dict[str, Any]) -> Any:
+    with suppress(ValueError, RecursionError):
+        if schema.get("type") != "string":
+            return json.loads({"True": "true", "False": "false", "None": "null"}.get(text.strip(), text))
+    return text
+
+
+def common_start(texts: Sequence[str]) -> str:
+    """Return the longest text that all of them start with."""
+    return texts[0][: common_prefix_length(texts)]
+
+
+def common_end(*texts: str) -> str:
+    """Return the longest text that all of them end with."""
+    return common_start([text[::-1] for text in texts])[::-1]
+
+
+def _loosely(text: str) -> str:
+    """Match a text with any white space and numbers in place of its own."""
+    return re.sub(r"\d+", r"\\d+", r"\s*".join(map(re.escape, re.split(r"\s+", text))))
+
+
+def learn_syntax(write: Callable[[list[Call]], str]) -> CallSyntax | None:
+    """Derive the syntax from ``write``, which renders the calls of an answer; None if it fails a test."""
+    probes = [Call(NAME, dict(zip(KEYS, values, strict=True))) for values in (TEXTS, NUMBERS)]
+    first, second = (write([call]) for call in probes)
+    opening, _, after = first.partition(KEYS[0])[0].rpartition(NAME)
+    openings = {opening}
+    with suppress(ValueError):  # some templates allow one call
+        openings.add(
+            write(probes).partition(TEXTS[1])[2].rpartition(KEYS[0])[0].rpartition(NAME)[0].rpartition("}")[2]
+            or opening
+        )
+    starts = sorted(_loosely(one[-2:] if len(one) < 5 else one.rpartition(NAME)[2][-14:]) or r"\A" for one in openings)
+    is_json = bool(re.search(rf'"{KEYS[0]}":\s*"{TEXTS[0]}"', first))
+    bare = write([Call(NAME, {})]).rpartition(NAME)[2]
+    following = after.partition("{")[0] if is_json else common_start([after, bare])
+    head = rf"(?:{'|'.join(starts)})([\w.-]+)(?={_loosely(following)}{'[{]' * is_json})"
+    syntax = CallSyntax(opening, head, None if is_json else _argument_pattern(first, second))
+    test = Call(NAME, {KEYS[0]: "2 * (3 + 4), please", "zz": 5})
+    return syntax if syntax.read(write([test]), [PROBED])[1] == [test] else None
+
+
+def _argument_pattern(of_texts: str, of_numbers: str) -> str:
+    """Match a key and its value, in the delimiters of a string or of any other value."""
+    forms = []
+    for written, values in ((of_texts, TEXTS), (of_numbers, [*map(str, NUMBERS)])):
+        between = written.partition(KEYS[0])[2].partition(values[0])[0]
+        inner, last = written.partition(values[0])[2].partition(KEYS[1])[0], written.partition(values[1])[2]
+        opened = re.escape(between) if values is TEXTS else re.sub("number|integer", r"\\w+", re.escape(between))
+        forms.append(rf"{opened}(.*?)(?={re.escape(inner)}[\w-]+{re.escape(between[:1])}|{_closing(inner, last)})")
+    before = (of_texts.partition(key)[0].rpartition(NAME)[2] for key in KEYS)
+    return rf"{_loosely(common_end(*before).lstrip()[-10:])}([\w-]+)(?:{'|'.join(forms)})"
+
+
+def _closing(inner: str, last: str) -> str:
+    shared = common_start([inner, last])
+    return re.escape(shared.rstrip("<\n ") if len(shared) > 4 else last[: len(shared) + 1]) or r"\Z"

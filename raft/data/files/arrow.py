@@ -1,0 +1,79 @@
+"""Read Parquet and Arrow files as raw rows, with their JSON columns decoded."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.core.versions import Since
+from raft.data.files.streams import check_expansion, compression_of, is_small, open_bytes, refuse_foreign
+
+
+def arrow_rows(path: str, kind: str) -> Iterator[Any]:
+    """Yield the rows of a file of the ``kind`` parquet or arrow."""
+    is_current = Since.ARROW_AS_DATASETS.applies()
+    if is_current and is_small(path):
+        for _ in _limited(path, kind, batch_size=16):  # before the first row, since converting rows takes far longer
+            pass
+    for batch in _limited(path, kind, batch_size=1024) if is_current else _batches(path, kind, 1024):
+        encoded = [field for field in batch.schema if is_current and "arrow.json" in str(field.type)]
+        for row in batch.to_pylist():
+            yield row | {field.name: _decoded(row[field.name], field.type) for field in encoded}
+
+
+def _limited(path: str, kind: str, *, batch_size: int) -> Iterator[Any]:
+    """Count the bytes of the batches, since Parquet's own sizes count a repeated value only once."""
+    size = 0
+    for batch in _batches(path, kind, batch_size):
+        check_expansion(path, size := size + sum(map(_size, batch.columns)), kind)
+        yield batch
+
+
+def _size(array: Any) -> int:
+    """Count the bytes of the values; a categorical column refers to its whole dictionary in every batch."""
+    import pyarrow
+
+    if isinstance(array, pyarrow.DictionaryArray):
+        return _size(array.dictionary_decode())
+    if isinstance(array, pyarrow.StructArray):
+        return sum(map(_size, array.flatten()))
+    is_list = pyarrow.types.is_list(array.type) or pyarrow.types.is_large_list(array.type)
+    return _size(array.flatten()) if is_list else int(array.nbytes)
+
+
+def _batches(path: str, kind: str, batch_size: int) -> Iterator[Any]:
+    import pyarrow
+    import pyarrow.parquet
+
+    with open_bytes(path) as stream:
+        start = stream.peek(64)
+        if not (kind == "parquet" and start.startswith(b"PAR1")):
+            refuse_foreign(path, start)
+        source = pyarrow.BufferReader(stream.read()) if compression_of(path) else pyarrow.OSFile(path)
+    try:
+        if kind == "parquet":
+            yield from pyarrow.parquet.ParquetFile(source).iter_batches(batch_size=batch_size)
+        elif start.startswith(b"ARROW1"):
+            file = pyarrow.ipc.open_file(source)
+            yield from map(file.get_batch, range(file.num_record_batches))
+        else:
+            yield from pyarrow.ipc.open_stream(source)
+    except pyarrow.ArrowException as error:
+        raise UserError(f"{path}: found an invalid {kind} file ({str(error).splitlines()[0]})") from error
+    finally:
+        source.close()
+
+
+def _decoded(value: Any, kind: Any) -> Any:
+    """Parse the parts of a value that have Arrow's JSON type, as ``datasets`` stores columns of mixed types."""
+    if isinstance(value, str) and getattr(kind, "extension_name", None) == "arrow.json":
+        with suppress(ValueError, RecursionError):  # it stays text
+            return json.loads(value)
+    if isinstance(value, list) and hasattr(kind, "value_type"):
+        return [_decoded(item, kind.value_type) for item in value]
+    if isinstance(value, dict) and hasattr(kind, "field"):
+        return {name: _decoded(item, kind.field(name).type) for name, item in value.items()}
+    return value

@@ -1,0 +1,156 @@
+"""Read JSON and JSONL files as raw values with their locations; errors name file, line and column."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+from raft.core.errors import UserError
+from raft.data.dialogues import quote
+from raft.data.files.streams import TextFile
+
+
+class _BadValue(Exception):
+    """JSON that Python's parser accepts but that is not valid in a data set."""
+
+
+def json_lines(file: TextFile) -> Iterator[tuple[str, object]]:
+    """Yield the value of each line that is not blank."""
+    for number, line in enumerate(file.lines(), 1):
+        text = line.rstrip("\n")  # or errors would name the next line
+        start = _skip_space(text, 0)
+        if start < len(text):
+            value, end = _parse(text, start, file.path, number)
+            _expect_end(text, end, file.path, number)
+            yield f"{file.path}:{number}", value
+
+
+def json_document(file: TextFile) -> Iterator[tuple[str, object]]:
+    """Yield the items of an array, the rows of a data frame, one object, or several objects in a row."""
+    text, path = file.read(), file.path
+    start = _skip_space(text, 0)
+    if text[start : start + 1] == "[":
+        yield from _array_items(text, start, path)
+    elif start < len(text):
+        yield from _following_objects(text, start, path)
+
+
+def _array_items(text: str, start: int, path: str) -> Iterator[tuple[str, object]]:
+    """Yield the items of the array that opens at ``start``, parsed one at a time so that errors have a location."""
+    at, index = _skip_space(text, start + 1), 0
+    is_open = text[at : at + 1] != "]"
+    while is_open:
+        value, end = _parse(text, at, path)
+        yield f"{path}[{index}]", value
+        index += 1
+        at = _skip_space(text, end)
+        is_open = text[at : at + 1] == ","
+        at = _skip_space(text, at + 1) if is_open else at
+    if text[at : at + 1] != "]":
+        _fail_json(json.JSONDecodeError("Expecting ',' or ']'", text, at), path)
+    _expect_end(text, at + 1, path)
+
+
+def _following_objects(text: str, start: int, path: str) -> Iterator[tuple[str, object]]:
+    """Yield one object, or several in a row, each located by its first line."""
+    at, line, counted = start, 1, 0
+    while at < len(text):
+        value, end = _parse(text, at, path)
+        line, counted = line + text.count("\n", counted, at), at
+        following = _skip_space(text, end)
+        is_only_one = at == start and following == len(text)
+        if is_only_one and (rows := _frame_rows(value)) is not None:
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(rows))
+        else:
+            yield path if is_only_one else f"{path}:{line}", value
+        at = following
+
+
+def _parse(text: str, start: int, path: str, first_line: int = 1) -> tuple[object, int]:
+    """Parse the JSON value at ``start``; return it and the index after it. ``first_line`` is the text's line number."""
+    try:
+        return _DECODER.raw_decode(text, start)
+    except json.JSONDecodeError as error:
+        _fail_json(error, path, first_line)
+    except _BadValue as error:
+        problem = str(error)
+    except RecursionError:
+        problem = "found JSON nested too deeply, expected a plain row"
+    raise UserError(f"{path}:{first_line + text.count(chr(10), 0, start)}: {problem}")
+
+
+def _expect_end(text: str, end: int, path: str, first_line: int = 1) -> None:
+    end = _skip_space(text, end)
+    if end != len(text):
+        _fail_json(json.JSONDecodeError("Extra data", text, end), path, first_line)
+
+
+def _fail_json(error: json.JSONDecodeError, path: str, first_line: int = 1) -> NoReturn:
+    line = first_line + error.lineno - 1
+    raise UserError(f"{path}:{line}: column {error.colno}: found invalid JSON ({_cause(error)})") from error
+
+
+def _frame_rows(value: Any) -> list[Any] | None:
+    """Read the rows of an object that pandas wrote with ``to_json``, in any orientation; None for other values."""
+    if not isinstance(value, dict) or not value:
+        return None
+    if isinstance(data := value.get("data"), list) and value.keys() <= {"data", "columns", "index", "schema"}:
+        names = value.get("columns")
+        is_split = isinstance(names, list) and all(isinstance(row, list) and len(row) == len(names) for row in data)
+        return [dict(zip(map(str, value["columns"]), row, strict=True)) for row in data] if is_split else data
+    if not all(isinstance(inner, dict) and inner for inner in value.values()):
+        return None
+    if all(map(str.isdecimal, value)):
+        return list(value.values())
+    index = dict.fromkeys(key for column in value.values() for key in column)
+    return [{name: value[name].get(i) for name in value} for i in index] if all(map(str.isdecimal, index)) else None
+
+
+def _cause(error: json.JSONDecodeError) -> str:
+    """Name the usual cause of a syntax error."""
+    before, rest = error.doc[max(0, error.pos - 200) : error.pos].rstrip(), error.doc[error.pos : error.pos + 200]
+    if (before.endswith(",") and rest.startswith(("}", "]"))) or re.match(r",\s*([}\]]|$)", rest):
+        return "a trailing comma: remove it"
+    if error.msg == "Expecting ',' delimiter" and rest.startswith(('"', "{", "[")):
+        return "a missing comma before this place"
+    return next((cause for pattern, cause in _CAUSES.items() if re.match(pattern, rest)), error.msg)
+
+
+_CAUSES = {
+    r"\.\.\.|\u2026": '"..." in place of data',
+    r"```": "a Markdown code fence: remove it",
+    r"//|/\*|#": "a comment, which JSON does not allow",
+    r"['\u201c\u201d]": 'other quotation marks than "',
+    r"(True|False|None)\b": "Python's spelling: write true, false or null",
+}
+
+
+def _skip_space(text: str, start: int) -> int:
+    while start < len(text) and text[start] in " \t\r\n":
+        start += 1
+    return start
+
+
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    row = dict(pairs)
+    if len(row) != len(pairs):
+        seen: set[str] = set()
+        twice = next(key for key, _ in pairs if key in seen or seen.add(key))  # type: ignore[func-returns-value]
+        raise _BadValue(f"found the key {quote(twice)} twice in one object, expected each key once")
+    return row
+
+
+def _constant(name: str) -> None:
+    if name != "NaN":  # a missing value of pandas
+        raise _BadValue(f"found {name}, expected a JSON number or null")
+
+
+def _integer(digits: str) -> int:
+    if len(digits) > 4000:  # Python rejects these itself, but without a location
+        raise _BadValue(f"found an integer of {len(digits)} digits, expected a plain row")
+    return int(digits)
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_constant=_constant, parse_int=_integer)

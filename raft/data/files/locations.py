@@ -1,0 +1,221 @@
+"""Find data sets: files, directories of them, a split among them, and data sets on the hub."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from raft.core import hub
+from raft.core.errors import UserError, nearest_path, reason_of
+from raft.core.folders import is_leftover
+from raft.core.requirements import install_libraries
+from raft.core.resources import GYM
+from raft.core.terminal import note, warn_once
+from raft.core.versions import Since
+from raft.data.columns import plain_name
+from raft.data.files.gym_tasks import task_of
+from raft.data.files.streams import COMPRESSIONS, compression_of, refuse_foreign
+from raft.data.files.values import FORMATS, SUFFIXES, in_memory, is_local, iter_values, suffix_of
+from raft.data.reading import ReadingConfig
+
+_ALLOWED = f"{', '.join(FORMATS)}, also with {', '.join(COMPRESSIONS)}"
+_FIRST_CHOICE = (".json", ".jsonl", ".json.gz", ".jsonl.gz", ".parquet")
+# A directory's files of the first of these groups that it has: the others are often copies or notes.
+_GROUPS = ((".json", ".jsonl", ".ndjson", ".parquet"), (".arrow",), (".csv", ".tsv"), (".xlsx",), (".txt",))
+_NAMED_SPLIT = re.compile(r"(.+)-\d{5}-of-\d{5}\b.*|([a-z]+[-_](?:prefs|sft|gen|dpo|rm|rl))\..*")
+MAX_SIDECAR = 1 << 22  # bytes
+_HUB_NAME = re.compile(r"(?P<owner>[\w.-]+)/[\w.-]+(:[\w.-]*(:[\w.-]+)?)?")
+# Words in file and directory names that mark a split, as in `datasets`.
+_SPLITS = {
+    "train": ("train", "training"),
+    "validation": ("validation", "valid", "val", "dev"),
+    "test": ("test", "testing", "eval", "evaluation"),
+}
+HELD_OUT = ("validation", "test")  # splits for evaluation during training, in order of preference
+TEST = ("test", "validation")  # splits for evaluation of a trained model
+# Metadata that `datasets` writes next to the data.
+_NOT_DATA = {"dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"}
+
+
+def check_dataset_path(dataset_path: str, flag: str) -> None:
+    """Check that :func:`load_rows` will find every file, directory and hub data set, without reading them.
+
+    Raises:
+        UserError: if one is missing, or on the hub while that cannot be reached.
+    """
+    for name in _names(dataset_path, flag):
+        name = _without_split(name)[0]
+        _files_of(name, flag)
+        if not is_local(name):
+            hub.check_available(name.partition(":")[0], "datasets", flag)
+
+
+def find_files(dataset_path: str, flag: str, splits: Sequence[str], reading: ReadingConfig | None = None) -> list[str]:
+    """Expand a path into files and hub names, in reading order; name the files of a directory that are ignored."""
+    paths, reading = list[str](), reading or ReadingConfig()
+    for name, split in map(_without_split, _names(dataset_path, flag)):
+        files = _files_of(name, flag)
+        if os.path.isdir(name):
+            files = _of_one_format(files, name, reading)
+            files = files if split else _of_split(files, name, splits)
+            files = (
+                _of_one_named_split(files, name, split, flag)
+                if split or Since.ONE_SPLIT.applies(reading.data_rules)
+                else files
+            )
+        paths += files
+    return paths
+
+
+def _without_split(name: str) -> tuple[str, str]:
+    """Split ``directory::split``."""
+    directory, _, split = name.rpartition("::")
+    return (directory, split) if os.path.isdir(directory) else (name, "")
+
+
+def _of_one_format(files: list[str], directory: str, reading: ReadingConfig) -> list[str]:
+    data = [path for path in files if not _is_sidecar(path, reading)] or files
+    groups = ([path for path in data if suffix_of(path) in group] for group in _GROUPS)
+    chosen = [path for path in data if path.lower().endswith(_FIRST_CHOICE)] or next(filter(None, groups))
+    if ignored := sorted(os.path.relpath(path, directory) for path in {*files} - {*chosen}):
+        note(f"{directory}: ignoring {', '.join(ignored[:10])}{f', ... ({len(ignored)} files)' * (len(ignored) > 10)}")
+    return chosen
+
+
+def _is_sidecar(path: str, reading: ReadingConfig) -> bool:
+    """Whether a file is one JSON object without any known column, such as statistics about the data."""
+    if not path.lower().endswith(".json") or not os.path.isfile(path) or os.path.getsize(path) > MAX_SIDECAR:
+        return False
+    source, value = next(iter_values(path, encoding=reading.encoding), ("", None))
+    if source != path or not isinstance(value, dict):
+        return False
+    names = {plain_name(key) for key, item in value.items() if not isinstance(item, int | float)}
+    return not names & {"instances", *reading.header_names}
+
+
+def _of_one_named_split(files: list[str], directory: str, split: str, flag: str) -> list[str]:
+    """Select the files of ``split``; without one, refuse several splits such as train_prefs and train_sft."""
+    named: dict[str | None, list[str]] = defaultdict(list)
+    for path in files:
+        match = _NAMED_SPLIT.fullmatch(Path(path).name)
+        if (Path(path).parent.parent / "dataset_dict.json").is_file():
+            named[Path(path).parent.name].append(path)
+        elif match and _split_of(name := match[1] or match[2]):
+            named[name].append(path)
+        else:
+            named[_split_of(os.path.relpath(path, directory)) if split else None].append(path)
+    known = sorted(filter(None, named))
+    if split not in named if split else len(known) > 1:
+        remedy = f" Choose one: {flag} {directory}::{known[0]}" if known else ""
+        found = ", ".join(known) or "(none)"
+        raise UserError(f"{flag}: {directory} has the splits {found}, expected {split or 'one'}.{remedy}")
+    return named[split] if split else files
+
+
+def _names(dataset_path: str, flag: str) -> list[str]:
+    """Split a list of paths at its commas; a file's name may have some, too."""
+    names = [dataset_path] if os.path.exists(dataset_path) else [part.strip() for part in dataset_path.split(",")]
+    if not all(names):
+        raise UserError(f'{flag}: got an empty path in "{dataset_path}", expected files or hub data sets')
+    joined: list[str] = []
+    for name in names:
+        if joined and joined[-1].startswith(GYM) and "=" in name and not name.startswith(GYM):
+            joined[-1] += f",{name}"  # an option of that task
+        else:
+            joined.append(name)
+    return joined
+
+
+def _files_of(name: str, flag: str) -> list[str]:
+    """The data files of a directory; the name itself of a file, of a hub data set, or of rows in memory."""
+    if name in in_memory:
+        return [name]
+    if name.startswith(GYM):
+        try:
+            task_of(name)
+        except UserError as error:
+            raise UserError(f"{flag}: {error}") from error
+        return [name]
+    if os.path.isdir(name):
+        return _files_under(name, flag)
+    if os.path.exists(name):
+        if not name.lower().endswith(SUFFIXES):
+            expected = f"expected a file that ends with one of {_ALLOWED}"
+            if os.path.isfile(name) and not compression_of(name):
+                refuse_foreign(name)
+            raise UserError(f"{flag}: got {name}, {expected}")
+        return [name]
+    match = _HUB_NAME.fullmatch(name)
+    # "data/prmopts" with an existing data/ is a typo, not the name of a hub data set.
+    if match and not name.lower().endswith(SUFFIXES) and not os.path.isdir(match["owner"]):
+        return [name]
+    raise UserError(
+        f"{flag}: {name} does not exist{nearest_path(name)}, expected a file "
+        f"({_ALLOWED}), a directory of them or a hub data set (owner/name)"
+    )
+
+
+def _files_under(directory: str, flag: str) -> list[str]:
+    files: list[str] = []
+    for folder, subfolders, names in os.walk(directory):
+        subfolders[:] = sorted(name for name in subfolders if not (name.startswith(".") or is_leftover(name)))
+        files += [os.path.join(folder, name) for name in names if _is_data(name.lower())]
+    if not files:
+        raise UserError(f"{flag}: found no data file in {directory}, expected at least one of {_ALLOWED}")
+    for path in files:
+        if re.search(r"\.sync-conflict-|conflicted copy", os.path.basename(path)):  # of Syncthing, Dropbox, Nextcloud
+            warn_once(
+                f"{path} looks like a copy from a sync conflict. It is read too; move it away if it repeats rows."
+            )
+    return sorted(files)
+
+
+def _of_split(files: list[str], directory: str, splits: Sequence[str]) -> list[str]:
+    """Select the files of one split if a directory has several: held-out data must not be trained on."""
+    named = {path: _split_of(os.path.relpath(path, directory)) for path in files}
+    split = next((split for split in splits if split in named.values()), None)
+    others = Counter(other for other in named.values() if other not in (split, None))
+    if split is None or not others:
+        return files
+    ignored = ", ".join(f"{other} ({count} file{'s' * (count > 1)})" for other, count in sorted(others.items()))
+    note(f"{directory}: using split {split}, ignoring {ignored}. Pass files or directories explicitly to use them.")
+    also = None if split == "train" else split  # files without a split in their name belong to train
+    return [path for path in files if named[path] in (split, also)]
+
+
+def _split_of(path: str) -> str | None:
+    """The split that a file or directory name contains; None if there is none, or several."""
+    words = set(re.split(r"[-._ 0-9/\\]+", path.lower()))
+    matches = [split for split, names in _SPLITS.items() if words.intersection(names)]
+    return matches[0] if len(matches) == 1 else None
+
+
+def _is_data(name: str) -> bool:
+    is_other = re.match(r"\.|readme|~\$|cache-.*\.arrow$|(licen[cs]e|requirements)\.txt$", name) or name in _NOT_DATA
+    return name.endswith(SUFFIXES) and not is_other
+
+
+def iter_hub_values(name: str, flag: str, splits: Sequence[str]) -> Iterator[tuple[str, object]]:
+    try:
+        from datasets import get_dataset_split_names, load_dataset
+    except ImportError as error:
+        needed = install_libraries("datasets")
+        raise UserError(f"{flag}: {name} does not exist locally, and the hub needs `{needed}`") from error
+    repository, config, named = [*name.split(":"), "", ""][:3]
+    try:
+        split = named or splits[0]
+        if len(splits) > 1 and not named:
+            available = get_dataset_split_names(repository, config or None)
+            split = next((name for name in splits if name in available), "train")
+        dataset = load_dataset(repository, config or None, split=split)
+    except Exception as error:  # network, hub, cache and parsing errors share no base class
+        reason = reason_of(error)
+        raise UserError(
+            f"{flag}: {name} does not exist locally and could not be loaded from the hub ({reason}); "
+            "expected a file, a directory or a reachable hub data set"
+        ) from error
+    for i, row in enumerate(dataset):
+        yield f"{name}[{i}]", row

@@ -1,0 +1,201 @@
+"""Read CSV files and Excel workbooks as rows of texts, below a header that is found by its column names."""
+
+from __future__ import annotations
+
+import csv
+import datetime
+import io
+import re
+import warnings
+import zipfile
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from decimal import ROUND_HALF_UP, Decimal, localcontext
+from itertools import islice
+from statistics import median_high
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.core.terminal import note
+from raft.core.versions import Since
+from raft.data.columns import plain_name
+from raft.data.dialogues import quote
+from raft.data.files.streams import MAX_LINE, TextFile, check_expansion, open_bytes, refuse_foreign
+
+SEPARATORS = ",\t;|"
+MAX_TITLE_ROWS = 30
+_FORMULA, _STALE = re.compile(rb"<(\w+:)?f[ >]"), re.compile(rb'fullCalcOnLoad="(1|true)"')
+Record = tuple[int, list[str]]  # first line, cells
+
+
+def find_header(records: Iterable[Sequence[str]], names: Collection[str]) -> tuple[tuple[int, int], int]:
+    """Find the header below any title: by known column names, or else the first of the widest records.
+
+    Returns:
+        Its numbers of known names and of filled cells, and its index.
+    """
+    best, index = (0, 0), 0
+    for i, cells in enumerate(islice(records, MAX_TITLE_ROWS)):
+        num_known, width = sum(plain_name(cell) in names for cell in cells), sum(bool(c.strip()) for c in cells)
+        # A row of data may have a cell such as "text", and a title may be "Prompt".
+        is_wider, is_clear = width > best[1], num_known > 1 or 2 * num_known > width
+        if (is_wider and num_known > best[0]) if best[0] else (is_wider or is_clear):
+            best, index = (num_known, width), i
+    return best, index
+
+
+def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, object]]:
+    """Yield the rows of a table with any usual separator; a row that does not fit the header is a UserError."""
+    csv.field_size_limit(MAX_LINE)
+    with closing(file.lines()) as lines:
+        start = list(islice(lines, MAX_TITLE_ROWS))
+    tables = {separator: list(csv.reader(start, delimiter=separator)) for separator in SEPARATORS}
+
+    def fit(separator: str) -> tuple[int, int]:
+        """Count the known names of the header, then its cells; without such names, those of the usual row."""
+        (num_known, width), _ = find_header(tables[separator], names)
+        return num_known, width if num_known else median_high([*map(len, filter(None, tables[separator]))] or [0])
+
+    separator = max(tables, key=fit)
+    (_, width), index = find_header(tables[separator], names)
+    if not width:
+        return
+    header = tables[separator][index]
+    is_spaced = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:]) and not header[0].startswith(" ")
+    # A single column has no separator: commas in it are text.
+    dialect: dict[str, Any] = {"delimiter": separator if header[1:] else "\x1f", "skipinitialspace": is_spaced}
+    if dialect["delimiter"] in "\t\x1f" and not _has_valid_quotes(file, dialect):
+        dialect["quoting"] = csv.QUOTE_NONE  # such files are often written without quoting
+        note(f"{file.path}: its quotation marks do not enclose whole cells, so they are read as text")
+    yield from _below_header(_records(file, dialect), index, file.path)
+
+
+def _has_valid_quotes(file: TextFile, dialect: dict[str, Any]) -> bool:
+    with suppress(csv.Error):
+        for _ in csv.reader(file.lines(), strict=True, **dialect):
+            pass
+        return True
+    return False
+
+
+def _records(file: TextFile, dialect: dict[str, Any]) -> Iterator[Record]:
+    reader, line = csv.reader(file.lines(), strict=True, **dialect), 1
+    try:
+        for cells in reader:
+            yield line, cells
+            line = reader.line_num + 1
+    except csv.Error as error:
+        problem = f"found a quotation mark that does not enclose a whole cell ({error})"
+        raise UserError(f'{file.path}:{line}: {problem}. Quote the cell, and write "" for each mark in it.') from None
+
+
+def _below_header(records: Iterator[Record], index: int, path: str) -> Iterator[tuple[str, object]]:
+    *above, (line, header) = islice(records, index + 1)
+    if any("".join(cells).strip() for _, cells in above):
+        note(f"{path}: the header is in line {line}; ignoring the text above it")
+    names = [cell.strip() for cell in header]
+    if twice := [name for name, count in Counter(names).items() if name and count > 1]:
+        raise UserError(f"{path}:{line}: found the column {quote(twice[0])} twice, expected each name once")
+    width = max(i for i, name in enumerate(names, 1) if name)
+    for line, cells in records:
+        source = f"{path}:{line}"
+        if cells == header or "".join(cells).strip() in ("", "```"):
+            continue
+        if len(cells) < width or "".join(cells[len(names) :]).strip():
+            remedy = "Quote cells that contain the separator or a line break"
+            yield source, UserError(f"{source}: found {len(cells)} cells, expected the header's {width}. {remedy}")
+        else:
+            named = enumerate(zip(names, cells, strict=False), 1)
+            yield source, {name or f"column_{i}": cell for i, (name, cell) in named if name or cell.strip()}
+
+
+def excel_rows(path: str, names: Collection[str]) -> Iterator[tuple[str, object]]:
+    """Yield the rows of the first visible sheet with known column names, and name the other sheets."""
+    sheets = _read_sheets(path)
+    headers = {title: find_header(rows, names) for title, rows in sheets.items()}
+    filled = [title for title in sheets if headers[title][0][1]]
+    if not filled:
+        return
+    title = max(filled, key=lambda title: headers[title][0][0] > 0)
+    if others := [other for other in filled if other != title]:
+        note(f"{path}: reading the sheet {title}, ignoring {', '.join(others)}")
+    width = max(map(len, sheets[title]))
+    records = enumerate((cells + [""] * (width - len(cells)) for cells in sheets[title]), 1)
+    yield from _below_header(records, headers[title][1], path)
+
+
+def _read_sheets(path: str) -> dict[str, list[list[str]]]:
+    with open_bytes(path) as stream:
+        data = stream.read()
+    if not data.startswith(b"PK"):
+        refuse_foreign(path, data[:64])
+    try:
+        with zipfile.ZipFile(io.BytesIO(data)) as archive, warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about styles
+            check_expansion(path, sum(part.file_size for part in archive.infolist()), "zip")
+            values = dict(_cells(data, data_only=True))
+            sheets = {title: [[*map(_shown, row)] for row in rows] for title, rows in values.items()}
+            if Since.CELLS_AS_SHOWN.applies() and any(
+                _FORMULA.search(archive.read(n)) for n in archive.namelist() if "sheets/" in n
+            ):
+                _add_formulas(path, sheets, values, data, is_stale=bool(_STALE.search(_workbook_part(archive))))
+            return sheets
+    except (UserError, MemoryError):
+        raise
+    except Exception as error:  # of zip, XML and openpyxl
+        raise UserError(f"{path}: found an invalid Excel workbook ({error}). Save it again as .xlsx.") from error
+
+
+def _cells(data: bytes, *, data_only: bool) -> Iterator[tuple[str, list[Any]]]:
+    """Yield title and rows of each visible sheet, with the stored values of its formulas or with their texts."""
+    from openpyxl import load_workbook
+
+    for sheet in load_workbook(io.BytesIO(data), read_only=True, data_only=data_only).worksheets:
+        if sheet.sheet_state == "visible":
+            sheet.reset_dimensions()  # some programs record a wrong size
+            yield sheet.title, [*sheet.iter_rows()]
+
+
+def _workbook_part(archive: zipfile.ZipFile) -> bytes:
+    return b"".join(archive.read(name) for name in archive.namelist() if name.endswith("workbook.xml"))
+
+
+def _add_formulas(
+    path: str, sheets: dict[str, list[list[str]]], values: dict[str, list[Any]], data: bytes, *, is_stale: bool
+) -> None:
+    """Put the text of each formula that was never computed into its cell: libraries take any ``=...`` for one.
+
+    Args:
+        is_stale: whether the workbook asks to be computed when it is opened; XlsxWriter then stores 0.
+    """
+    places = []
+    for title, rows in _cells(data, data_only=False):
+        for cell in (cell for row in rows for cell in row if cell.data_type == "f" and isinstance(cell.value, str)):
+            stored = values[title][cell.row - 1][cell.column - 1]
+            if stored.data_type == "n" and (stored.value is None or (is_stale and stored.value == 0)):
+                sheets[title][cell.row - 1][cell.column - 1] = cell.value
+                places.append(f"{title}!{cell.coordinate}")
+    if places:
+        note(
+            f"{path}: {len(places)} formulas have no value and are read as text (first: {places[0]}). For their "
+            "values, open and save the file in a spreadsheet program."
+        )
+
+
+def _shown(cell: Any) -> str:
+    """Format a cell as a spreadsheet shows it, with its leading and trailing zeros; dates as in ISO 8601."""
+    value = cell.value
+    if isinstance(value, datetime.datetime):
+        return str(value).removesuffix(" 00:00:00")
+    if type(value) not in (int, float):
+        return "" if value is None else str(value).replace("_x000D_", "")
+    if form := re.fullmatch(r"(0+(?:\.(0+))?)(%?)", cell.number_format or ""):
+        layout = f"0{len(form[1])}.{len(form[2] or '')}f"
+        if not Since.CELLS_AS_SHOWN.applies():
+            return f"{value * (100 if form[3] else 1):{layout}}{form[3]}"
+        with localcontext() as context:
+            context.rounding = ROUND_HALF_UP
+            digits = f"{abs(Decimal(f'{value:.15g}')) * (100 if form[3] else 1):{layout}}"
+        return "-" * (value < 0 and float(digits) > 0) + digits + form[3]
+    return f"{value:.15g}" if isinstance(value, float) else str(value)

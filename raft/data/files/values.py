@@ -1,0 +1,93 @@
+"""Read a data file of any format as raw values with their locations."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterable, Iterator
+
+from raft.core.errors import UserError
+from raft.core.resources import GYM
+from raft.data.columns import NAMES
+from raft.data.files.arrow import arrow_rows
+from raft.data.files.gym_tasks import gym_rows
+from raft.data.files.json_rows import json_document, json_lines
+from raft.data.files.streams import COMPRESSIONS, TextFile, compression_of
+from raft.data.files.tables import csv_rows, excel_rows, find_header
+
+FORMATS = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow", ".csv", ".tsv", ".xlsx", ".txt")
+SUFFIXES = tuple(suffix + packed for suffix in FORMATS for packed in ("", *COMPRESSIONS))
+MAX_DOCUMENT = 1_000_000  # characters of a text file without a blank line, after which a new document starts
+
+in_memory: dict[str, Iterable[object]] = {}
+"""Rows that the Python API was called with, by the text that names them in flags and records."""
+
+
+def is_local(path: str) -> bool:
+    """Whether a file, a directory, rows in memory or generated rows have this name."""
+    return path in in_memory or path.startswith(GYM) or os.path.exists(path)
+
+
+def suffix_of(path: str) -> str:
+    """Return the suffix that names a file's format, without that of its compression."""
+    return os.path.splitext(os.path.splitext(path)[0] if compression_of(path) else path)[1].lower()
+
+
+def iter_values(
+    path: str, *, encoding: str | None = None, names: Collection[str] = NAMES, documents: bool = False
+) -> Iterator[tuple[str, object]]:
+    """Yield (source, raw value) of every row ``in_memory``, or in a file that ends with one of ``SUFFIXES``.
+
+    The value is a UserError for a row of a table that cannot be read, since the next ones can.
+
+    Args:
+        encoding: of a text file that is not Unicode.
+        names: column names by which the header of a table is found.
+        documents: a row of a ``.txt`` file ends at a blank line, not with its line.
+    """
+    try:
+        if path in in_memory:
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(in_memory[path]))
+        elif path.startswith(GYM):
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(gym_rows(path)))
+        elif suffix_of(path) in (".parquet", ".arrow"):
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(arrow_rows(path, suffix_of(path)[1:])))
+        elif suffix_of(path) == ".xlsx":
+            yield from excel_rows(path, names)
+        else:
+            yield from _text_rows(TextFile.at(path, encoding), names, documents)
+    except UnicodeError as error:
+        raise UserError(f"{path}: cannot be decoded ({error}). Check --encoding, and that it is complete.") from error
+    except MemoryError:
+        raise UserError(f"{path}: does not fit into memory. Save it as JSONL, which is read row by row.") from None
+    except OSError as error:
+        reason = error.strerror or " ".join(str(error).split())[:200]
+        raise UserError(f"{path}: cannot be read ({reason})") from error
+
+
+def _text_rows(file: TextFile, names: Collection[str], documents: bool) -> Iterator[tuple[str, object]]:
+    suffix, start = suffix_of(file.path), file.read(1000).lstrip()
+    if suffix == ".txt":  # editors and spreadsheets give this suffix to other formats
+        if re.match(r'[\s\[]*\{\s*"[^"\n]+"\s*:', start):
+            suffix = ".jsonl"
+        elif find_header([re.split("[\t,;]", start.partition("\n")[0])], names)[0][0] > 1:
+            suffix = ".csv"
+        else:
+            return _plain_texts(file, documents)
+    if suffix in (".csv", ".tsv"):
+        return csv_rows(file, names)
+    is_document = re.match(r'\[|\{\s*\n|\{\s*("type"\s*:\s*"\w+"\s*,\s*)?"instances"[^\n]{900}', start)
+    return json_lines(file) if suffix in (".jsonl", ".ndjson") and not is_document else json_document(file)
+
+
+def _plain_texts(file: TextFile, documents: bool) -> Iterator[tuple[str, object]]:
+    text, first = "", 1
+    for number, line in enumerate(file.lines(), 1):
+        if text and not (documents and line.strip() and len(text) < MAX_DOCUMENT):
+            yield f"{file.path}:{first}", {"text": text.rstrip()}
+            text = ""
+        if line.strip():
+            first = first if text else number
+            text += line
+    if text:
+        yield f"{file.path}:{first}", {"text": text.rstrip()}

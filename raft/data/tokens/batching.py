@@ -1,0 +1,358 @@
+"""Collate token rows into tensors, and assign rows to ranks and optimizer steps.
+
+Shapes: R rows that are collated, B rows of the batch (1 if packed), L tokens, N pairs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+import torch
+
+from raft.data.tokens.encoding import TokenRow, unpack
+from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.prefix_tree import Segment, common_prefix_length, prefix_tree
+
+IGNORED = -100
+
+
+@dataclass(frozen=True)
+class Batching:
+    """Turns rows into micro-batches.
+
+    Attributes:
+        length: of a row, in tokens. By default rows of similar length form a micro-batch.
+        collate: stacks rows into a batch with a weight.
+        order: sort key of a row, if rows that start alike form a micro-batch instead.
+    """
+
+    length: Callable[[Any], int]
+    collate: Callable[[Sequence[Any]], Any]
+    order: Callable[[Any], Any] | None = None
+
+    def arranged(self, rows: Sequence[Any], indices: Iterable[int]) -> list[int]:
+        """Sort the indices of rows so that neighbours are best batched together."""
+        key = self.order or (lambda row: -self.length(row))
+        return sorted(indices, key=lambda i: key(rows[i]))
+
+
+@dataclass(frozen=True)
+class Batch:
+    """A micro-batch of language-model rows, aligned at their first target.
+
+    Attributes:
+        input_ids: (B, L).
+        attention_mask: (B, L), or None for packed rows, whose documents are separated by ``position_ids`` only.
+        position_ids: (B, L).
+        labels: (B, L), IGNORED where there is no loss; the label at position t is predicted from position t - 1.
+        columns: (K,) positions that predict a target in any row: the only ones that need logits.
+        weight: sum of the rows' weights (by default their number of targets), which normalises the step's loss.
+        tree: segments of a packed row (B=1), if attention is computed per segment.
+        values: name -> (B, L), the rows' values per token; 0 at padding.
+        owners: (B, L), the index of each token's row among the R; one of them for shared tokens.
+        ends: (2, R), the place in ``input_ids`` of each row's last token.
+        of_pairs: name -> (N, ...), the pairs' ``values``.
+    """
+
+    input_ids: torch.Tensor
+    attention_mask: torch.Tensor | None
+    position_ids: torch.Tensor
+    labels: torch.Tensor
+    columns: torch.Tensor
+    weight: int
+    tree: tuple[Segment, ...] | None = None
+    values: dict[str, torch.Tensor] = field(default_factory=dict)
+    owners: torch.Tensor = field(default_factory=lambda: torch.empty(0))
+    ends: torch.Tensor = field(default_factory=lambda: torch.empty(0))
+    of_pairs: dict[str, torch.Tensor] = field(default_factory=dict)
+
+    @property
+    def targets(self) -> torch.Tensor:
+        """The labels (B, K) that ``columns`` predict."""
+        return self.labels[:, self.columns + 1]
+
+    def sum_by_row(self, values: torch.Tensor) -> torch.Tensor:
+        """Sum values (B, K) over the targets of each row, (R,)."""
+        owners = self.owners[:, self.columns + 1].where(self.targets >= 0, -1).flatten()
+        rows = torch.arange(self.ends.shape[1], device=owners.device)
+        return values.flatten().where(owners == rows[:, None], 0.0).sum(1)  # a scatter is not deterministic on GPUs
+
+    def split_by_row(self, values: torch.Tensor) -> list[list[float]]:
+        """List values (B, K) at the targets of each row."""
+        owners, values = self.owners[:, self.columns + 1].where(self.targets >= 0, -1).cpu(), values.cpu()
+        return [values[owners == row].tolist() for row in range(self.ends.shape[1])]
+
+    def at_targets(self, name: str) -> torch.Tensor:
+        """Return a value per token, (B, K), aligned with the targets at ``columns``."""
+        return self.values[name][:, self.columns + 1]
+
+    def to(self, device: torch.device) -> Batch:
+        """Copy the batch to another device."""
+
+        def moved(value: Any) -> Any:
+            if isinstance(value, dict):
+                return {name: moved(part) for name, part in value.items()}
+            return value.to(device, non_blocking=True) if torch.is_tensor(value) else value
+
+        return replace(self, **moved(vars(self)))
+
+
+def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
+    """Stack rows into a batch.
+
+    Rows are shifted so that their first targets share a column (prompts are left-padded, responses right-padded), which
+    minimises the columns that need logits. Packed rows are right-padded, each pad token being its own document.
+    """
+    packed = any(row.positions is not None for row in rows)
+    first = [0 if packed else row.loss_mask.index(True) if any(row.loss_mask) else 0 for row in rows]
+    start = max(first)
+    length = start + max(len(row.tokens) - f for row, f in zip(rows, first, strict=True))
+    places = [slice(start - f, start - f + len(row.tokens)) for row, f in zip(rows, first, strict=True)]
+    names = rows[0].values.keys()
+    for row in rows:
+        assert row.values.keys() == names, f"rows of a batch have {[*names]} and {[*row.values]} per token"
+
+    def stacked(sequences: Iterable[Sequence[float]], padding: int = 0, dtype: type = np.int64) -> torch.Tensor:
+        table: np.ndarray = np.full((len(rows), length), padding, dtype)  # numpy copies lists faster than torch
+        for line, place, sequence in zip(table, places, sequences, strict=True):
+            line[place] = sequence
+        return torch.from_numpy(table)
+
+    input_ids = stacked((row.tokens for row in rows), pad_token_id)
+    mask = stacked([1] * len(row.tokens) for row in rows)
+    positions = stacked(row.positions or range(len(row.tokens)) for row in rows)
+    labels = torch.where(stacked((row.loss_mask for row in rows), dtype=bool) & (positions > 0), input_ids, IGNORED)
+    values = {name: stacked((row.values[name] for row in rows), dtype=np.float32) for name in names}
+    num_targets = (labels != IGNORED).sum(1).tolist()
+    columns = (labels[:, 1:] != IGNORED).any(0).nonzero().flatten()
+    if not len(columns):
+        columns = torch.zeros(1, dtype=torch.long)
+    weight = sum(num if row.weight is None else row.weight for row, num in zip(rows, num_targets, strict=True))
+    owners = torch.arange(len(rows))[:, None].expand_as(labels)
+    ends = torch.tensor([(i, place.stop - 1) for i, place in enumerate(places)]).T
+    return Batch(input_ids, None if packed else mask, positions, labels, columns, weight, None, values, owners, ends)
+
+
+def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
+    """Concatenate rows into a single row without padding.
+
+    Args:
+        rows: a packed one contributes several documents.
+        sharing: sort rows by their tokens, and encode a prefix that several share once, such as the system message or
+            the same prompt. Prefixes end before the token that predicts a row's first target.
+    """
+    owned = [(i, document) for i, row in enumerate(rows) for document in unpack([row])]
+    owner, documents = zip(*(sorted(owned, key=lambda one: one[1].tokens) if sharing else owned), strict=True)
+    shareable = [_first_target(row) - 1 if sharing else 0 for row in documents]
+    pieces = prefix_tree([row.tokens for row in documents], shareable)
+    assert all(row.values.keys() == rows[0].values.keys() for row in rows), "all rows need the same values per token"
+    weights = [row.weight for row in rows if row.weight is not None]
+    assert len(weights) in (0, len(rows)), "either all rows have a weight or none"
+
+    def joined(sequences: Sequence[Sequence[Any]]) -> list[Any]:
+        return [item for piece in pieces for item in sequences[piece.row][piece.start : piece.end]]
+
+    packed = TokenRow(
+        joined([row.tokens for row in documents]),
+        joined([row.loss_mask for row in documents]),
+        [position for piece in pieces for position in range(piece.start, piece.end)],
+        values={name: joined([row.values[name] for row in documents]) for name in rows[0].values},
+        weight=sum(weights) if weights else None,
+    )
+    tree, owners = tuple(piece.segment for piece in pieces), [owner[piece.row] for piece in pieces]
+    lengths = [segment.length for segment in tree]
+    ends = dict(zip(owners, itertools.accumulate(lengths), strict=True))
+    return replace(
+        collate([packed], pad_token_id=0),
+        tree=tree,
+        owners=torch.tensor(owners).repeat_interleave(torch.tensor(lengths))[None],
+        ends=torch.tensor([(0, ends[i] - 1) for i in range(len(rows))]).T,
+    )
+
+
+def _first_target(row: TokenRow) -> int:
+    """Index of the first token with a loss, at least 1: the first token is never predicted."""
+    return row.loss_mask.index(True, 1) if any(row.loss_mask[1:]) else len(row.tokens)
+
+
+def row_length(row: TokenRow) -> int:
+    """Number of tokens."""
+    return len(row.tokens)
+
+
+def row_tokens(row: TokenRow) -> list[int]:
+    """Token IDs, by which rows that start alike are sorted together."""
+    return row.tokens
+
+
+PACKED = Batching(row_length, collate_packed, row_tokens)
+"""Rows packed as a tree, for models that pass ``raft.models.packed_attention.supports_packed_attention``."""
+
+
+def padded(pad_token_id: int) -> Batching:
+    """Batch rows by :func:`collate`."""
+    return Batching(row_length, partial(collate, pad_token_id=pad_token_id))
+
+
+def of_pairs(batching: Batching) -> Batching:
+    """Batch N pairs as 2N rows, the chosen ones first; each pair has a weight of 1."""
+
+    def collate_both(pairs: Sequence[PreferencePair]) -> Batch:
+        batch = batching.collate([pair.rows[side] for side in (0, 1) for pair in pairs])
+        values = {name: torch.tensor([pair.values[name] for pair in pairs]) for name in pairs[0].values}
+        return replace(batch, weight=len(pairs), of_pairs=values)
+
+    def length(pair: PreferencePair) -> int:
+        rows = [row.tokens for row in pair.rows]
+        return sum(map(len, rows)) - common_prefix_length(rows) if batching.order else max(map(len, rows))
+
+    return Batching(length, collate_both, (lambda pair: pair.rows[0].tokens) if batching.order else None)
+
+
+def as_batch(batch: Any) -> Batch:
+    """Return a batch, or convert one of ``raft.api.released_batches``."""
+    return batch if isinstance(batch, Batch) else batch.plain
+
+
+def pad_right(sequences: Sequence[Sequence[int]], pad_token_id: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return token IDs and attention mask, both (B, L), padded on the right."""
+    length = max(map(len, sequences))
+    input_ids = torch.full((len(sequences), length), pad_token_id)
+    mask = torch.zeros_like(input_ids)
+    for i, sequence in enumerate(sequences):
+        input_ids[i, : len(sequence)] = torch.tensor(sequence)
+        mask[i, : len(sequence)] = 1
+    return input_ids, mask
+
+
+def pad_left(sequences: Sequence[Sequence[int]], pad_token_id: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return token IDs and attention mask, both (B, L), padded on the left."""
+    reversed_ids, reversed_mask = pad_right([sequence[::-1] for sequence in sequences], pad_token_id)
+    return reversed_ids.flip(1), reversed_mask.flip(1)
+
+
+def plan_epoch(
+    num_rows: int, *, rows_per_step: int, seed: int, epoch: int, num_steps: int | None = None
+) -> list[list[int]]:
+    """Row indices of every optimizer step of an epoch, shuffled by (seed, epoch).
+
+    Args:
+        rows_per_step: the last step may have fewer.
+        num_steps: instead, split the rows evenly over this number of steps, or over one per row if there are fewer.
+    """
+    order = np.random.default_rng([seed, epoch]).permutation(num_rows).tolist()
+    if num_steps is None:
+        starts = list(range(0, num_rows, rows_per_step))
+    else:
+        steps = min(num_steps, num_rows)
+        starts = [i * num_rows // steps for i in range(steps)]
+    return [order[start:end] for start, end in pairwise([*starts, num_rows])]
+
+
+def shard_rows(
+    rows: Sequence[Any],
+    step: Sequence[int],
+    batching: Batching,
+    *,
+    micro_batch_size: int,
+    rank: int,
+    world_size: int,
+    pass_cost: int | None = None,
+) -> list[list[int]]:
+    """Return the rows of one rank's micro-batches in one optimizer step.
+
+    All ranks get the same number of micro-batches; some may be empty, and the caller gives these weight 0.
+
+    Args:
+        rows, step: all rows, and the indices of those in the step.
+        pass_cost: see :func:`shard_step`.
+    """
+    options = {"micro_batch_size": micro_batch_size, "rank": rank, "world_size": world_size}
+    if batching.order is None:
+        return shard_step(step, lambda i: batching.length(rows[i]), **options, pass_cost=pass_cost)
+    order, sizes = batching.arranged(rows, step), {"micro_batch_size": micro_batch_size, "world_size": world_size}
+    neighbours = [shard_neighbours(order, rank=one, **sizes) for one in range(world_size)]
+    if world_size == 1:
+        return neighbours[0]
+    key, lengths = batching.order, {i: batching.length(rows[i]) for i in step}
+    even = equal_budgets(lengths, len(neighbours[0]) * world_size, micro_batch_size)
+
+    def positions(part: Sequence[int]) -> int:
+        starts = pairwise(sorted(key(rows[i]) for i in part))
+        return sum(lengths[i] for i in part) - sum(map(common_prefix_length, starts))
+
+    # Neighbours share more tokens, but ranks wait for the one with most.
+    plans = neighbours, [even[one::world_size] for one in range(world_size)]
+    return min(plans, key=lambda plan: sum(max(map(positions, parts)) for parts in zip(*plan, strict=True)))[rank]
+
+
+def equal_budgets(lengths: Mapping[int, int], number: int, max_rows: int) -> list[list[int]]:
+    """Fill micro-batches with nearly equal numbers of tokens: the longest remaining row goes to the emptiest."""
+    parts, tokens = [list[int]() for _ in range(number)], [0] * number
+    for row in sorted(lengths, key=lambda i: (-lengths[i], i)):
+        emptiest = min((i for i in range(number) if len(parts[i]) < max_rows), key=tokens.__getitem__)
+        parts[emptiest].append(row)
+        tokens[emptiest] += lengths[row]
+    return parts
+
+
+def shard_neighbours(order: Sequence[int], *, micro_batch_size: int, rank: int, world_size: int) -> list[list[int]]:
+    """Divide sorted rows into as few micro-batches of neighbours as possible, of nearly equal size."""
+    number = math.ceil(len(order) / (micro_batch_size * world_size)) * world_size
+    bounds = [len(order) * i // number for i in range(number + 1)]
+    return [[*order[start:end]] for start, end in itertools.pairwise(bounds)][rank::world_size]
+
+
+def shard_step(
+    step: Sequence[int],
+    length: Callable[[int], int],
+    *,
+    micro_batch_size: int,
+    rank: int,
+    world_size: int,
+    pass_cost: int | None = None,
+) -> list[list[int]]:
+    """Return one rank's micro-batches of rows of similar length, as :func:`shard_rows` does.
+
+    Rows are distributed by length, so that micro-batches need little padding and ranks have similar work.
+
+    Args:
+        micro_batch_size: maximum rows per micro-batch.
+        pass_cost: fixed cost of a forward pass in positions; micro-batches are sized to minimise the total cost. None
+            makes as few micro-batches as possible.
+    """
+    dealt = sorted(step, key=lambda i: (-length(i), i))
+    rounds = [dealt[at : at + world_size] for at in range(0, len(dealt), world_size)]  # one row per rank
+    if pass_cost is None:
+        sizes = [micro_batch_size] * math.ceil(len(rounds) / micro_batch_size)
+    else:
+        sizes = min_padding_groups([length(rows[0]) for rows in rounds], micro_batch_size, pass_cost)
+    ends = list(itertools.accumulate(sizes))
+    groups = [rounds[end - size : end] for end, size in zip(ends, sizes, strict=True)]
+    return [[rows[rank] for rows in group if rank < len(rows)] for group in groups]
+
+
+def min_padding_groups(lengths: Sequence[int], most: int, pass_cost: int) -> list[int]:
+    """Split rows (longest first) into groups of at most ``most``, each padded to its longest, with the lowest cost.
+
+    ``pass_cost`` is the cost of a group in addition to its positions. Returns the sizes of the groups.
+    """
+    costs, starts = [0.0], [0]  # lowest cost of the first rows, and where their last group starts
+    for end in range(1, len(lengths) + 1):
+        last = range(end - 1, max(0, end - most) - 1, -1)
+        best = min(last, key=lambda start: costs[start] + (end - start) * lengths[start])
+        costs.append(costs[best] + (end - best) * lengths[best] + pass_cost)
+        starts.append(best)
+    sizes: list[int] = []
+    end = len(lengths)
+    while end:
+        sizes.insert(0, end - starts[end])
+        end = starts[end]
+    return sizes

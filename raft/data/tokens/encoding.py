@@ -1,0 +1,297 @@
+"""Encode rows as token rows: loss masks, length limits, packing. Dropped rows are counted."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Literal
+
+from raft.core.errors import UserError, brief
+from raft.core.versions import Since
+from raft.data.chat.templates import MERGED, ConversationTemplate, Segment, joined
+from raft.data.chat.tool_calls import calls_in, with_calls
+from raft.data.chat.turns import answer_text
+from raft.data.rows import Row
+from raft.data.tally import Tally, listed
+from raft.data.tokens.compact import array_fields, compacted
+from raft.data.tokens.each_row import encode_each
+
+Overlong = Literal["drop", "truncate"]
+TOO_LONG, TRUNCATED = "dropped: too long", "truncated"
+IDENTICAL = "dropped: chosen and rejected are identical within the length limit"
+FOREIGN_TOKENS = "token IDs of another tokenizer: encoded the text instead"
+
+
+@array_fields(tokens="int32", loss_mask="bool", positions="int32")
+@dataclass(frozen=True)
+class TokenRow:
+    """A training row.
+
+    Attributes:
+        tokens: token IDs, length L.
+        loss_mask: length L; True where the token is a target of the loss.
+        positions: length L for packed rows (restarting at each document), else None.
+        source: file and line that the row is from, if any.
+        values: named values per token, each of length L, that a loss needs besides the tokens, such as advantages.
+            The value at position t belongs to token t, which is predicted from position t - 1.
+        weight: the row's share of the weight that normalises the step's loss; None: its number of targets.
+    """
+
+    tokens: list[int]
+    loss_mask: list[bool]
+    positions: list[int] | None = None
+    source: str | None = field(default=None, compare=False)
+    values: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    weight: int | None = None
+
+    def __post_init__(self) -> None:
+        for name, values in self.values.items():
+            assert len(values) == len(self.tokens), f"{name}: {len(values)} values for {len(self.tokens)} tokens"
+
+    @classmethod
+    def scored(cls, tokens: Sequence[int]) -> TokenRow:
+        """Make a row without targets, which a reward model reads at its end."""
+        return cls([*tokens], [False] * len(tokens))
+
+    @property
+    def is_packed(self) -> bool:
+        """Whether the row holds several documents."""
+        return self.positions is not None and self.positions.count(0) > 1
+
+    @property
+    def num_targets(self) -> int:
+        """Number of tokens with a loss. The first token of a document is never predicted."""
+        positions = range(len(self.tokens)) if self.positions is None else self.positions
+        return sum(has_loss and position > 0 for has_loss, position in zip(self.loss_mask, positions, strict=True))
+
+
+@dataclass
+class Encoded:
+    """Encoded rows, and counts of dropped ones."""
+
+    rows: list[TokenRow] = field(default_factory=list)
+    counts: Tally = field(default_factory=Tally)
+
+
+def encode_rows(
+    rows: Iterable[Row],
+    template: ConversationTemplate,
+    *,
+    max_length: int,
+    overlong: Overlong = "truncate",
+    packing: bool = False,
+    first_fit: bool = False,
+    flag: str = "--max_length",
+    compact: bool = False,
+) -> Encoded:
+    """Encode conversations (loss on responses) and plain text (loss on every token); UserError if no row is left.
+
+    Args:
+        overlong: drop rows over ``max_length``, or truncate them (plain text is split into several rows instead).
+        packing: pack plain-text documents into rows of ``max_length``, separated by their positions.
+        first_fit: see :func:`pack`.
+        flag: that sets ``max_length``, for errors.
+        compact: see ``raft.data.tokens.compact``.
+    """
+
+    def encode(row: Row, counts: Tally) -> list[TokenRow]:
+        if row.kind == "text":
+            return [compacted(part, compact) for part in _encode_text(row, template, max_length, overlong, counts)]
+        token_row = encode_conversation(row, template, max_length, overlong, counts)
+        return [compacted(token_row, compact)] if token_row else []
+
+    rows = [*rows]
+    results, counts = encode_each(rows, encode)
+    encoded, documents = Encoded(counts=counts), list[TokenRow]()
+    for row, parts in zip(rows, results, strict=True):
+        (documents if row.kind == "text" else encoded.rows).extend(parts)
+    if packing:
+        documents = pack(
+            [array("i", row.tokens) for row in documents], max_length, first_fit=first_fit, compact=compact
+        )
+    encoded.rows += documents
+    if not encoded.rows:
+        raise UserError(f"{flag} {max_length}: no row is left to train on ({listed(encoded.counts)}).")
+    return encoded
+
+
+def encode_conversation(
+    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally
+) -> TokenRow | None:
+    """Encode a conversation; None, and counted, if no response is within the length limit."""
+    if _is_episode(row) and not _has_own_episode_tokens(row, template):
+        counts.remark(*[FOREIGN_TOKENS] * bool(row.response_tokens), source=row.source)
+        row = _with_episode_as_messages(row)
+    if is_rejected(row, template, counts):
+        return None
+    sampled = row.response_tokens
+    mask = row.extra.get("response_mask") if sampled and "episode" in row.extra else None
+    if not mask and sampled is not None and not _decodes_to(row.messages[-1]["content"], sampled, template):
+        counts.remark(FOREIGN_TOKENS, source=row.source)
+        sampled = None
+    is_cut = row.extra.get("finish_reason") == "length" and "sample_id" in row.extra
+    if sampled is None and is_cut and Since.CUT_OFF_TEXTS.applies():
+        counts.add("dropped: a sample that was cut off, which would be trained with an EOS", row.source)
+        return None
+    with row.named():
+        if sampled is None:
+            segments = template.segments(row.messages, no_loss=row.no_loss)
+            counts.remark(*template.remarks(row.messages, segments), source=row.source)
+            pieces = template.encode_segments(segments)
+            if any(piece.is_separate and piece.is_response for piece in pieces):
+                counts.remark(MERGED, source=row.source)
+            tokens, loss_mask = joined(pieces)
+        else:
+            counts.remark(*template.remarks(row.messages), source=row.source)
+            tokens, loss_mask = template.encode(row.messages, response_tokens=sampled)
+            if mask:
+                loss_mask[-len(mask) :] = map(bool, mask)
+    if len(tokens) > max_length:
+        if overlong == "drop":
+            counts.add(TOO_LONG, row.source)
+            return None
+        counts.remark(TRUNCATED, source=row.source)
+    token_row = TokenRow(tokens[:max_length], loss_mask[:max_length], source=row.source)
+    if not token_row.num_targets:
+        counts.add("dropped: no response within the length limit", row.source)
+        return None
+    return token_row
+
+
+def is_rejected(row: Row, template: ConversationTemplate, counts: Tally) -> bool:
+    """Count a row that the chat template rejects, if ``--invalid_rows skip`` allows that; else encoding raises."""
+    if not row.may_skip:
+        return False
+    try:
+        template.render_prompt(row.messages[:-1] if row.kind == "conversation" else row.messages)
+    except UserError:
+        counts.add("dropped: the chat template rejects it", row.source)
+        return True
+    return False
+
+
+def _is_episode(row: Row) -> bool:
+    """Whether a run or ``raft sample`` has written a row, with all its turns in the column ``episode``."""
+    return bool(row.extra.get("episode")) and "response_mask" in row.extra
+
+
+def _has_own_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
+    """Whether the tokens of an episode are those of this tokenizer and template."""
+    tokens, mask, tail = row.response_tokens, row.extra["response_mask"], row.extra.get("prompt_tail") or ""
+    if not tokens or len(mask or ()) != len(tokens) or max(tokens) >= len(template.tokenizer):
+        return False
+    with suppress(UserError):  # a template that rejects the prompt is reported later
+        if not template.render_prompt(row.messages[:-1]).endswith(tail):
+            return False
+    return row.messages[-1]["content"][:8] in template.tokenizer.decode([*tokens])
+
+
+def _with_episode_as_messages(row: Row) -> Row:
+    """Put the turns of an episode in place of its last answer; only they have a loss."""
+    try:
+        turns = [
+            {"role": one["role"], "content": with_calls(one["content"] or "", calls_in(one.get("tool_calls") or []))}
+            for one in row.extra["episode"]
+        ]
+        last = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")
+    except (ValueError, LookupError, TypeError, AttributeError):
+        found = f"found {brief(row.extra['episode'])}"
+        raise UserError(f'{row.source}: "episode": {found}, expected a list of messages with an answer.') from None
+    prompt = row.messages[:-1]
+    messages = (*prompt, *turns[: last + 1])
+    return replace(row, messages=messages, response_tokens=None, no_loss=frozenset(range(len(prompt))))
+
+
+def _decodes_to(response: str, tokens: Sequence[int], template: ConversationTemplate) -> bool:
+    """Whether token IDs are those of a response, which ends before a stop string, in this tokenizer."""
+    tokenizer = template.tokenizer
+    texts = (tokenizer.decode([*tokens], skip_special_tokens=True), answer_text(tokenizer, tokens, is_cut=True))
+    return any(text.strip().startswith(response.strip()) for text in texts)
+
+
+def _encode_text(
+    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally
+) -> list[TokenRow]:
+    """Encode plain text as one row, or as several if it is too long."""
+    text = row.text or ""
+    counts.remark(*template.document_remarks(text), source=row.source)
+    tokens = template.encode_document(text)
+    if len(tokens) > max_length:
+        if overlong == "drop":
+            counts.add(TOO_LONG, row.source)
+            return []
+        counts.remark("cut into several rows", source=row.source)
+    pieces = [tokens[i : i + max_length] for i in range(0, len(tokens), max_length)]
+    return [TokenRow(piece, [True] * len(piece), source=row.source) for piece in pieces if len(piece) > 1]
+
+
+def pack(
+    documents: Sequence[Sequence[int]], max_length: int, *, first_fit: bool = False, compact: bool = False
+) -> list[TokenRow]:
+    """Pack documents (each at most ``max_length`` tokens) into rows: best fit, longest first.
+
+    Positions restart at every document, which keeps attention within it.
+
+    Args:
+        first_fit: take the earliest row with enough space instead of the fullest, as runs of 0.1.0 do.
+    """
+    bins: list[list[Sequence[int]]] = []
+    free: list[tuple[int, int]] = []  # tokens left and index of the rows that are not full, sorted
+    for document in sorted(documents, key=len, reverse=True):
+        place = bisect_left(free, (len(document), -1))
+        if first_fit:
+            place = min(range(place, len(free)), key=lambda i: free[i][1], default=place)
+        num_free, index = free.pop(place) if place < len(free) else (max_length, len(bins))
+        if index == len(bins):
+            bins.append([])
+        bins[index].append(document)
+        if num_free > len(document):
+            insort(free, (num_free - len(document), index))
+    rows = (
+        TokenRow(
+            tokens=[token for document in row for token in document],
+            loss_mask=[True] * sum(map(len, row)),
+            positions=[position for document in row for position in range(len(document))],
+        )
+        for row in bins
+    )
+    return [compacted(row, compact) for row in rows]
+
+
+def unpack(rows: Iterable[TokenRow]) -> list[TokenRow]:
+    """Split packed rows into one row per document."""
+    documents: list[TokenRow] = []
+    for row in rows:
+        starts = [i for i, position in enumerate(row.positions or []) if position == 0]
+        if len(starts) < 2:
+            documents.append(row)
+            continue
+        assert not row.values, "packed documents have no values per token"
+        for start, end in pairwise([*starts, len(row.tokens)]):
+            documents.append(TokenRow(row.tokens[start:end], row.loss_mask[start:end]))
+    return documents
+
+
+def refuse_unknown_ids(rows: Iterable[TokenRow], num_ids: int, *, name: str, flag: str = "--dataset_path") -> None:
+    """Raise UserError for the first row with a token ID that the model ``name`` has no embedding for."""
+    for row in rows:
+        if (largest := max(row.tokens)) >= num_ids:
+            raise UserError(
+                f"{row.source or flag}: token ID {largest} is out of range: {name} has {num_ids} embeddings. Wrong "
+                "tokenizer or response_tokens, or embeddings not resized?"
+            )
+
+
+def encode_scored(
+    template: ConversationTemplate, messages: Sequence[dict[str, str]], response: str
+) -> tuple[list[int], int]:
+    """Encode prompt, response and EOS for a reward model; also return the index where the response starts."""
+    prompt = template.render_prompt(messages)
+    text = template.scored_text(messages, response, prompt)
+    pieces = template.encode_segments([Segment(prompt), Segment(text, is_response=True)])
+    tokens, is_response = joined(pieces)
+    return tokens, len(tokens) - sum(is_response)

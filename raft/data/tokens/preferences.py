@@ -1,0 +1,170 @@
+"""Preference pairs as two token rows, for a policy or for a reward model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.dialogues import Message
+from raft.data.rows import Row
+from raft.data.tally import Tally
+from raft.data.tokens.compact import compacted
+from raft.data.tokens.each_row import encode_each
+from raft.data.tokens.encoding import (
+    IDENTICAL,
+    TOO_LONG,
+    TRUNCATED,
+    Overlong,
+    TokenRow,
+    encode_conversation,
+    encode_scored,
+    is_rejected,
+)
+from raft.data.tokens.prefix_tree import common_prefix_length
+
+
+@dataclass(frozen=True)
+class PreferencePair:
+    """Two responses to one prompt, as token rows: with a loss on the response, or none for a reward model.
+
+    Attributes:
+        chosen, rejected: begin with the same prompt tokens.
+        reference_logprobs: log-probabilities of both responses under the reference policy, in nats; None without one.
+        row: source of the pair, if it was read from a file.
+        margin: by which a reward model should prefer the chosen response; None for a policy's pair.
+        starts: of the responses in a reward model's rows.
+    """
+
+    chosen: TokenRow
+    rejected: TokenRow
+    reference_logprobs: tuple[float, float] | None = None
+    row: Row | None = field(default=None, compare=False)
+    margin: float | None = None
+    starts: tuple[int, int] = (0, 0)
+
+    def __post_init__(self) -> None:
+        if not any(True in row.loss_mask for row in self.rows):  # no target marks the end of the prompt
+            return
+        length = self.prompt_length
+        assert length == self.rejected.loss_mask.index(True), "chosen and rejected need the same prompt"
+        assert self.chosen.tokens[:length] == self.rejected.tokens[:length], "chosen and rejected need the same prompt"
+
+    @property
+    def rows(self) -> tuple[TokenRow, TokenRow]:
+        """The chosen and the rejected row."""
+        return self.chosen, self.rejected
+
+    @property
+    def values(self) -> dict[str, Any]:
+        """The values that a loss needs besides the rows, by name."""
+        values = {"reference": self.reference_logprobs, "margin": self.margin}
+        return {name: value for name, value in values.items() if value is not None}
+
+    @property
+    def num_shared(self) -> int:
+        """Length of the shared prefix, never including the last token of either row, where a score is read."""
+        return common_prefix_length([self.chosen.tokens[:-1], self.rejected.tokens[:-1]])
+
+    @property
+    def prompt_length(self) -> int:
+        """Number of prompt tokens, at least 1."""
+        return self.chosen.loss_mask.index(True)
+
+
+def encode_preferences(
+    rows: Iterable[Row],
+    template: ConversationTemplate,
+    *,
+    max_length: int,
+    overlong: Overlong = "truncate",
+    compact: bool = False,
+) -> tuple[list[PreferencePair], Tally]:
+    """Encode pairs for a policy, each response as ``raft sft`` would train on it; UserError if none is left.
+
+    Overlong conversations are truncated at their end or dropped. A pair is also dropped if truncation removes all of a
+    response, or leaves two identical ones.
+    """
+
+    def encode(row: Row, counts: Tally) -> PreferencePair | None:
+        notes = Tally()  # of both sides; the pair counts once for each reason
+        chosen, rejected = (
+            encode_conversation(_with_response(row, *side, tokens), template, max_length, overlong, notes)
+            for side, tokens in zip(row.sides(), (row.chosen_tokens, row.rejected_tokens), strict=True)
+        )
+        if chosen is None or rejected is None:
+            counts.add(next(iter(notes.left_out)), row.source)
+        elif chosen == rejected:
+            counts.add(IDENTICAL, row.source)
+        elif _prompt_of(chosen) != _prompt_of(rejected):
+            counts.add("dropped: the chat template rewrites the answers in which the pair differs", row.source)
+        else:
+            counts.remark(*notes.remarks, source=row.source)
+            return PreferencePair(compacted(chosen, compact), compacted(rejected, compact))
+        return None
+
+    return kept_pairs(rows, encode, max_length)
+
+
+def kept_pairs(
+    rows: Iterable[Row], encode: Callable[[Row, Tally], PreferencePair | None], max_length: int
+) -> tuple[list[PreferencePair], Tally]:
+    """Return the pairs that ``encode`` keeps, each with its row, and its counts; UserError if none is left."""
+    rows = [*rows]
+    found, counts = encode_each(rows, encode)
+    pairs = [replace(pair, row=row) for pair, row in zip(found, rows, strict=True) if pair]
+    if not pairs:
+        raise UserError(f"--max_length {max_length}: no pair is left to train on ({dict(counts)}).")
+    return pairs, counts
+
+
+def _prompt_of(row: TokenRow) -> list[int]:
+    return row.tokens[: row.loss_mask.index(True)]
+
+
+def _with_response(row: Row, before: tuple[Message, ...], response: str, tokens: tuple[int, ...] | None) -> Row:
+    """The conversation that a response makes of a pair's prompt, with a loss on the answers after that prompt."""
+    earlier = frozenset(i for i, message in enumerate(row.messages) if message["role"] == "assistant")
+    messages = (*before, {"role": "assistant", "content": response})
+    return replace(
+        row, messages=messages, chosen=None, rejected=None, margin=None, response_tokens=tokens, no_loss=earlier
+    )
+
+
+def encode_scored_pairs(
+    rows: Iterable[Row],
+    template: ConversationTemplate,
+    *,
+    max_length: int,
+    overlong: Overlong = "truncate",
+    compact: bool = False,
+) -> tuple[list[PreferencePair], Tally]:
+    """Encode pairs for a reward model, by :func:`raft.data.tokens.encoding.encode_scored`; UserError if none is left.
+
+    Args:
+        overlong: drop pairs over ``max_length``, or truncate the start of their prompt, equally for both responses.
+    """
+
+    def encode(row: Row, counts: Tally) -> PreferencePair | None:
+        if is_rejected(row, template, counts):
+            return None
+        with row.named():
+            sides = [encode_scored(template, *side) for side in row.sides()]
+        cuts = [max(0, len(tokens) - max_length) for tokens, _ in sides]
+        if any(cuts) and overlong == "drop":
+            counts.add(TOO_LONG, row.source)
+            return None
+        # Both responses keep the same part of the prompt: a fair comparison, and training encodes that part only once.
+        cuts = [max(cut, min(max(cuts), start)) for (_, start), cut in zip(sides, cuts, strict=True)]
+        chosen, rejected = (tokens[cut:] for (tokens, _), cut in zip(sides, cuts, strict=True))
+        if chosen == rejected:
+            counts.add(IDENTICAL, row.source)
+            return None
+        counts.remark(*template.remarks(row.messages), *([TRUNCATED] if any(cuts) else []), source=row.source)
+        first, second = (max(0, start - cut) for (_, start), cut in zip(sides, cuts, strict=True))
+        better, worse = (compacted(TokenRow.scored(tokens), compact) for tokens in (chosen, rejected))
+        return PreferencePair(better, worse, margin=row.margin or 0.0, starts=(first, second))
+
+    return kept_pairs(rows, encode, max_length)

@@ -1,0 +1,132 @@
+"""``/chat/completions`` of a server, for judges, teachers and served models."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raft.core import json_file, token_usage
+from raft.core.errors import UserError, brief
+from raft.core.terminal import warn_once
+from raft.data.chat.thoughts import REASONING_KEYS
+from raft.endpoints.chat_replies import CUT_OFF, Reply, error_in, read_reply, usage_in
+from raft.endpoints.http_client import UNPARSED, HttpClient, Refused, TransientError, Unanswered
+
+Messages = Sequence[Mapping[str, Any]]
+NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
+"""Values without an effect. They are sent because local servers would otherwise apply values of their own."""
+_TOO_LONG = re.compile(r"(?i)context[ _](length|size|window)|max_model_len|max_\w*tokens\W* (is too large|exceeded)")
+_ABOUT_THE_TEXT = re.compile(rf"{UNPARSED}|status 403|content_filter|content management policy")
+SENT_BACK = ("reasoning_details", *REASONING_KEYS)
+"""Keys of an earlier answer that some servers require, and others refuse."""
+_HELLO = [{"role": "user", "content": "Hi"}]
+
+
+class ChatEndpoint:
+    """Sends requests in the form that a server accepts, and counts their tokens.
+
+    A field that the server refuses by name is not sent again. After a failure, a short request shows whether the server
+    works: if it does, only that one reply is lost.
+    """
+
+    def __init__(self, client: HttpClient, model: str) -> None:
+        self.client, self.model, self.name = client, model, model.rstrip("/").rpartition("/")[2]
+        self._refused, self._has_worked = set[str](), False
+        token_usage.count(self.name)
+
+    def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
+        """Return the reply, or why it is lost; raise UserError if the server answers no request of this kind."""
+        try:
+            return self._counted(self._negotiate(messages, fields, tools))
+        except (Refused, Unanswered) as error:
+            if UNPARSED not in str(error):
+                self._require_server(error, fields, tools)
+            return self._counted(Reply(lost=str(error).removeprefix(f"{self.client.flag}: ").rstrip(".")))
+
+    def _counted(self, reply: Reply) -> Reply:
+        token_usage.count(self.name, lost=int(bool(reply.lost)))
+        if reply.cut_off not in (None, *CUT_OFF):
+            warn_once(f"{self.client.flag}: responses with the unknown finish_reason {reply.cut_off} count as cut off")
+        return reply
+
+    def _require_server(self, error: UserError, fields: Mapping[str, Any], tools: Messages) -> None:
+        short = {name: value for name, value in fields.items() if name != "continue_final_message"} | {"max_tokens": 16}
+        try:
+            self._negotiate(_HELLO, short, tools)
+        except UserError as again:
+            if UNPARSED not in str(again):
+                raise error from again
+
+    def _negotiate(self, messages: Messages, fields: Mapping[str, Any], tools: Messages) -> Reply:
+        """Send a request; while the server refuses it, send it again without the field that is to blame."""
+        asked = {"model": self.model} | ({"tools": [*tools]} if tools else {})
+        is_new, refused, fields = not self._has_worked, set(self._refused), dict(fields)
+        while True:
+            sent = _without(fields, refused)
+            turns = [{key: value for key, value in one.items() if key not in refused} for one in messages]
+            try:
+                reply = self._send(asked | {"messages": turns} | sent, fields.get("max_tokens"))
+                break
+            except Refused as error:
+                if _ABOUT_THE_TEXT.search(str(error)):
+                    raise
+                if _TOO_LONG.search(error.body):  # without a limit, the reply may have all that the prompt leaves
+                    if fields.pop("max_tokens", None) is None:
+                        raise
+                elif blamed := _blamed(sent, turns, error.body, is_new=is_new) - refused:
+                    refused |= blamed
+                else:
+                    raise
+        self._refused, self._has_worked = self._refused | refused, True
+        if lost := [name for name in fields if name in refused - {"max_tokens"} and not _is_neutral(name, fields)]:
+            warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(lost))}, so that is not sent")
+        return reply
+
+    def _send(self, request: Mapping[str, Any], max_tokens: int | None) -> Reply:
+        replies = []
+
+        def check(data: bytes) -> None:
+            try:
+                body = json_file.parse(data, "")
+                token_usage.count(self.name, requests=1, **usage_in(body))
+                if not (error := error_in(body)):
+                    replies.append(read_reply(body, max_tokens))
+                    return
+            except (UserError, LookupError, TypeError, AttributeError, ValueError) as cause:
+                raise TransientError(f"expected a chat completion, got {data[:100]!r}") from cause
+            code = str(error.get("code") if isinstance(error, dict) else "")
+            if not re.fullmatch(r"[45]\d\d", code):
+                raise TransientError(f"its reply reports {brief(error, 300)}")
+            raise self.client.failure("POST /chat/completions", int(code), "in its reply", json.dumps(error).encode())
+
+        self.client.request("POST", "/chat/completions", json.dumps(request).encode(), check=check)
+        return replies[0]
+
+
+def _blamed(sent: Mapping[str, Any], messages: Messages, complaint: str, *, is_new: bool) -> set[str]:
+    """Choose the fields to give up: of those that a complaint names, the ones that matter least.
+
+    A server that ``is_new`` has not answered yet, so it may dislike a field without naming it.
+    """
+    given = {*sent, *(key for message in messages for key in message if key in SENT_BACK)}
+    named = {name for name in given if re.search(rf"\b{name}\b", complaint)}
+    if "response_format" in sent and re.search(r"(?i)json.schema|structured.output|json mode", complaint):
+        named.add("response_format")
+    if "top_k" in named and sent["top_k"] == 0 and "-1" in complaint:
+        return {"top_k=0"}  # SGLang wants -1
+    neutral = {name for name in sent if _is_neutral(name, sent)}
+    return named & neutral or named - {"temperature"} or named or (neutral if is_new else set())
+
+
+def _is_neutral(name: str, fields: Mapping[str, Any]) -> bool:
+    return name in NEUTRAL and (fields[name] == NEUTRAL[name] or (name, fields[name]) == ("top_k", -1))
+
+
+def _without(fields: Mapping[str, Any], refused: set[str]) -> dict[str, Any]:
+    """Leave out refused fields, or write them in the other way that some servers want."""
+    others = {"top_k": -1} if "top_k=0" in refused and fields.get("top_k") == 0 else {}
+    if "max_tokens" in refused and "max_tokens" in fields:  # OpenAI's reasoning models
+        others["max_completion_tokens"] = fields["max_tokens"]
+    return {name: value for name, value in {**fields, **others}.items() if name not in refused}

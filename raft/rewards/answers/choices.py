@@ -1,0 +1,151 @@
+"""Read the letter, from A to J, that answers a multiple-choice question."""
+
+from __future__ import annotations
+
+import re
+
+from raft.rewards.answers.marks import MAX_MARKS, boxes_in, last_boxes, phrases_after
+from raft.rewards.answers.text import LONGEST_LINE, trimmed, unwrapped
+
+_VERBS = r"is|because|since|as|and|or|for|seems|looks|fits|matches|fails|with|which|but"
+# "A quick check" starts a sentence with an article, "A is right" with a choice.
+_ARTICLE = re.compile(
+    rf"(?m)(?:^|(?<=[.!?:] )|(?<=:)|(?<=^- ))A(?= (?!(?:{_VERBS}|was|would|must)\b)(?:\d+ [a-z]+ )?[a-z])"
+)
+_PRONOUN = re.compile(rf"(?<![Oo]ption )(?<![Cc]hoice )\bI(?= (?!(?:{_VERBS})\b)[a-z])")
+_LETTER = r"(?<![A-Za-z0-9'°\\^_])([A-J])(?![A-Za-z0-9^_]|'[a-z]|-[a-z]|\.[A-Z]\.)"
+_OPEN = r"(?:[\s(\[{$<:']|\\[\[(]|(?i:option|choice|letter|clearly|probably|likely|most|either|both|the|la)\b|选项)*"
+_CLOSE = r"(?:[)\]}$>']|\\[\])])*"
+_FIRST = re.compile(rf"{_OPEN}(?:{_LETTER}|(?<![A-Za-z])([a-j])(?=\)|[.$}} ]*(?:\n|$)|(?<![a])\. ))")
+_NEXT = re.compile(
+    rf"{_CLOSE}\.?(?:[ ,;/&+]|\b(?:and|or|maybe|perhaps|possibly|also|und|oder|et|ou)\b|[和或]|\n(?=\W?[A-J]\W?$))+"
+    rf"(?:[(\[{{$]|\\\(|(?i:option|choice) )*(?:{_LETTER}|\b([a-j])(?=[),.]|$))",
+    re.MULTILINE,
+)
+_REJECTED = re.compile(
+    rf"{_CLOSE}(?:(?:,| and| or)+ \(?[A-J]\)?)* (?:(?:is|are|was|would be) (?:wrong|incorrect|false|not|too|out)\b|"
+    r"fails?\b|(?:is|are|does|do)n't|(?:does|do) not|cannot)"
+)
+_NEGATED = re.compile(r"(?i)(?:\bnot|n't|\bthan|\bunlike|instead of|\bvitamin|\d) (?:option |choice )?\(?$")
+_PRAISED = re.compile(rf"{_CLOSE} is (?:the )?(?:correct|right|best|answer)\b")
+_INTRODUCED = re.compile(
+    rf"(?i)\b(?:so|therefore|thus|hence|is|be|it's|choose|pick|select|with|option|choice),?{_OPEN}$"
+)
+_CONCLUSION = re.compile(
+    rf"(?i)(?:\b(?:so|therefore|thus|hence|choose|pick|select|it is|it's|(?:must|should) be|go with)\b|选),?{_OPEN}$"
+)
+_MENTION = re.compile(_LETTER)
+_ITEM = re.compile(r"(?m)^(?:- |Option )?\(?([A-J])(?:[.):]|$)")
+_LABEL_END = re.compile(rf"[)\]]|{_CLOSE}(?:[.:,]|\s*$|\n| -| because| since)")
+_EARLIER = re.compile(r"(?:\b[A-J]\)?(?:[ ,/&(]|\b(?:and|or|maybe|option)\b|[和或])+)+$")
+_NEXT_ITEM = re.compile(r"([.):] )(?:(?!\b[A-J]\b|\. |\bnot\b).){1,60}?(?:,|;| or| and|(\n)) ?\(?([A-J])\1")
+_LABELLED = re.compile(r"\(?([A-J])(?:\)[.:]?|[.:](?= ))\s*(\S.*)")
+_ONLY_LETTER = re.compile(r"(?i:option |choice )?[(\[{]* ?([A-J]) ?[)\]}]*")
+
+
+def only_letter(answer: str) -> str | None:
+    """Return the letter of an answer such as ``B``, ``(B)`` or ``\\text{(B)}``; None if it is more than that."""
+    letter = _ONLY_LETTER.fullmatch(trimmed(unwrapped(answer)).removesuffix(")"))
+    return letter[1] if letter else None
+
+
+def letter_and_text(answer: str) -> tuple[str, str] | None:
+    """Split a choice that has its text, such as ``B. 3`` or ``(B) Jupiter``; None for other answers."""
+    match = _LABELLED.fullmatch(unwrapped(answer))
+    return (match[1], match[2]) if match and not re.match(r"[-+*/^=(\\]\D", match[2]) else None
+
+
+def chosen_letters(text: str, *, guesses: bool = True) -> set[str]:
+    """Return the letters that a normalised response gives as its answer: boxed, announced, first, or last.
+
+    Args:
+        guesses: whether a letter that is only mentioned counts.
+    """
+    boxes = boxes_in(text)
+    if letters := _announced(text, phrases_after(text, boxes)):
+        return letters
+    for count in range(len(boxes), 0, -1):
+        boxed = [_listed(_without_words(unwrapped(box))) for box in last_boxes(text, boxes[:count])]
+        if any(boxed) or not guesses:
+            return set[str]().union(*boxed)
+    # Letters long before a boxed value are rather the names of points.
+    ending = text[max(boxes[-1].start - 100, 0) :] if boxes else text
+    return _announced(text, phrases_after(text, [])) or _unmarked(_without_words(_plain(ending)), guesses)
+
+
+def _announced(text: str, phrases: list[re.Match[str]]) -> set[str]:
+    """Return the letters after the first of the phrases that has any."""
+    for phrase in phrases:
+        end = phrase[0][-2:]  # it shows whether an "A" starts a sentence
+        if letters := _listed(_without_words(end + _plain(text[phrase.end() :][:LONGEST_LINE]))[len(end) :]):
+            return letters
+    return set()
+
+
+def _plain(text: str) -> str:
+    return "\n".join(map(unwrapped, text.split("\n")))
+
+
+def _without_words(text: str) -> str:
+    """Mask the article "A" and the pronoun "I"."""
+    return _PRONOUN.sub("_", _ARTICLE.sub("_", text))
+
+
+def _listed(text: str) -> set[str]:
+    """Return the letter with which a text starts, and those that it lists with that one."""
+    first = _FIRST.match(text)
+    if not first:
+        return set()
+    letters, end = {(first[1] or first[2]).upper()}, first.end()
+    has_text = re.match(r"[.):] ", text[end:])
+    while (other := _NEXT.match(text, end)) and not _REJECTED.match(text, other.end()):
+        after = text[other.end() : other.end() + 20]
+        # The text of a choice may start with a letter, as in "(C) I and III".
+        is_text = (
+            has_text and not re.search(r"[,;/&]|and|or", other[0]) and not re.match(r"[.)]( \(?[A-J][.)]|$)", after)
+        )
+        is_subject = re.match(rf"{_CLOSE} (?:is|was|has|would)\b", after) and "or" not in other[0]
+        is_remark = " (" in other[0] and after.startswith(" ")
+        if is_text or is_subject or is_remark:
+            break
+        letters.add((other[1] or other[2]).upper())
+        end = other.end()
+    item = _NEXT_ITEM.match(text, end)  # "A. Mars or B. Jupiter", or the next line of a list
+    return letters | {item[3]} if item and (not item[2] or ord(item[3]) == ord(max(letters)) + 1) else letters
+
+
+def _unmarked(text: str, guesses: bool) -> set[str]:
+    """Choose among the letters of a text that marks none: those that it calls correct, concludes or starts with."""
+    mentions = [match for match in [*_MENTION.finditer(text)][-MAX_MARKS:] if _is_proposed(match)]
+    if praised := [match for match in mentions if _PRAISED.match(text, match.end())]:
+        return set[str]().union(*map(_list_around, praised))
+    if concluded := [match for match in mentions if _CONCLUSION.search(_before(match))]:
+        return _list_around(concluded[-1])
+    first, labels = _FIRST.match(text), set(_ITEM.findall(text))
+    if first and _LABEL_END.match(text, first.end()) and len(labels) < 2:
+        return _listed(text)
+    if not (mentions and guesses):
+        return set()
+    last = mentions[-1]
+    is_item = len(labels) > 1 and _ITEM.match(text, text.rfind("\n", 0, last.start()) + 1)
+    is_repeated = sum(match[1] == last[1] for match in mentions) > 1
+    return labels if is_item and not is_repeated else _list_around(last)
+
+
+def _before(letter: re.Match[str]) -> str:
+    return letter.string[max(letter.start() - 60, 0) : letter.start()]
+
+
+def _is_proposed(letter: re.Match[str]) -> bool:
+    """Tell a choice from a rejected one, a unit as in "5 J", and a numeral as in "World War I"."""
+    before = _before(letter)
+    is_numeral = letter[1] == "I" and re.search(r"[A-Za-z],? $", before) and not _INTRODUCED.search(before)
+    return not (is_numeral or _NEGATED.search(before) or _REJECTED.match(letter.string, letter.end()))
+
+
+def _list_around(letter: re.Match[str]) -> set[str]:
+    """Return a letter with the others of its list: both of "A or B" for either of them."""
+    earlier = _EARLIER.search(_before(letter))
+    return _listed(letter.string[letter.start() :][:LONGEST_LINE]) | set(
+        _MENTION.findall(earlier[0] if earlier else "")
+    )

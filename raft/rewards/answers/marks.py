@@ -1,0 +1,82 @@
+"""Find the places where a text marks its answer: boxes, and phrases such as "Answer:"."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from raft.rewards.answers.text import LONGEST_LINE, unwrapped
+
+MAX_MARKS = 50
+"""Boxes or phrases at the end of a text that are read: a response may repeat one thousands of times."""
+
+_ANSWER = (
+    r"(?<![a-z])(?:answer|answers(?= are)|ans|antwort|antwoord|réponse|respuesta|resposta|risposta|odpowiedź|"
+    r"cevap|jawaban|ответ|(?:final|correct|right|best) (?:result|option|choice))(?![a-z])|"
+    r"答案|答え|正解|答(?=:)|정답|답(?=[:은])"
+)
+_VERB = r"(?:is|are|(?:would|should|must|will) be|ist|lautet|est|es|é|è)\b|应?该?[是为為选]|[は은는]"
+PHRASE = re.compile(
+    rf"(?i)(?:{_ANSWER})(?: (?:finale?|correcta|correcte|here|therefore|then)| \(\w+\)|, [^\n,.]{{1,30}},"
+    rf"| (?:to|for) [^\n.:]{{1,60}}?)? ?(?:(?:{_VERB})(?:,? (?:therefore|thus|then),?)? ?:?|(?:[:=]|[-–—] |\n))\s*"
+)
+CORRECTION = re.compile(r"(?i)\b(?:wait|wrong|actually|mistake|oops|sorry|rather|instead|incorrect|correction|no,)")
+_RETRACTION = re.compile(r"(?i)\b(?:wait|oops|sorry)[,.!] (?:no[,.!]|(?:that(?:'s| is| was) )?(?:wrong|incorrect)\b)")
+_BOX = re.compile(r"\\(?:boxed|fbox|framebox)(?: ?\{| ([^\s${]+))")
+_BETWEEN_PARTS = re.compile(r"(?:[\s$,;/&]|\\[][()]|\band\b|[和或]|\b[a-z](?:_\w)? ?=)*|[^.\n]{0,20}\bor\b[^.\n]{0,20}")
+
+
+@dataclass(frozen=True)
+class Box:
+    """The contents of a ``\\boxed`` and its position."""
+
+    start: int
+    end: int
+    text: str
+
+
+def boxes_in(text: str) -> list[Box]:
+    """List the boxes that are closed and not empty; of nested ones, the innermost."""
+    boxes = []
+    for match in [*_BOX.finditer(text)][-MAX_MARKS:]:
+        if match[1]:
+            boxes.append(Box(*match.span(), match[1]))
+            continue
+        depth = 1
+        for brace in re.finditer(r"\\.|[{}]", text[match.end() : match.end() + LONGEST_LINE]):
+            depth += (brace[0] == "{") - (brace[0] == "}")
+            if not depth:
+                contents = text[match.end() : match.end() + brace.start()].strip()
+                if contents and not _BOX.search(contents):
+                    boxes.append(Box(match.start(), match.end() + brace.end(), contents))
+                break
+    return boxes
+
+
+def last_boxes(text: str, boxes: list[Box], between: re.Pattern[str] = _BETWEEN_PARTS) -> list[str]:
+    """Return the contents of the last box, after those of the boxes that form a list with it."""
+    first = len(boxes) - 1
+    while first:
+        gap = unwrapped(text[boxes[first - 1].end : boxes[first].start].replace("\n", "\0")).replace("\0", "\n")
+        if len(gap) > 200 or CORRECTION.search(gap) or not between.fullmatch(gap):
+            break
+        first -= 1
+    return [*dict.fromkeys(box.text for box in boxes[first:])]
+
+
+def phrases_after(text: str, boxes: list[Box]) -> list[re.Match[str]]:
+    """List the phrases that announce an answer, last first. After a box, only a label or a correction counts."""
+    start = boxes[-1].end if boxes else 0
+    return [
+        phrase
+        for phrase in [*PHRASE.finditer(text, start)][: -MAX_MARKS - 1 : -1]
+        if not boxes
+        or (":" in phrase[0] and not re.search(r"(?i)(?:check|verify)\w* \w+ $", text[: phrase.start()][-20:]))
+        or "final" in text[max(phrase.start() - 6, 0) : phrase.end()].lower()
+        or CORRECTION.search(text, start, phrase.start())
+    ]
+
+
+def after_retraction(text: str) -> str:
+    """Return what follows the last phrase such as "Wait, that is wrong"; the whole text if it has none."""
+    return _RETRACTION.split(text)[-1]

@@ -1,0 +1,203 @@
+"""Verifiable rewards: rules that compare a response with the prompt's correct answer, or with a JSON schema."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar
+
+from raft.core import json_file
+from raft.core.errors import UserError, brief
+from raft.core.requirements import install_command
+from raft.core.terminal import warn_once
+from raft.data.chat.thoughts import names_markup
+from raft.data.other_columns import choices_of
+from raft.rewards.answers import equality
+from raft.rewards.answers.check import check_answer, is_mathematics, plain_text
+from raft.rewards.answers.column import accepted_answers, check_index_from, refuse_indices
+from raft.rewards.answers.equality import TIME_LIMIT as TIME_LIMIT
+from raft.rewards.answers.final import LONGEST_EXPRESSION as LONGEST_EXPRESSION
+from raft.rewards.source import Candidate, NoScore
+
+
+@dataclass(frozen=True)
+class Math:
+    """-1 unless the response's final answer equals the prompt's ``column``: 0.5, 1/2 and \\boxed{\\frac{1}{2}} do.
+
+    If the column has the index of a choice, ``index_from`` is the index of the first choice: 0 or 1.
+    """
+
+    column: str = "answer"
+    index_from: str = ""
+    is_slow: ClassVar[bool] = True
+    correct_score: ClassVar[float] = 0.0
+
+    @property
+    def needs(self) -> dict[str, str]:
+        """The column, with a hint."""
+        return {self.column: "set column=NAME for another one"}
+
+    def __post_init__(self) -> None:
+        check_index_from(self.index_from)
+        _require_math_verify()  # report a missing package now, not after the first sampling
+
+    def check_prompts(self, prompts: Sequence[Candidate]) -> None:
+        """Raise UserError if the answers are indices of choices without ``index_from``, or if all are words."""
+        refuse_indices(prompts, self.column, self.index_from)
+        if prompts and all(map(self._has_words, prompts)):
+            found = f"{brief(prompts[0].column(self.column), 80)}"
+            raise UserError(f"found no mathematics in any {self.column}, such as {found}. rule:exact compares texts")
+
+    def _has_words(self, prompt: Candidate) -> bool:
+        answer = prompt.column(self.column)
+        return isinstance(answer, str) and not choices_of(prompt.extra) and not is_mathematics(answer)
+
+    def __call__(self, candidate: Candidate) -> float | NoScore:
+        answer = candidate.column(self.column)
+        answers = accepted_answers(candidate, self.column, self.index_from)
+        # Several numbers may be alternatives or the parts of one answer.
+        if isinstance(answer, Mapping) or not (isinstance(answers, NoScore) or len(answers) == 1):
+            remedy = "name one field with column=NAME.FIELD, or write the parts of an answer as one text"
+            return NoScore(f"was given an {self.column} that is not a text or a number", f"{answer!s:.80}; {remedy}")
+        if isinstance(answers, NoScore):
+            return answers
+        score = _math_score(answers[0], candidate.reading.answer or "", choices_of(candidate.extra))
+        missing = NoScore("found no mathematics in the answer", f"{answers[0][:80]!r}; rule:exact compares texts")
+        return missing if score is None else score
+
+
+def compare_math(answer: str, response: str) -> float | None:
+    """Return 0 if the final answer of a response equals that of a solution, else -1; None if the latter has none."""
+    _require_math_verify()
+    return _math_score(answer, response, {})
+
+
+def _math_score(answer: str, response: str, choices: Mapping[str, str]) -> float | None:
+    if not is_mathematics(answer) and plain_text(answer) not in map(plain_text, choices.values()):
+        return None
+    return 0.0 if check_answer(answer, response, choices) else -1.0
+
+
+def _require_math_verify() -> None:
+    if equality.math_verify() is None:
+        raise UserError(f"rule:math needs the package math-verify: {install_command('math')}.")
+
+
+@dataclass(frozen=True)
+class FinalAnswer:
+    """The checker of ``--benchmark``: :class:`Math` for answers that may also be words, or lists of accepted ones.
+
+    Only answers that are expressions need math-verify. Without it, they get no score unless they are written alike.
+    """
+
+    column: str = "answer"
+    index_from: str = ""
+    correct_score: ClassVar[float] = 0.0
+
+    @property
+    def needs(self) -> dict[str, str]:
+        """The column, with a hint."""
+        return {self.column: "it has the correct answer"}
+
+    def __post_init__(self) -> None:
+        check_index_from(self.index_from)
+
+    def check_prompts(self, prompts: Sequence[Candidate]) -> None:
+        """Raise UserError if the answers are indices of choices without ``index_from``."""
+        refuse_indices(prompts, self.column, self.index_from)
+
+    def __call__(self, candidate: Candidate) -> float | NoScore:
+        answers = accepted_answers(candidate, self.column, self.index_from)
+        if isinstance(answers, NoScore):
+            return answers
+        response, choices = candidate.reading.answer or "", choices_of(candidate.extra)
+        verdicts = [check_answer(answer, response, choices, any_subject=True) for answer in answers]
+        if any(verdicts) or None not in verdicts:
+            return 0.0 if any(verdicts) else -1.0
+        remedy = f"the package math-verify: {install_command('math')}"
+        warn_once(f"answers that are expressions count only if they are written alike. To compare them, add {remedy}.")
+        return NoScore("cannot compare expressions", f"it needs {remedy}")
+
+
+@dataclass(frozen=True)
+class Exact:
+    """-1 unless the response is the prompt's ``column``, or one of a list, ignoring case and whitespace at the ends.
+
+    With ``pattern``, only its last match in the response is compared, or the first group of that match. ``index_from``
+    is as in :class:`Math`.
+    """
+
+    column: str = "answer"
+    pattern: str = ""
+    index_from: str = ""
+    correct_score: ClassVar[float] = 0.0
+
+    @property
+    def needs(self) -> dict[str, str]:
+        """The column, with a hint."""
+        return {self.column: "set column=NAME for another one"}
+
+    def __post_init__(self) -> None:
+        check_index_from(self.index_from)
+        try:
+            re.compile(self.pattern)
+        except re.error as error:
+            raise ValueError(f"invalid regular expression {self.pattern!r}: {error}") from error
+
+    def check_prompts(self, prompts: Sequence[Candidate]) -> None:
+        """Raise UserError if the answers are indices of choices without ``index_from``."""
+        refuse_indices(prompts, self.column, self.index_from)
+
+    def __call__(self, candidate: Candidate) -> float | NoScore:
+        answers, response = accepted_answers(candidate, self.column, self.index_from), candidate.reading.answer
+        if isinstance(answers, NoScore):
+            return answers
+        if response is None:
+            return -1.0
+        if self.pattern:
+            if names_markup(self.pattern):
+                response = (candidate.opening if "<think" in self.pattern else "") + candidate.completion.strip()
+            matches = list(re.finditer(self.pattern, response))
+            response = (matches[-1][min(1, matches[-1].re.groups)] or "") if matches else ""
+        return 0.0 if plain_text(response) in map(plain_text, answers) else -1.0
+
+
+@dataclass(frozen=True)
+class Json:
+    """-1 unless the response is JSON and nothing else, and valid under the JSON Schema in the file ``schema``."""
+
+    schema: str = ""
+    correct_score: ClassVar[float] = 0.0
+
+    def __post_init__(self) -> None:
+        _ = self.validator
+
+    @cached_property
+    def validator(self) -> Any:
+        """The schema's validator; None without a schema."""
+        if not self.schema:
+            return None
+        schema = json_file.read_object(Path(self.schema))
+        try:
+            from jsonschema.exceptions import SchemaError
+            from jsonschema.validators import validator_for
+        except ImportError as error:
+            raise UserError(f"rule:json,schema=... needs the package jsonschema: {install_command('json')}.") from error
+        kind = validator_for(schema)
+        try:
+            kind.check_schema(schema)
+        except SchemaError as error:
+            raise ValueError(f"{self.schema} is not a JSON Schema: {error.message}") from error
+        return kind(schema, format_checker=kind.FORMAT_CHECKER)
+
+    def __call__(self, candidate: Candidate) -> float:
+        try:
+            value = json_file.parse(candidate.reading.answer or "", "")
+            json.dumps(value, allow_nan=False)  # Python also reads NaN and Infinity
+        except ValueError:  # UserError is one
+            return -1.0
+        return 0.0 if self.validator is None or self.validator.is_valid(value) else -1.0

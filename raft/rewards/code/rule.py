@@ -1,0 +1,131 @@
+"""``rule:code``: a response is correct if its Python program passes the prompt's tests in a sandbox."""
+
+from __future__ import annotations
+
+import builtins
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+from raft.core.errors import UserError, brief
+from raft.core.terminal import warn_once
+from raft.core.threads import num_cores
+from raft.rewards.code.assertions import Assertions
+from raft.rewards.code.programs import program_of
+from raft.rewards.code.tests import Case, read_tests
+from raft.rewards.sandboxes.jobs import LIMITS, Job, Outcome, SandboxError, Unsupported
+from raft.rewards.sandboxes.loading import DEFAULT, check_name, load_sandbox
+from raft.rewards.source import Candidate, NoScore, Wrong
+
+COLUMNS = ("tests", "test", "test_list")  # ours, HumanEval's and MBPP's
+MIN_MEMORY = 64
+MAX_CHECKED = 1000
+"""Prompts whose tests are read before the first sample."""
+
+
+@dataclass(frozen=True)
+class Runner:
+    """Runs Python programs in a ``sandbox``, each for ``timeout`` seconds of CPU time and with ``memory`` MiB."""
+
+    sandbox: str = DEFAULT
+    timeout: float = Job.seconds
+    memory: int = Job.memory
+
+    def __post_init__(self) -> None:
+        check_name(self.sandbox)
+        if not self.timeout:
+            raise ValueError("timeout: got 0, expected seconds > 0")
+        if self.memory < MIN_MEMORY:
+            raise ValueError(f"memory: got {self.memory}, expected at least {MIN_MEMORY} (MiB)")
+
+    def start(self) -> None:
+        """Raise UserError unless the sandbox works and isolates."""
+        load_sandbox(self.sandbox)
+
+    def run(self, program: str, tests: str | None = None, stdin: str = "") -> Outcome:
+        """Run a program, or raise SandboxError."""
+        return load_sandbox(self.sandbox).run(Job(program, tests, stdin, self.timeout, self.memory))
+
+
+@dataclass(frozen=True)
+class Code(Runner):
+    """-1 unless the response's program passes all tests in the prompt's ``column``; ``workers`` run at a time."""
+
+    column: str = ""
+    workers: int = 0
+    correct_score: ClassVar[float] = 0.0
+
+    @property
+    def num_threads(self) -> int:
+        """Responses that are scored at a time."""
+        return self.workers or num_cores()
+
+    def can_check(self, candidate: Candidate) -> bool:
+        """Whether the prompt has tests."""
+        return self._column(candidate) is not None
+
+    def check_prompts(self, prompts: Sequence[Candidate]) -> None:
+        """Raise UserError if no prompt has tests that can be read; warn if some have none."""
+        if not any(map(self.can_check, prompts)):
+            found = ", ".join(sorted({name for prompt in prompts for name in prompt.extra}))
+            found = found or "none. If the prompts are in the column text, add --columns prompt=text"
+            name = self.column or COLUMNS[0]
+            raise UserError(f"no prompt has the column {name} (set column=NAME for another one); found {found}")
+        tried = prompts[:: -(-len(prompts) // MAX_CHECKED)]
+        if failed := [tests for tests in map(self._tests, tried) if isinstance(tests, NoScore)]:
+            text = f"the tests of {len(failed)} of {len(tried)} prompts cannot be used, such as: {failed[0].detail}"
+            if len(failed) == len(tried):
+                raise UserError(text)
+            warn_once(f"rule:code: {text}. The responses to these prompts get no reward.")
+
+    def __call__(self, candidate: Candidate) -> float | NoScore:
+        if isinstance(tests := self._tests(candidate), NoScore):
+            return tests
+        if not (program := program_of(candidate, tests.names if isinstance(tests, Assertions) else None)):
+            return Wrong("no code")
+        try:
+            if isinstance(tests, Assertions):
+                return self._assert(program, tests)
+            scores = (self._compare(program, case, f"test {i} of {len(tests)}") for i, case in enumerate(tests, 1))
+            return next((score for score in scores if isinstance(score, Wrong)), 0.0)
+        except Unsupported as error:
+            return NoScore(f"needs more of Python than {self.sandbox} has", str(error))
+        except SandboxError as error:
+            return NoScore("had a failure of the sandbox", str(error))
+
+    def _column(self, candidate: Candidate) -> str | None:
+        names = [self.column] if self.column else COLUMNS
+        return next((name for name in names if candidate.column(name) is not None), None)
+
+    def _tests(self, candidate: Candidate) -> Assertions | list[Case] | NoScore:
+        if (name := self._column(candidate)) is None:
+            return NoScore("was given no tests", f"a prompt has no column {self.column or COLUMNS[0]}")
+        try:
+            return read_tests(candidate.column(name), candidate.extra)
+        except (ValueError, RecursionError) as error:
+            return NoScore("could not read the tests", f"{name}: {error}")
+
+    def _assert(self, program: str, tests: Assertions) -> float | NoScore:
+        outcome = self.run(program, tests.code)
+        if not outcome.failure:
+            return 0.0
+        line = tests.lines[outcome.test_line - 1].strip() if 0 < outcome.test_line <= len(tests.lines) else ""
+        if outcome.failure == "ModuleNotFoundError" and re.match(r"(import|from) (?!solution\b)", line):
+            return NoScore("lacks a package that the tests import", outcome.message)
+        is_test = line and outcome.failure == "AssertionError"
+        return _wrong("failed test" if is_test else outcome.failure, outcome.message, f"{line:.200}")
+
+    def _compare(self, program: str, case: Case, name: str) -> float:
+        outcome = self.run(program, stdin=case.input)
+        if outcome.failure:
+            return _wrong(outcome.failure, outcome.message, name)
+        found = f"printed {brief(outcome.stdout.strip(), 80)}, expected {brief(case.output.strip(), 80)}"
+        return 0.0 if case.accepts(outcome.stdout) else _wrong("other output", found, name)
+
+
+def _wrong(reason: str, message: str, place: str) -> Wrong:
+    """Reasons are counted by their text, so the exceptions that a program defines itself share one."""
+    if reason not in ("failed test", "other output", *LIMITS) and not hasattr(builtins, reason):
+        reason, message = "other exception", f"{reason:.60} {message}"
+    return Wrong(reason, ", in ".join(part for part in (message.strip(), place) if part))

@@ -1,0 +1,139 @@
+"""Discard rules: responses that are never trained on, whatever their score."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property
+from typing import Any
+
+from raft.core.argument import argument
+from raft.core.config import check_at_least
+from raft.core.errors import UserError
+from raft.rewards.builtin_rules import Regex, Rule, load_rule, start_rule
+from raft.rewards.code.rule import Code
+from raft.rewards.functions.registered import load_function
+from raft.rewards.instructions.rule import Instructions
+from raft.rewards.source import Candidate, NoScore, check_prompts
+from raft.rewards.spec import FUNCTION, rule_options
+from raft.rewards.sql.rule import Sql
+
+BELOW = "reward below"  # the reason of --discard_below, followed by its value
+WRONG = "wrong answer"
+
+
+@dataclass(frozen=True)
+class DiscardConfig:
+    """Discard rules (a discarded sample is recorded with its reason and never selected)"""
+
+    discard_regex: list[str] = argument(
+        [],
+        "Discard responses in which one of these regular expressions matches anywhere.",
+        commas=False,
+        on_resume="next_iteration",
+    )
+    discard_shorter_than: int = argument(0, "Discard responses with fewer characters.", on_resume="next_iteration")
+    discard_unfinished: bool = argument(
+        False, "Discard responses that reached their maximum length without EOS.", on_resume="next_iteration"
+    )
+    discard_rule: list[str] = argument(
+        [],
+        "Discard responses that a built-in rule scores below 0, such as repetition,n=3,max=0.2 or language, or for "
+        "which a Python function, package.module:function, returns true: see docs/rewards.md.",
+        metavar="RULE",
+        commas=False,
+        on_resume="next_iteration",
+    )
+    discard_below: float | None = argument(
+        None,
+        "Discard responses with a lower reward.",
+        on_resume="next_iteration",
+    )
+    discard_wrong: bool | None = argument(
+        None,
+        "Discard responses that a checker, such as rule:math, finds wrong. Default: true for raft and raft++, unless "
+        "--discard_below is given or the selection is random.",
+        on_resume="next_iteration",
+    )
+
+    def __post_init__(self) -> None:
+        check_at_least(0, self, "discard_shorter_than")
+        for pattern in self.discard_regex:
+            try:
+                Regex(pattern)
+            except ValueError as error:
+                raise UserError(f"--discard_regex: {error}.") from error
+        for rule in self.discard_rule:
+            load_discard_rule(rule)
+
+    def discards_wrong(self, strategy: str) -> bool:
+        """Whether a selection of the best responses by this ``--collection_strategy`` skips the wrong ones."""
+        by_default = self.discard_below is None and strategy != "random"
+        return by_default if self.discard_wrong is None else self.discard_wrong
+
+
+class FunctionRule:
+    """-1 if a Python function, which is called like a reward function, returns true for a response."""
+
+    def __init__(self, target: str) -> None:
+        self.target, self.flag = target, f"--discard_rule {target}"
+
+    @cached_property
+    def source(self) -> Any:
+        """The function as a reward source, which imports torch."""
+        from raft.rewards.functions.function import FunctionSource
+
+        return FunctionSource(load_function(self.target, self.flag), flag=self.flag, batch_size=1)
+
+    def __call__(self, candidate: Candidate) -> float:
+        (score,) = self.source.score_batch([candidate])
+        if isinstance(score, NoScore) and score.reason.startswith("raised"):
+            raise UserError(f"{self.flag}: {score.reason} {score.detail}".rstrip() + ".")
+        return -1.0 if score and not isinstance(score, NoScore) else 0.0
+
+
+@cache
+def load_discard_rule(text: str) -> Rule:
+    """Load a value of ``--discard_rule``."""
+    text = text.removeprefix("rule:")
+    if FUNCTION.fullmatch(text):
+        return FunctionRule(text)
+    name, _, options = text.partition(",")
+    flag = f"--discard_rule {text}"
+    return load_rule(name, rule_options(options, flag), flag)
+
+
+def check_functions(config: DiscardConfig) -> None:
+    """Import the functions of all discard rules and start their sandboxes, or raise UserError."""
+    for text in config.discard_rule:
+        start_rule(rule := load_discard_rule(text), f"--discard_rule {text}")
+        if isinstance(rule, FunctionRule):
+            load_function(rule.target, rule.flag)
+
+
+def check_discard_rules(config: DiscardConfig, prompts: Sequence[Any]) -> None:
+    """Raise UserError if a rule for code, SQL or instructions cannot work with these prompts."""
+    for text in config.discard_rule:
+        if isinstance(rule := load_discard_rule(text), Code | Sql | Instructions):
+            check_prompts(rule, prompts, f"--discard_rule {text}")
+
+
+def discard_reason(
+    config: DiscardConfig, candidate: Candidate, reward: float = 0.0, *, is_wrong: bool = False
+) -> str | None:
+    """Return why a response with this reward is discarded, or None. ``is_wrong``: and wrong ones are discarded."""
+    for pattern in config.discard_regex:
+        if candidate.matches(pattern):
+            return f"regex {pattern}"
+    if len(candidate.response) < config.discard_shorter_than:
+        return f"shorter than {config.discard_shorter_than} characters"
+    if config.discard_unfinished and candidate.finish_reason == "length":
+        return "no EOS"
+    for text in config.discard_rule:
+        penalty = (rule := load_discard_rule(text))(candidate)
+        if isinstance(penalty, NoScore) or penalty < 0:
+            why = f" {penalty.reason}" if isinstance(penalty, NoScore) and isinstance(rule, Code | Sql) else ""
+            return f"rule {text.removeprefix('rule:')}{why}"
+    if config.discard_below is not None and reward < config.discard_below:
+        return f"{BELOW} {config.discard_below:g}"
+    return WRONG if is_wrong else None

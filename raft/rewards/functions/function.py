@@ -1,0 +1,265 @@
+"""Python functions as reward sources: ``package.module:function`` or ``path/to/file.py:function``.
+
+A function is called with keyword arguments: those that it names or, if it has ``**columns``, all of them:
+
+    def reward(prompts, responses, **columns) -> list[float]: ...
+
+`prompts` are lists of messages and `responses` are strings; then there are `finish_reasons`, `prompt_tails`,
+`response_tokens`, `thoughts`, `final_answers` and every other column of the prompts (None for rows without it).
+Functions written for TRL and verl work unchanged: see ``trl_arguments`` and ``verl_functions``. A function may be
+async. It returns a number for each response, or None for a response that it cannot judge.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import re
+import weakref
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
+from typing import Any
+
+from raft.core.errors import UserError, brief
+from raft.core.terminal import note
+from raft.data.dialogues import assistant
+from raft.rewards.batches import Scores, score_in_batches
+from raft.rewards.functions import trl_arguments as trl
+from raft.rewards.functions.registered import describe, one_line
+from raft.rewards.functions.verl_functions import adapted, is_of_verl
+from raft.rewards.source import MIN_FAILED, Candidate, NoScore
+
+PARTS = ("thoughts", "final_answers")
+REST = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+FAILURES = (Exception, SystemExit, asyncio.CancelledError)
+"""Exceptions of a function that do not end the run, including exit and a cancelled task."""
+
+
+class FunctionSource:
+    """Calls a function with batches of candidates.
+
+    Args:
+        function: see the module.
+        flag: its name in errors.
+        batch_size: maximum responses per call; consecutive ones, so responses to one prompt stay together.
+    """
+
+    def __init__(self, function: Callable[..., Any], *, flag: str, batch_size: int) -> None:
+        self.function, self.flag, self.batch_size = function, flag, batch_size
+        self.is_independent = getattr(function, "independent", False) is True  # see rewards.early
+        try:
+            self.parameters = inspect.signature(function).parameters
+        except ValueError:
+            raise UserError(f"{flag}: cannot inspect the signature (built-in function?); wrap it in a def.") from None
+        self.patience = self._patience(function) if self.is_independent else None
+        if is_of_verl(self.parameters):
+            self.function = function = adapted(function, flag)
+            self.parameters = inspect.signature(function).parameters
+        required = [name for name, one in self.parameters.items() if one.default is one.empty and one.kind not in REST]
+        given = {*available_arguments([]), *trl.SERVICES, *PARTS, "environments"}
+        self.needs = {name: "an argument of the function" for name in required if name not in given}
+        self._services, self._parts = trl.mentioned_services(function), trl.mentioned_services(function, PARTS)
+        takes = any(name == "environments" or one.kind is one.VAR_KEYWORD for name, one in self.parameters.items())
+        self.reads_environments = takes and bool(trl.mentioned_services(function, ("environments",)))
+        self._environments: dict[int, Any] = {}
+        self._takes_strings: dict[str, bool] = {}
+        self._logs: dict[int, trl.Logs] = {}
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def _patience(self, function: Callable[..., Any]) -> tuple[int, int] | None:
+        """Check an independent function; see :mod:`raft.rewards.early`."""
+        parameters = inspect.signature(function).parameters
+        takes_all = any(one.kind is one.VAR_KEYWORD for one in parameters.values()) and not is_of_verl(parameters)
+        for name in trl.mentioned_services(function, (*trl.SERVICES, "environments")):
+            if takes_all or name in parameters:
+                raise UserError(f"{self.flag}: got independent = True and a use of {name}, expected only one of them.")
+        # Signals fail in other threads, and a function that catches the error would call every response wrong.
+        uses_signals = re.search(r"\b(math_verify|import signal|from signal)\b", trl.source_text(function))
+        return None if uses_signals else (self.batch_size, 1)
+
+    def score(
+        self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
+    ) -> list[float | NoScore]:
+        """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
+        known = [one.scores[self.flag] for one in candidates if self.flag in one.scores]
+        if known:
+            return [NoScore(*score) if isinstance(score, list) else score for score in known]
+        logs = self._logs if self._services else None
+        scores = score_in_batches(
+            candidates, self.score_batch, name=name, batch_size=self.batch_size, progress=progress, logs=logs
+        )
+        if training := trl.current.get():
+            for key, own in self._logs.items():
+                for kind, values in own.items():
+                    training.logs.setdefault(key, {}).setdefault(kind, {}).update(values)
+        self._logs.clear()
+        return scores
+
+    def score_ending(self, candidates: Sequence[Candidate], environments: list[Any]) -> list[Any]:
+        """Score episodes on this rank while their environments exist; :meth:`score` reads the results later."""
+        self._environments = dict(zip(map(id, candidates), environments, strict=True))
+        scores = self.score_batch(candidates)
+        self._environments = {}
+        return [[score.reason, score.detail] if isinstance(score, NoScore) else score for score in scores]
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """One event loop for all batches: a client that the function keeps is bound to the loop of its first use."""
+        if self._loop is None:
+            self._loop = asyncio.new_event_loop()
+            weakref.finalize(self, self._loop.close)
+        return self._loop
+
+    def score_batch(self, batch: Sequence[Candidate]) -> Scores:
+        """Score one batch. If the function raises, retry each response alone, to exclude only those that fail.
+
+        Raises UserError if every response of a batch of 8 or more fails, or the result is invalid.
+        """
+        self._logs.clear()
+        try:
+            return self._call(batch)
+        except UserError:
+            raise
+        except FAILURES as error:
+            scores = [self._score_alone(candidate) for candidate in batch]
+            if len(batch) >= MIN_FAILED and all(map(_has_raised, scores)):
+                raise UserError(f"{self.flag}: raised {describe(error)} for every response of a batch.") from error
+            return scores
+
+    def _score_alone(self, candidate: Candidate) -> float | NoScore:
+        try:
+            return self._call([candidate])[0]
+        except UserError:
+            raise
+        except FAILURES as error:
+            return NoScore(f"raised {type(error).__name__}", one_line(error))
+
+    def _call(self, batch: Sequence[Candidate]) -> Scores:
+        """Call the function; again with strings if it has treated lists of messages as texts."""
+        unknown = [name for name in trl.CONVERSATIONS if name not in self._takes_strings]
+        uses = {name: trl.Use(is_single=name == "completions" and not batch[0].turns) for name in unknown}
+        try:
+            scores = self._call_with(batch, self._takes_strings, uses)
+            if not any(use.expects_text and not use.reads_messages for use in uses.values()):
+                return scores
+        except (TypeError, AttributeError) as error:
+            if any(self._takes_strings.values()) and re.match("string indices|'str' object .* 'get'", str(error)):
+                self._takes_strings = dict.fromkeys(trl.CONVERSATIONS, False)  # it reads messages, but only of some
+                return self._call_with(batch, {}, {})
+            if not re.search("_Message|list", str(error)) or all(use.reads_messages for use in uses.values()):
+                raise
+        finally:
+            self._takes_strings |= {name: False for name, use in uses.items() if use.reads_messages}
+        return self._call_with_strings(batch)
+
+    def _call_with_strings(self, batch: Sequence[Candidate]) -> Scores:
+        strings = dict.fromkeys(trl.CONVERSATIONS, True) | self._takes_strings
+        scores = self._call_with(batch, strings, {})
+        self._takes_strings = strings
+        names = [name for name in trl.CONVERSATIONS if strings[name]]
+        note(f"{self.flag}: the function expects text, so it gets {' and '.join(names)} as strings")
+        return scores
+
+    def _call_with(
+        self, batch: Sequence[Candidate], strings: Mapping[str, bool], uses: Mapping[str, trl.Use]
+    ) -> Scores:
+        logs: list[trl.Logs] = [{} for _ in batch]
+        arguments = self._arguments(batch, logs)
+        for name in arguments.keys() & trl.CONVERSATIONS:
+            if strings.get(name):
+                arguments[name] = [*map(trl.as_string, arguments[name])]
+            elif name in uses:
+                arguments[name] = uses[name].watched(arguments[name])
+        result = self.function(**arguments)
+        if inspect.isawaitable(result):
+            result = self._complete(_await(result))
+        self._logs |= {id(candidate): own for candidate, own in zip(batch, logs, strict=True) if own}
+        return as_scores(result, len(batch), self.flag)
+
+    def _complete(self, work: Coroutine[Any, Any, Any]) -> Any:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return self.loop.run_until_complete(work)
+        with ThreadPoolExecutor(1) as thread:  # a notebook runs its cells within a loop of its own
+            return thread.submit(self.loop.run_until_complete, work).result()
+
+    def _arguments(self, batch: Sequence[Candidate], logs: Sequence[trl.Logs]) -> dict[str, Any]:
+        available: dict[str, Any] = available_arguments(batch)
+        if "prompt_tails" not in self.parameters:  # with them, a function completes its texts itself
+            available["completions"] = [[assistant(candidate.opening + candidate.completion)] for candidate in batch]
+        for i, candidate in enumerate(batch):
+            if candidate.turns:
+                available["completions"][i] = deepcopy([*candidate.turns])
+        for name in self._parts:  # a column of the same name takes its place
+            available.setdefault(
+                name, [(one.reading.thoughts if name == PARTS[0] else one.reading.answer) or "" for one in batch]
+            )
+        if self._environments:
+            available["environments"] = [self._environments[id(candidate)] for candidate in batch]
+        if self._services:
+            available = {
+                name: value for name, value in trl.services(logs).items() if name in self._services
+            } | available
+        rest = [name for name, parameter in self.parameters.items() if parameter.kind is parameter.VAR_KEYWORD]
+        for name, parameter in self.parameters.items():
+            if parameter.default is parameter.empty and name not in (*available, *rest):
+                raise UserError(f"{self.flag}: unknown argument {name}; available: {', '.join(available)}.")
+        if rest:
+            return available
+        return {name: value for name, value in available.items() if name in self.parameters}
+
+
+def available_arguments(batch: Sequence[Candidate]) -> dict[str, list[Any]]:
+    """Collect everything known about a batch by argument name; built-in names take precedence over columns.
+
+    All values are copies, so a function may modify them.
+    """
+    columns = dict.fromkeys(key for candidate in batch for key in candidate.extra)
+    return {column: [deepcopy(candidate.extra.get(column)) for candidate in batch] for column in columns} | {
+        "prompts": [[dict(message) for message in candidate.messages] for candidate in batch],
+        "responses": [candidate.response for candidate in batch],
+        "completions": [[{"role": "assistant", "content": candidate.completion}] for candidate in batch],
+        "finish_reasons": [candidate.finish_reason for candidate in batch],
+        "prompt_tails": [candidate.prompt_tail for candidate in batch],
+        "response_tokens": [_copy(candidate.response_tokens) for candidate in batch],
+        "completion_ids": [_copy(candidate.response_tokens) for candidate in batch],
+    }
+
+
+def _copy(tokens: Sequence[int] | None) -> list[int] | None:
+    return None if tokens is None else list(tokens)
+
+
+def as_scores(result: Any, count: int, flag: str) -> Scores:
+    """Convert what a function returned to ``count`` scores; raise UserError if it is anything else."""
+    if hasattr(result, "tolist"):  # numpy, torch
+        result = result.tolist()
+    if not isinstance(result, list | tuple):
+        raise UserError(f"{flag}: returned {type(result).__name__}, expected a list with one number per response.")
+    if len(result) != count:
+        raise UserError(f"{flag}: returned {len(result)} scores for {count} responses.")
+    return [as_score(value, flag) for value in result]
+
+
+def as_score(value: Any, flag: str) -> float | NoScore:
+    """Convert one score to a float; None, NaN and infinity to NoScore."""
+    if value is None:
+        return NoScore("returned None")
+    try:
+        if isinstance(value, str | bytes):
+            raise TypeError
+        number = float(value)
+    except (TypeError, ValueError, OverflowError):
+        raise UserError(f"{flag}: returned {brief(value)} as a score, expected a number or None.") from None
+    return number if math.isfinite(number) else NoScore(f"returned {number}")
+
+
+def _has_raised(score: float | NoScore) -> bool:
+    return isinstance(score, NoScore) and score.reason.startswith("raised")
+
+
+async def _await(awaitable: Any) -> Any:
+    return await awaitable

@@ -1,0 +1,157 @@
+"""The parts that all LLM judges share: their endpoint, their prompt, and how texts enter that prompt."""
+
+from __future__ import annotations
+
+import json
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.core.text_file import decode
+from raft.core.versions import Since
+from raft.data.chat.thoughts import read
+from raft.data.chat.tool_calls import calls_in
+from raft.endpoints.chat_endpoint import ChatEndpoint
+from raft.endpoints.http_client import HttpClient, RemoteSettings
+from raft.rewards.batches import Scores, score_in_batches
+from raft.rewards.remote.protocol import token_of_environment
+from raft.rewards.source import Candidate, NoScore
+from raft.rewards.spec import KEY_VARIABLE, RewardSpec
+
+MAX_TOKENS = 4096  # of a reply, reasoning included
+EXAMPLE = Candidate([{"role": "user", "content": "What is 2 + 2?"}], "2 + 2 = 4.")
+_PLACE = re.compile(r"\{(\w+)\}")
+_OWN_TAGS = ("response", "responses", "conversation", "criteria", "turn")
+# Servers turn these into the judge's control tokens, with which a response could end its turn and answer for it.
+_CONTROL = r"<(?=[|\uff5c]|\w+\|>|(?:start|end)_of_turn>|/?(?:s|bos|eos|think)>)|\[(?=/?(?:INST|SYSTEM_PROMPT|THINK)\])"
+
+
+class Judge(ABC):
+    """A language model behind an endpoint as a reward source. Subclasses ask it in their own ways.
+
+    Args:
+        prompt: the template, unless the option ``prompt`` names a file.
+        places: that a template must have; it may also have ``{prompt}`` and columns of the prompts.
+    """
+
+    def __init__(self, spec: RewardSpec, settings: RemoteSettings, prompt: str, places: Sequence[str]) -> None:
+        self.settings, self.flag, self.model = settings, spec.flag, spec.options["model"]
+        self.is_independent, self.patience = True, (1, settings.requests)  # see rewards.early
+        file, temperature = spec.options.get("prompt"), spec.options.get("temperature", "0")
+        self.temperature = None if temperature == "none" else float(temperature)
+        self._fields: dict[str, Any] = {"max_tokens": int(spec.options.get("max_tokens", MAX_TOKENS))}
+        self._fields |= {} if self.temperature is None else {"temperature": self.temperature}
+        self._wants_json = spec.options.get("format", "json" if Since.JUDGE_IN_JSON.applies() else "text") == "json"
+        self.prompt = read_text(file, self.flag) if file else prompt
+        for name in (name for name in places if f"{{{name}}}" not in self.prompt):
+            raise UserError(f"{self.flag}: {file} does not contain {{{name}}}; add it at the place of the {name}.")
+        hint = f"named in {file}, where {{prompt}} is the conversation"
+        self.needs = {name: hint for name in _PLACE.findall(self.prompt) if name not in ("prompt", *places)}
+        self.client = HttpClient(spec.target, settings, token=token_of_environment(KEY_VARIABLE), flag=self.flag)
+        self._chat = ChatEndpoint(self.client, self.model)
+
+    def check(self) -> None:
+        """Judge an example; raise UserError if the server, the key, the model or the prompt does not work."""
+        result = self._try_example()
+        if isinstance(result, NoScore) and self._wants_json:
+            self._wants_json = False
+            result = self._try_example()
+        if isinstance(result, NoScore):
+            raise UserError(f"{self.flag}: {result.reason} for an example: {result.detail}.")
+
+    def score(
+        self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
+    ) -> list[float | NoScore]:
+        """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
+        options: dict[str, Any] = {"batch_size": 1, "num_threads": self.settings.requests, "progress": progress}
+        return score_in_batches(candidates, self.score_batch, name=name, **options)
+
+    @abstractmethod
+    def score_batch(self, batch: Sequence[Candidate]) -> Scores:
+        """Judge each response in a request of its own; raise UserError if the server does not work."""
+
+    def _try_example(self) -> object:
+        return self.score_batch([EXAMPLE])[0]
+
+    def _ask(self, text: str, name: str, properties: Mapping[str, Any]) -> str | NoScore:
+        """Return the judge's reply, which is a JSON object with these properties if the server takes a schema."""
+        schema = {"name": name, "strict": True, "schema": object_with(properties)}
+        wanted = {"response_format": {"type": "json_schema", "json_schema": schema}} if self._wants_json else {}
+        reply = self._chat.reply([{"role": "user", "content": text}], self._fields | wanted)
+        if reply.lost:
+            return NoScore("was refused by the endpoint", reply.lost)
+        if reply.cut_off:
+            return NoScore("was cut off", f"finish_reason {reply.cut_off}; the option max_tokens sets the length")
+        return reply.text
+
+
+def read_text(file: str, flag: str) -> str:
+    """Read a prompt or a rubric; raise UserError if it is not text."""
+    try:
+        return decode(Path(file).read_bytes())
+    except UnicodeDecodeError as error:
+        raise UserError(f"{flag}: {file} is not UTF-8 text (byte {error.start}).") from None
+
+
+def object_with(properties: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the JSON schema of an object that has all of these properties and no others."""
+    return {"type": "object", "properties": {**properties}, "required": [*properties], "additionalProperties": False}
+
+
+def as_data(text: str, prompt: str) -> str:
+    """Escape the tags of a judge's prompt, and control tokens, in a text that enters it."""
+    tags = "|".join({*_OWN_TAGS, *map(re.escape, re.findall(r"</([\w-]+)>", prompt))})
+    markup = rf"{_CONTROL}|(?i:<(?=[\s/]*(?:{tags})(?![\w-])))"
+    return re.sub(markup, lambda match: "&lt;" if match[0] == "<" else "&#91;", text)
+
+
+def filled(prompt: str, candidate: Candidate, **texts: str) -> str:
+    """Insert texts, the conversation and the prompt's columns, such as {answer}; other braces remain."""
+    turns = (f"{message['role']}: {message['content']}" for message in candidate.messages)
+    values = dict(candidate.extra) | {"prompt": as_data("\n\n".join(turns), prompt)} | texts
+    return _PLACE.sub(lambda match: str(values.get(match[1], match[0])), prompt)
+
+
+def conduct_of(candidate: Candidate, prompt: str) -> str:
+    """Write a response for a judge's prompt, without its thoughts; of an episode, all calls, results and answers."""
+    if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in candidate.turns):
+        return as_data(candidate.reading.answer or "", prompt)
+    parts = []
+    for turn in candidate.turns:
+        text = read(turn["content"]).answer if turn["role"] == "assistant" else turn["content"]
+        parts += [(turn["role"], text)] if text else []
+        parts += [("call", json.dumps(vars(call), ensure_ascii=False)) for call in calls_in(turn.get("tool_calls", []))]
+    return "\n".join(f'<turn kind="{kind}">{as_data(text, prompt)}</turn>' for kind, text in parts)
+
+
+def unused_word(word: str, texts: Iterable[str], ending: str = "") -> str:
+    """Return the word, with as many X as it takes that no text has it before ``ending``, a regular expression.
+
+    Such a word in the judge's reply is the judge's own, and not a quotation.
+    """
+    text, words = " ".join(texts), (word + "X" * length for length in count())
+    return next(one for one in words if not re.search(rf"(?i)(?<![a-z0-9]){one}{ending}", text))
+
+
+def labels_for(letter: str, num: int, texts: Iterable[str]) -> list[str]:
+    """Return labels such as C1, C2 that no text contains."""
+    prefix = unused_word(letter, texts, r"\d")
+    return [f"{prefix}{number}" for number in range(1, num + 1)]
+
+
+def after_thoughts(reply: str) -> str:
+    """Remove a judge's thoughts, whose drafts do not count."""
+    return reply if as_object(reply) else reply.rpartition("</think>")[2].partition("<think>")[0]
+
+
+def as_object(reply: str) -> dict[str, Any]:
+    """Read a reply that is a JSON object, also as a block of code; empty for any other reply."""
+    with suppress(ValueError, RecursionError):
+        value = json.loads(re.sub(r"\A```(?:json)?|```\Z", "", reply.strip()))
+        return value if isinstance(value, dict) else {}
+    return {}

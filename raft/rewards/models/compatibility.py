@@ -1,0 +1,186 @@
+"""Checks that contract, tokenizer and classifier match, and the default contract for models without one."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.core.versions import Since
+from raft.data.chat.templates import ConversationTemplate
+from raft.internals.of_deepspeed import full_shape
+from raft.models.classes import is_classifier, own_class_for
+from raft.models.loading import Tokenizer
+from raft.models.scoring import has_own_forward, has_score_head
+from raft.models.value_heads import DEEPSPEED_CHAT
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_tokenizer import HELLO
+
+MAX_DEFAULT_LENGTH = 2048
+"""Maximum tokens without a contract: a model's full context may need far more memory."""
+HH_TEMPLATE = (
+    "{% for m in messages %}"
+    "{{ {'user': '\\n\\nHuman: ', 'assistant': '\\n\\nAssistant: '}.get(m.role, '') + m.content }}"
+    "{% endfor %}{% if add_generation_prompt %}{{ '\\n\\nAssistant:' }}{% endif %}"
+)
+"""The markup of DeepSpeed-Chat's default data."""
+
+
+def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "auto") -> RewardContract:
+    """Assume a contract for a classifier without one.
+
+    Decoders: the tokenizer's chat template if it has one, else ###Human/###Assistant markup; the score is read where
+    transformers reads it. Encoders: prompt and response as two texts if there is one output, else as one; they pool.
+
+    Args:
+        template: that the user has chosen.
+    """
+    context = context_length(classifier) or MAX_DEFAULT_LENGTH
+    max_length = int(min(context, tokenizer.model_max_length, MAX_DEFAULT_LENGTH))
+    if getattr(classifier, "raft_value_head", None) == DEEPSPEED_CHAT:
+        # It reads the token before the first pad token, and pads with EOS unless the model is a Llama.
+        token = "eos" if classifier.config.model_type == "llama" else "last"
+        bos = "{{ bos_token }}" if tokenizer("a").input_ids[0] == tokenizer.bos_token_id else ""
+        markup = None if tokenizer.chat_template else bos + HH_TEMPLATE
+        return RewardContract(max_length=max_length, score_token=token, chat_template=markup)
+    if has_score_head(classifier):
+        return RewardContract(max_length=max_length, score_token=_scored_token(classifier, tokenizer, template))
+    is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_own_forward(classifier)
+    if template == "auto" or not Since.SCORES_OF_CARDS.applies():
+        template = (
+            "chat" if tokenizer.chat_template else "pair" if is_pair and Since.SCORES_OF_CARDS.applies() else "raw"
+        )
+    side = "longest" if template == "pair" else "left"  # as truncation=True, which keeps the question
+    return RewardContract(template=template, score_token="pooled", max_length=max_length, truncation_side=side)
+
+
+def _scored_token(classifier: Any, tokenizer: Any, template: str) -> str:
+    """Find the token at which a decoder's card reads the score: the last one that is not the model's pad token."""
+    adds_eos = hasattr(classifier, "raft_value_head") and not hasattr(classifier.config, "vhead_layer_type")  # not GRM
+    if not Since.SCORES_OF_CARDS.applies() or adds_eos or template == "pair":
+        return "eos"
+    pad = getattr(classifier.config.get_text_config(), "pad_token_id", None)
+    layout = ConversationTemplate(tokenizer, template)  # type: ignore[arg-type]
+    if layout.template == "chat":
+        text = layout.render_whole([*HELLO[0], {"role": "assistant", "content": HELLO[1]}])
+        return "before_pad" if layout.texts.encode(text)[-1] == pad else "template"
+    return "eos" if tokenizer("a").input_ids[-1] == tokenizer.eos_token_id != pad else "last"
+
+
+def resolve_label(
+    label: int | str | None, config: Any, *, name: str, source: str = "label", by_text: bool = False
+) -> int:
+    """Find the index of the classifier output that a label refers to.
+
+    Args:
+        label: an index, or a name from the model's config.json (exact match first, then ignoring case); None: the
+            only output.
+        name: of the model, for errors.
+        source: of the label, for errors.
+        by_text: the label comes from a command line as text: digits may also be an index, and #1 always is.
+
+    Raises UserError with the available outputs unless exactly one matches.
+    """
+    labels = {int(index): text for index, text in config.id2label.items()}
+    known = ", ".join(f"{index} ({text})" for index, text in sorted(labels.items()))
+    if label is None:
+        if len(labels) > 1:
+            raise UserError(
+                f"{name}: the model has several outputs: {known}. Select the score by label in its contract or by "
+                f"--reward PATH,label={labels[max(labels)]}."
+            )
+        return 0
+    named, numbered = set[int](), set[int]()
+    if isinstance(label, int):
+        numbered = {label} & labels.keys()
+    else:
+        named = {i for i, text in labels.items() if text == label}
+        named = named or {i for i, text in labels.items() if text.lower() == label.lower()}
+        if by_text and (digits := label.removeprefix("#")).isdecimal():
+            numbered = {int(digits)} & labels.keys()
+    matches, shown = sorted(named | numbered), str(label) if by_text else json.dumps(label, ensure_ascii=False)
+    if not matches:
+        raise UserError(f"{name}: {source} {shown}: no such output; available: {known}.")
+    if len(matches) > 1:
+        outputs = " and ".join(f"output {i} ({labels[i]}) by {'name' if i in named else 'index'}" for i in matches)
+        choices = " or ".join(f"label=#{i}" if by_text else f"{i}" for i in matches)
+        raise UserError(f"{name}: {source} {shown} is ambiguous: {outputs}. Write {choices}.")
+    return matches[0]
+
+
+def context_length(classifier: Any) -> int | None:
+    """Return the maximum number of tokens that a classifier has positions for; None: no limit."""
+    config = classifier.config.get_text_config()
+    length = getattr(config, "max_position_embeddings", None) or getattr(config, "n_positions", None)
+    for name, module in classifier.named_modules():
+        # RoBERTa and its relatives start their positions after the padding index.
+        if name.endswith("position_embeddings") and getattr(module, "padding_idx", None) is not None:
+            return length and length - module.padding_idx - 1
+    return length
+
+
+def check_tokenizer_matches_classifier(classifier: Any, tokenizer: Tokenizer, *, where: str) -> None:
+    """Raise UserError, starting with ``where``, if the tokenizer has token IDs outside the classifier's embedding."""
+    num_rows = full_shape(classifier.get_input_embeddings().weight)[0]
+    largest = max(tokenizer.get_vocab().values())
+    if largest >= num_rows:
+        raise UserError(
+            f"{where}: the tokenizer has token IDs up to {largest}, but the model has {num_rows} embeddings. Wrong "
+            "tokenizer, or embeddings not resized?"
+        )
+
+
+def refuse_other_task(settings: Any, *, where: str) -> None:
+    """Raise UserError, starting with ``where``, for the config of a model that is not a sequence classifier."""
+    architectures = settings.architectures or ["a model without architecture"]
+    if "Reward" in architectures[0] and not is_classifier(settings) and own_class_for(vars(settings), "AutoModel"):
+        raise UserError(
+            f"{where} is {architectures[0]}, whose own code has no AutoModelForSequenceClassification. Call it as its "
+            "card says, in a function for --reward FILE.py:FUNCTION."
+        )
+    if not is_classifier(settings):
+        raise UserError(
+            f"{where} is {', '.join(architectures)}, not a sequence classifier: its score head would be random. Train "
+            "a reward model with `raft reward`, or name another model."
+        )
+
+
+def second_text_after(contract: RewardContract, classifier: Any, tokenizer: Tokenizer, *, where: str) -> int | None:
+    """Return the token ID that separates the two texts of a pair, for classifiers with token types.
+
+    None for other templates, and for models without token types, such as RoBERTa and DeBERTa. Raises UserError,
+    starting with ``where``, if the types are not 0 up to the separator and 1 after it, as with XLNet.
+    """
+    if contract.template != "pair" or (getattr(classifier.config, "type_vocab_size", 2) or 0) < 2:
+        return None
+    example = tokenizer("a", "b")
+    types = example.get("token_type_ids")
+    if types is None or not any(types):
+        return None
+    ids, separator = example["input_ids"], tokenizer.sep_token_id
+    if separator in ids and types == [int(i > ids.index(separator)) for i in range(len(ids))]:
+        return separator
+    raise UserError(
+        f"{where}: the tokenizer gives a pair the token types {types}, expected 0 up to the first separator and 1 "
+        "after it. Use template raw instead of pair."
+    )
+
+
+def check_contract(contract: RewardContract, classifier: Any, tokenizer: Tokenizer, *, where: str) -> None:
+    """Raise UserError, starting with ``where``, if contract, tokenizer and classifier do not match."""
+    check_tokenizer_matches_classifier(classifier, tokenizer, where=where)
+    length, function, score_token = context_length(classifier), contract.function_to_apply, contract.score_token
+    if length is not None and contract.max_length > length:
+        raise UserError(
+            f"{where}: max_length in the contract is {contract.max_length}, but the model's context is {length}."
+        )
+    if "softmax" in function and classifier.config.num_labels == 1:
+        raise UserError(
+            f"{where}: function_to_apply: got {function}, expected none or sigmoid: with one output, {function} gives "
+            "every text the same score."
+        )
+    if score_token in ("eos", "last") and tokenizer.eos_token_id is None:
+        raise UserError(f"{where}: the tokenizer has no EOS token, which score_token {score_token} requires.")
+    if has_score_head(classifier) == (score_token == "pooled"):
+        expected = "eos, last or template: its head scores one token" if score_token == "pooled" else "pooled"
+        raise UserError(f"{where}: score_token in the contract: got {score_token}, expected {expected}.")

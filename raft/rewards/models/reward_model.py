@@ -1,0 +1,327 @@
+"""Reward models for scoring: a sequence classifier or a LoRA adapter, with inputs formatted as in its contract."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from raft.core import distributed, hub, json_file
+from raft.core.config import ModelConfig
+from raft.core.errors import UserError
+from raft.core.memory import halve_on_oom
+from raft.core.precision import Dtype, resolve_dtype
+from raft.core.versions import Since, following, rules
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.tokens.batching import collate_packed, pad_left, pad_right
+from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.prefix_tree import PrefixBatch, plan_batches
+from raft.internals.of_torch import packed_weights
+from raft.models.adapter_settings import adapter_base, recorded_original
+from raft.models.auto import load_classifier
+from raft.models.classes import is_classifier, needs_own_code
+from raft.models.forward import row_scores
+from raft.models.loading import DTYPES, Tokenizer, cast, fingerprint, moved_to
+from raft.models.lora import load_adapter, merge, num_labels, refuse_headless_adapter
+from raft.models.pretrained import is_adapter, load_config, load_tokenizer
+from raft.models.scoring import (
+    ScoringModel,
+    has_own_forward,
+    has_score_head,
+    skip_padding,
+    takes_trees,
+    use_float32_head,
+)
+from raft.models.sharding import is_sharded, layer_by_layer
+from raft.models.shared_base import SharedBase, load_on_shared_base
+from raft.models.tokenizer_files import saved_pad_token_id
+from raft.models.value_heads import find_value_head, unknown_head
+from raft.models.weights import refuse_pickled
+from raft.rewards.batches import map_batches
+from raft.rewards.models.compatibility import (
+    check_contract,
+    default_contract,
+    refuse_other_task,
+    resolve_label,
+    second_text_after,
+)
+from raft.rewards.models.contract import FILE, RewardContract
+from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rewards.models.self_test import self_test
+from raft.rewards.source import Candidate
+from raft.runs.journal import flatten_units
+
+FLAG = "--reward_model_or_path"
+SHOWN_FIELDS = ("score_token", "max_length", "truncation_side", "padding_side", "label", "function_to_apply", "sign")
+
+
+class RewardModel:
+    """Scores responses in batches; a prompt is encoded once for its responses if the model takes trees.
+
+    Args:
+        model: in eval mode.
+        tokenizer: the reward model's own; it may differ from the policy's, as candidates come as messages.
+        contract: how texts become scores.
+        batch_size: texts per batch.
+        flag: that named the model, for errors.
+    """
+
+    is_independent = True  # see rewards.early
+
+    def __init__(
+        self, model: ScoringModel, tokenizer: Tokenizer, contract: RewardContract, batch_size: int, flag: str = FLAG
+    ) -> None:
+        self.model, self.tokenizer, self.contract, self.batch_size = model, tokenizer, contract, batch_size
+        self.flag = flag
+        self.reader = ContractTokenizer(tokenizer, contract)
+        self._has_warned, self._failed = False, set[int]()
+
+    def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> list[float]:
+        """Score candidates on all ranks together: see :class:`raft.rewards.source.RewardSource`."""
+        rows = self._encode(candidates)
+        prompts = [json.dumps(candidate.messages) for candidate in candidates]
+        with (
+            layer_by_layer(self.model),
+            moved_to(self.model, distributed.device()),
+            packed_weights(self.model, sum(map(len, rows))),
+        ):
+            plan = plan_batches(rows, prompts, batch_size=self.batch_size, sharing=self.shares_prompts)
+            scores = map_batches(
+                name,
+                plan.batches,
+                lambda batch: self._score_batch([rows[i] for i in batch]),
+                key=lambda batch: [rows[i] for i in batch],
+                progress=progress,
+            )
+        return flatten_units(plan.batches, scores)
+
+    def offload(self) -> None:
+        """Keep the model in host memory while it does not score; shares of ZeRO-3 stay on their devices."""
+        if not is_sharded(self.model):
+            self.model.to("cpu")
+
+    def _score_batch(self, rows: Sequence[Sequence[int]]) -> list[float]:
+        return halve_on_oom(
+            lambda part: self.score_rows(rows[part.start : part.stop]), len(rows), what="texts", failed=self._failed
+        )
+
+    @cached_property
+    def shares_prompts(self) -> bool:
+        """Whether a prompt can be encoded once for all its responses: if a test run of the model works on all ranks."""
+        return all(distributed.all_gather(takes_trees(self.model.classifier)))
+
+    @torch.no_grad()
+    def score_rows(self, rows: Sequence[Sequence[int]]) -> list[float]:
+        """Score rows of token IDs in one batch, on this rank only."""
+        device = next(self.model.parameters()).device
+        if len(rows) > 1 and has_own_forward(self.model.classifier):  # its code may not expect our padding
+            return [score for row in rows for score in self.score_rows([row])]
+        if len(rows) > 1 and takes_trees(self.model.classifier):  # a single row is the self-test's reference
+            batch = collate_packed([TokenRow.scored(row) for row in rows]).to(device)
+            return (self.contract.sign * row_scores(self.model, batch)).tolist()
+        # With a score head the mask decides where the score is read, and positions must start at 0.
+        is_left = self.contract.padding_side == "left" and not has_score_head(self.model.classifier)
+        input_ids, mask = (pad_left if is_left else pad_right)(
+            [list(row) for row in rows], self.tokenizer.pad_token_id or 0
+        )
+        scores = self.model(input_ids=input_ids.to(device), attention_mask=mask.to(device))
+        return (self.contract.sign * scores).tolist()
+
+    def score_prefix_batch(self, batch: PrefixBatch) -> list[float]:
+        """Score rows that are given as prefixes and tails, on this rank only."""
+        return self.score_rows([batch.prefixes[i] + tail for i, tail in zip(batch.owners, batch.tails, strict=True)])
+
+    def _encode(self, candidates: Sequence[Candidate]) -> list[list[int]]:
+        """Encode candidates, and warn once if some are truncated."""
+        try:
+            rows = distributed.map_shares(
+                self.reader.encode_all, [(one.messages, one.continuation) for one in candidates]
+            )
+            if not self._has_warned and distributed.is_main():
+                self._has_warned = self._warn_if_truncated(rows, candidates)
+            return [
+                self.reader.truncate(row, candidate.messages, candidate.continuation)
+                for row, candidate in zip(rows, candidates, strict=True)
+            ]
+        except UserError as error:
+            raise UserError(f"{self.flag}: {error}") from error
+
+    def _warn_if_truncated(self, rows: Sequence[Sequence[int]], candidates: Sequence[Candidate]) -> bool:
+        limit, side = self.contract.max_length, self.contract.truncation_side
+        long = [(row, candidate) for row, candidate in zip(rows, candidates, strict=True) if len(row) > limit]
+        if not long:
+            return False
+        place = "at the end of the longer part" if side == "longest" else f"on the {side}"
+        message = f"warning: {len(long)} of {len(rows)} texts have more than {limit} tokens: truncated {place}"
+        if side == "left" and (count := sum(self.reader.loses_prompt(row, one.messages) for row, one in long)):
+            message += f"; {count} lose the entire prompt and the start of the response"
+        print(message, file=sys.stderr)
+        return True
+
+
+def load_reward_model(
+    path: str,
+    *,
+    base: str | None,
+    dtype: Dtype,
+    batch_size: int,
+    trust_remote_code: bool = False,
+    label: int | str | None = None,
+    overrides: Mapping[str, str] | None = None,
+    contract_file: str | None = None,
+    test: bool = True,
+    shared: SharedBase | None = None,
+    flag: str = FLAG,
+) -> RewardModel:
+    """Load a reward model onto this rank's device and test it.
+
+    Args:
+        path: directory or hub name of a sequence classifier, or directory of a LoRA adapter.
+        base: the adapter's base model; None: the one recorded in the adapter.
+        dtype: compute dtype; the score head is always fp32.
+        label: output that is the score, as on the command line: index or name; None: as in the contract.
+        overrides: other fields of the contract to replace.
+        contract_file: contract to use instead of the one saved with the model.
+        test: run ``raft.rewards.models.self_test``.
+        shared: base model in memory that a matching adapter uses instead of loading its own.
+        flag: that named the model, for errors.
+
+    Raises:
+        UserError: if it cannot be loaded, is not a reward model, does not match its contract or fails the self-test.
+    """
+    contract = RewardContract.read(Path(contract_file)) if contract_file else RewardContract.load(path)
+    typed = _typed_fields(contract_file, path)
+    if contract and typed is not None:
+        contract = replace(contract, format=contract.format if "format" in typed else rules())
+    config = ModelConfig(model_name_or_path=path, trust_remote_code=trust_remote_code)
+    fingerprint = contract.base_model_fingerprint if contract else None
+    classifier: Any = load_on_shared_base(shared, path, base=base, dtype=dtype, fingerprint=fingerprint)
+    with following(contract.format if contract else rules()):
+        tokenizer = load_tokenizer(config, base=base, flag=flag, needs_eos=False)
+    if find_value_head(path, flag):
+        classifier = load_classifier(config, flag=flag, base=base)
+    elif is_adapter(path):
+        classifier = classifier or load_merged_adapter(config, adapter_base(path, base=base), contract, flag=flag)
+    else:
+        classifier = load_full_classifier(config, flag=flag)
+    where = flag if " " in flag else f"{flag}: {path}"  # "--reward PATH" already names the model
+    if contract and typed is not None:  # the other fields are assumed, as without the file
+        tokenizer.chat_template = contract.chat_template or tokenizer.chat_template
+        overrides, contract = {name: getattr(contract, name) for name in typed} | dict(overrides or {}), None
+    if contract is None and is_adapter(path):  # trainers copy it into the base's settings, which are not saved
+        skip_padding(classifier, saved_pad_token_id(tokenizer))
+    contract = resolve_contract(
+        contract, classifier, tokenizer, name=path, label=label, overrides=overrides or {}, where=where
+    )
+    separator = second_text_after(contract, classifier, tokenizer, where=where)
+    model = RewardModel(prepare(classifier, dtype, contract, separator), tokenizer, contract, batch_size, flag)
+    if test:
+        with layer_by_layer(model.model):
+            self_test(model, name=path, flag=flag)
+    return model
+
+
+def _typed_fields(contract_file: str | None, model: str) -> list[str] | None:
+    """Name the fields of a contract that a user wrote for a model without one; None for a complete contract."""
+    if not contract_file or not Since.SCORES_OF_CARDS.applies() or hub.file_in(model, FILE):
+        return None
+    fields = [*json_file.read_object(Path(contract_file))]
+    return None if "rendered_example" in fields else fields
+
+
+def load_merged_adapter(config: ModelConfig, base: str, contract: RewardContract | None, *, flag: str) -> Any:
+    """Merge a LoRA adapter into its base model in fp32; raise UserError without score head or for another base."""
+    adapter = config.model_name_or_path
+    refuse_headless_adapter(adapter, flag=flag)
+    base_config = replace(config, model_name_or_path=base)
+    model = load_classifier(base_config, flag="--reward_base_model", num_labels=num_labels(adapter))
+    expected = contract and contract.base_model_fingerprint
+    if expected and not recorded_original(adapter) and (actual := fingerprint(model)) != expected:
+        raise UserError(
+            f"{flag}: {adapter} was trained on another base model: got {base} with fingerprint {actual}, expected "
+            f"fingerprint {expected}. Set --reward_base_model to the original."
+        )
+    return merge(load_adapter(model, adapter), adapter)
+
+
+def load_full_classifier(config: ModelConfig, *, flag: str) -> Any:
+    """Load a sequence classifier in fp32; raise UserError unless its file has all weights in the right shape."""
+    name = config.model_name_or_path
+    settings = load_config(name, flag=flag, trust_remote_code=config.trust_remote_code)
+    if Path(name).is_dir():
+        refuse_pickled(Path(name), flag=flag)
+    if not is_classifier(settings) and (head := unknown_head(name, flag)):
+        raise UserError(
+            f"{flag}: {name} has the head {head}, which only its own code can compute. Call it as its card says, in a "
+            "function for --reward FILE.py:FUNCTION."
+        )
+    refuse_other_task(settings, where=f"{flag}: {name}")
+    if not config.trust_remote_code and needs_own_code(settings):
+        raise UserError(
+            f"{flag}: {name} is {settings.architectures[0]}, which computes its scores with its own code. Pass "
+            "--trust_remote_code after reading the code."
+        )
+    loaded: Any = load_classifier(config, flag=flag, output_loading_info=True, ignore_mismatched_sizes=True)
+    classifier, report = loaded
+    if missing := sorted(report["missing_keys"]):
+        heads = [key for key in missing if "score" in key or "classifi" in key]
+        what = f"its score head ({heads[0]})" if heads else f"{len(missing)} of its weights ({missing[0]}, ...)"
+        unused = sorted(report["unexpected_keys"])
+        hint = f" Its file has {unused[0]} instead, the head of another kind of model." if unused else ""
+        raise UserError(f"{flag}: {name} lacks {what}, which would be random.{hint}")
+    for key, in_file, in_model in sorted(report["mismatched_keys"]):
+        raise UserError(
+            f"{flag}: {name} does not match its config.json: {key} has shape {tuple(in_file)}, expected "
+            f"{tuple(in_model)}."
+        )
+    return classifier
+
+
+def resolve_contract(
+    contract: RewardContract | None,
+    classifier: Any,
+    tokenizer: Tokenizer,
+    *,
+    name: str,
+    label: int | str | None,
+    overrides: Mapping[str, str],
+    where: str,
+) -> RewardContract:
+    """Complete a contract with overrides and the output's index, and check it; without one, print what is assumed."""
+    assumed = contract or default_contract(classifier, tokenizer, overrides.get("template", "auto"))
+    resolved = replace(assumed, **dict[str, Any](overrides))
+    if label is None:
+        index = resolve_label(resolved.label, classifier.config, name=where, source="label of its contract")
+    else:
+        index = resolve_label(label, classifier.config, name=where, by_text=True)
+    resolved = replace(resolved, label=index)
+    check_contract(resolved, classifier, tokenizer, where=where)
+    if contract is None and distributed.is_main():
+        template = resolved.template
+        if template == "auto":
+            template = "chat" if resolved.chat_template else ConversationTemplate(tokenizer).template
+        shown = ", ".join(f"{field} {getattr(resolved, field)}" for field in SHOWN_FIELDS)
+        print(f"warning: {name} has no reward_model.json; assuming template {template}, {shown}", file=sys.stderr)
+    return resolved
+
+
+def prepare(classifier: Any, dtype: Dtype, contract: RewardContract, separator: int | None) -> ScoringModel:
+    """Prepare a classifier for inference on this rank's device: body in ``dtype``, score head in fp32.
+
+    Encoders compute in fp32 throughout: their head is more than a linear layer on one token.
+    """
+    use_float32_head(classifier)
+    if has_score_head(classifier):
+        for part in classifier.children():
+            cast(part, torch.float32 if part is classifier.score else DTYPES[resolve_dtype(dtype)])
+    elif has_own_forward(classifier):
+        cast(classifier, DTYPES[resolve_dtype(dtype)])
+    assert isinstance(contract.label, int), "set by resolve_contract"
+    classifier.eval().requires_grad_(False)
+    return ScoringModel(classifier, contract.label, contract.function_to_apply, separator).to(distributed.device())

@@ -1,0 +1,196 @@
+"""The self-test of a reward model at load: does it score as it did when it was saved?
+
+It scores at most eight short texts in a batch and a few alone, which takes about a second on a CPU for 135M parameters.
+If the contract has examples, it compares with their scores; otherwise it can only find contradictory scores.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+
+from raft.core.errors import UserError
+from raft.data.dialogues import Message
+from raft.data.tokens.preferences import PreferencePair
+from raft.rewards.models.contract import RewardContract, ScoredPair
+from raft.rewards.models.contract_tokenizer import HELLO, ContractTokenizer
+
+PROBES: tuple[tuple[tuple[Message, ...], str], ...] = tuple(
+    (({"role": "user", "content": prompt},), response)
+    for prompt, response in (
+        ("Hello", "Hi."),
+        ("What is the capital of France?", "The capital of France is Paris. It lies on the Seine."),
+        ("How do I bake bread?", "You need flour, water, salt and yeast. Knead, let it rise for two hours, and bake."),
+        ("How do I bake bread?", "no idea lol"),
+    )
+)
+"""Dialogues of different lengths, for models without examples."""
+
+TOLERANCES = {"fp32": 0.01, "bf16": 0.1}
+"""Maximum difference between a text's scores alone and in a batch, in standard deviations of scores.
+
+Measured on the shipped reward model: docs/reward_models.md.
+"""
+
+STORED_TOLERANCES = {"fp32": 0.05, "bf16": 0.5}
+"""Maximum difference from an example's stored score, in standard deviations: allows another machine, or merging."""
+NUM_CONSIDERED = 24
+PAIRS_PER_BATCH = 4
+
+
+class Tested(Protocol):
+    """The part of a reward model that the self-test uses."""
+
+    model: Any
+    tokenizer: Any
+    contract: RewardContract
+    reader: ContractTokenizer
+
+    def score_rows(self, rows: Sequence[Sequence[int]]) -> list[float]:
+        """Score rows of token IDs in one batch."""
+        ...
+
+
+def self_test(model: Tested, *, name: str, flag: str) -> None:
+    """Raise UserError with the first problem and its remedy, if a reward model's scores are invalid."""
+    try:
+        check_texts(model)
+        check_scores(model)
+    except _Failure as failure:
+        raise UserError(
+            f"{flag}: {name} fails its self-test: {failure} --no_reward_self_test skips the test."
+        ) from None
+
+
+class _Failure(Exception):
+    """A problem and its remedy."""
+
+
+def check_texts(model: Tested) -> None:
+    """Check that texts are rendered as in training, with at most one BOS, and EOS where the score is read."""
+    contract, reader, tokenizer = model.contract, model.reader, model.tokenizer
+    text, tokens = reader.text(*HELLO), reader.encode_full(*HELLO)
+    # Older contracts do not record the time that such a template writes, so its text differs every day.
+    is_dated = "strftime_now" in (tokenizer.chat_template or "") and contract.time is None
+    if contract.rendered_example not in (None, text) and not is_dated:
+        raise _Failure(
+            f"a dialogue is now rendered as {text!r}, but in training it was {contract.rendered_example!r}; use the "
+            "tokenizer that was saved with the model."
+        )
+    template = reader.template
+    for field, actual in (
+        ("system_message", template.system_messages),
+        ("default_system_prompt", template.default_system_prompt),
+    ):
+        recorded = getattr(contract, field)
+        if recorded not in (None, actual) and not (is_dated and field == "default_system_prompt"):
+            raise _Failure(
+                f"{field} is {recorded!r} in its contract, but {actual!r} in its template; correct reward_model.json "
+                "or use the tokenizer that was saved with the model."
+            )
+    bos = tokenizer.bos_token_id
+    if bos is not None and bos != tokenizer.eos_token_id and tokens[:2] == [bos, bos]:
+        raise _Failure(
+            f"texts start with two BOS tokens ({tokenizer.bos_token}), one from the chat template and one from the "
+            "tokenizer; remove one of them."
+        )
+    if contract.score_token == "eos" and tokens[-1] != tokenizer.eos_token_id:
+        raise _Failure(
+            f"the score should be read at EOS ({tokenizer.eos_token}), but texts end with "
+            f"{tokenizer.decode(tokens[-1:])!r}; correct eos_token in tokenizer_config.json, or set score_token to "
+            "last in reward_model.json."
+        )
+
+
+def check_scores(model: Tested) -> None:
+    """Check that scores are finite, differ between texts, and depend on EOS but not on the batch."""
+    dtype = "bf16" if model.model.dtype == torch.bfloat16 else "fp32"
+    texts = [
+        (pair.messages, text) for pair in model.contract.examples for text in (pair.chosen, pair.rejected)
+    ] or PROBES
+    rows = [model.reader.encode(messages, response) for messages, response in texts]
+    batched = model.score_rows(rows)
+    if not all(map(math.isfinite, batched)):
+        raise _Failure("its scores are NaN or infinite; use --reward_dtype fp32, or restore its weights.")
+    std = model.contract.score_std or max(float(np.std(batched)), 0.1 * max(map(abs, batched)))
+    if np.ptp(batched) <= 1e-6 * max(1.0, abs(batched[0])):
+        raise _Failure(f"every text gets the same score ({batched[0]:.4g}); its score head is empty or untrained.")
+    shortest = sorted(range(len(rows)), key=lambda i: len(rows[i]))[:2]
+    alone = [model.score_rows([rows[i]])[0] for i in shortest]
+    check_score_token(model, [rows[i] for i in shortest], alone, std)
+    difference = max(abs(batched[i] - score) for i, score in zip(shortest, alone, strict=True))
+    if difference > TOLERANCES[dtype] * std:
+        raise _Failure(
+            f"a text's score changes by {difference:.3g} in a batch (std of scores: {std:.3g}), so padding is not "
+            "masked; set pad_token in its tokenizer and padding_side in reward_model.json."
+        )
+    check_examples(model.contract, batched, std, dtype)
+
+
+def check_score_token(model: Tested, rows: Sequence[list[int]], scores: Sequence[float], std: float) -> None:
+    """Check that scores read at EOS change if EOS is removed."""
+    if model.contract.score_token != "eos":
+        return
+    without_eos = [model.score_rows([row[:-1]])[0] for row in rows]
+    if max(abs(a - b) for a, b in zip(scores, without_eos, strict=True)) <= 1e-4 * std:
+        raise _Failure(
+            "texts score the same with and without their closing EOS, so EOS is treated as padding; give the tokenizer "
+            "a separate pad_token."
+        )
+
+
+def check_examples(contract: RewardContract, scores: Sequence[float], std: float, dtype: str) -> None:
+    """Check that stored pairs keep their scores, up to a tolerance, and their ranking."""
+    tolerance = std * max(STORED_TOLERANCES[dtype], STORED_TOLERANCES[contract.body_dtype or dtype])
+    for number, pair in enumerate(contract.examples):
+        chosen, rejected = scores[2 * number : 2 * number + 2]
+        difference = max(abs(chosen - pair.chosen_score), abs(rejected - pair.rejected_score))
+        is_reversed = pair.chosen_score > pair.rejected_score and not chosen > rejected
+        if is_reversed or difference > tolerance:
+            raise _Failure(
+                f"example {number + 1} of its contract scores {chosen:.3f} (chosen) and {rejected:.3f} (rejected), "
+                f"expected {pair.chosen_score:.3f} and {pair.rejected_score:.3f}; restore the weights, base model and "
+                "tokenizer that it was saved with."
+            )
+
+
+def choose_examples(
+    pairs: Sequence[PreferencePair],
+    score_rows: Callable[[Sequence[Sequence[int]]], list[float]],
+    *,
+    count: int,
+    max_length: int,
+    spread: float,
+) -> tuple[ScoredPair, ...]:
+    """Choose the shortest held-out pairs that a model ranks correctly and clearly: cheap to store and to score.
+
+    Args:
+        pairs: held-out pairs with their rows. Those of ``max_length`` tokens may be truncated and are skipped.
+        score_rows: token rows -> scores.
+        spread: standard deviation of scores; a clear difference is at least half of it, so rounding cannot flip it.
+
+    Returns:
+        Up to ``count`` pairs, from the 24 shortest.
+    """
+    untruncated = [pair for pair in pairs if pair.row and not any(pair.row.branches) and _length(pair) < max_length]
+    considered = sorted(untruncated, key=_length)[: NUM_CONSIDERED if count else 0]
+    examples: list[ScoredPair] = []
+    for start in range(0, len(considered), PAIRS_PER_BATCH):
+        batch = considered[start : start + PAIRS_PER_BATCH]
+        scores = score_rows([side.tokens for pair in batch for side in pair.rows])
+        for pair, chosen, rejected in zip(batch, scores[::2], scores[1::2], strict=True):
+            if chosen - rejected >= spread / 2:
+                row = pair.row
+                assert row is not None, "only pairs with rows are considered"
+                examples.append(ScoredPair(row.messages, row.chosen or "", row.rejected or "", chosen, rejected))
+        if len(examples) >= count:
+            break
+    return tuple(examples[:count])
+
+
+def _length(pair: PreferencePair) -> int:
+    return max(len(side.tokens) for side in pair.rows)

@@ -1,0 +1,87 @@
+"""The client of a remote scorer: JSON batches over HTTP."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Sequence
+
+from raft.core import json_file
+from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.tokens.encoding import encode_scored
+from raft.endpoints.http_client import MAX_REPLY_BYTES, HttpClient, RemoteSettings
+from raft.rewards.batches import Scores, score_in_batches
+from raft.rewards.remote.protocol import decode_identity, decode_response, encode_request, token_of_environment
+from raft.rewards.source import Candidate, NoScore
+
+MAX_BYTES_PER_RESPONSE = 1 << 12  # on top of MAX_REPLY_BYTES
+
+
+class RemoteSource:
+    """Gets scores from a remote scorer (see ``raft.rewards.remote.protocol``).
+
+    Args:
+        address: such as ``http://127.0.0.1:8000``; ``/score`` and ``/health`` are appended.
+        flag: its name in errors.
+    """
+
+    def __init__(self, address: str, settings: RemoteSettings, *, flag: str) -> None:
+        self.settings, self.flag = settings, flag
+        self.is_independent, self.patience = True, (settings.batch_size, settings.requests)  # see rewards.early
+        self.client = HttpClient(address, settings, token=token_of_environment(), flag=flag)
+        self.identity: str | None = None  # changes when its scores would, if it reports one
+
+    def check_health(self) -> None:
+        """Read the scorer's identity; raise UserError if it does not answer."""
+        self.identity = decode_identity(self.client.request("GET", "/health"))
+
+    def score(
+        self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
+    ) -> list[float | NoScore]:
+        """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
+        return score_in_batches(
+            candidates,
+            self.score_batch,
+            name=name,
+            batch_size=self.settings.batch_size,
+            num_threads=self.settings.requests,
+            progress=progress,
+        )
+
+    def score_batch(self, batch: Sequence[Candidate]) -> Scores:
+        """Score one batch in one request; raise UserError if that fails."""
+        limit = MAX_REPLY_BYTES + MAX_BYTES_PER_RESPONSE * len(batch)
+        body = self.client.request("POST", "/score", encode_request(batch), limit)
+        try:
+            return decode_response(body, len(batch))
+        except UserError as error:
+            raise UserError(f"{self.flag}: invalid response from the scorer: {error}.") from error
+
+
+class LlamaFactorySource(RemoteSource):
+    """Gets scores from a reward server of LLaMA-Factory: see ``get_rewards_from_server`` in its ``ppo_utils.py``.
+
+    Args:
+        address: the full URL.
+        template: writes the whole dialogue as one text, control tokens included.
+    """
+
+    def __init__(self, address: str, settings: RemoteSettings, template: ConversationTemplate, *, flag: str) -> None:
+        super().__init__(address, settings, flag=flag)
+        self.template, self._rendering = template, threading.Lock()
+
+    def check_health(self) -> None:
+        """Score an example, since the server has no other route."""
+        self.score_batch([Candidate([{"role": "user", "content": "Hello"}], "Hi")])
+
+    def score_batch(self, batch: Sequence[Candidate]) -> Scores:
+        """Score one batch in one request; raise UserError if that fails."""
+        with self._rendering:
+            rows = [encode_scored(self.template, one.messages, one.continuation)[0] for one in batch]
+            texts = [self.template.tokenizer.decode(row) for row in rows]
+        body = self.client.request("POST", "", json.dumps({"model": "model", "messages": texts}).encode())
+        scores = json_file.parse_object(body, f"{self.flag}: the reply").get("scores")
+        if not isinstance(scores, list) or len(scores) != len(batch) or {*map(type, scores)} - {int, float}:
+            raise UserError(f'{self.flag}: got {body[:100]!r}, expected "scores" with {len(batch)} numbers.')
+        return [float(score) for score in scores]

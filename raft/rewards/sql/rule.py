@@ -1,0 +1,247 @@
+"""``rule:sql``: a query is correct if it gives the expected rows, or a reference query's, on every database."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from pathlib import Path
+from typing import Any, ClassVar
+
+from raft.core.errors import UserError, brief
+from raft.core.terminal import warn_once
+from raft.core.threads import num_cores
+from raft.data.dialects import structured
+from raft.rewards.source import Candidate, NoScore, Wrong
+from raft.rewards.sql import process as sql_process
+from raft.rewards.sql.databases import PLACE, Database, databases_at, databases_of
+from raft.rewards.sql.expected import Rows, as_written, by_database, is_query, is_table, rounded, rows_in
+from raft.rewards.sql.text import is_ordered, query_in, reference_in
+
+MAX_CHECKED = 200
+"""References that are tried before the first sample."""
+UNMATCHED = "was not given rows for each database"
+MAX_ORDERS = 1000  # steps of the search for an order of the columns
+
+
+@dataclass(frozen=True)
+class Sql:
+    """-1 unless the response's query gives the rows in the prompt's ``column``, or those of the query there.
+
+    Attributes:
+        database: files, folders or patterns, in which ``{NAME}`` stands for a column of the prompt.
+        ordered: whether the order of the rows counts: true, false, or a column that says so. By default it counts
+            if a reference query has ORDER BY.
+        max_steps: of SQLite's virtual machine, per query and database. Unlike seconds, they are the same everywhere.
+        timeout: seconds per query and database, for steps that take long.
+    """
+
+    database: str = "{database}"
+    column: str = "answer"
+    ordered: str = ""
+    max_steps: int = 100_000_000
+    max_rows: int = 100_000
+    timeout: float = 30.0
+    correct_score: ClassVar[float] = 0.0
+
+    def __post_init__(self) -> None:
+        for name in ("max_steps", "max_rows", "timeout"):
+            if not getattr(self, name):
+                raise ValueError(f"{name}: got 0, expected a number > 0")
+        databases_at.cache_clear()  # a script may have been edited since an earlier command
+        for database in self.fixed_databases:
+            if isinstance(failure := self._run("SELECT 1", (database,)), NoScore):
+                raise ValueError(failure.detail)
+
+    @property
+    def needs(self) -> dict[str, str]:
+        """The columns, with hints."""
+        places = dict.fromkeys(PLACE.findall(self.database), "or name the database: rule:sql,database=FILE")
+        order = {} if self.ordered in ("", "true", "false") else {self.ordered: "ordered= is true, false or a column"}
+        return {self.column: "the reference query or rows; set column=NAME for another one"} | places | order
+
+    @property
+    def num_threads(self) -> int:
+        """Responses that are scored at a time."""
+        return num_cores()
+
+    @property
+    def fixed_databases(self) -> list[Database]:
+        """Those that are the same for all prompts."""
+        return [one for place in self.database.split(",") if not PLACE.search(place) for one in databases_at(place)]
+
+    @property
+    def files(self) -> dict[str, list[Path]]:
+        """By option, the files whose content a resumed run compares."""
+        return {"database": [Path(one.name) for one in self.fixed_databases]}
+
+    def can_check(self, candidate: Candidate) -> bool:
+        """Whether the prompt has a reference query or rows. A bare ``answer`` may be that of any other task."""
+        if (reference := candidate.column(self.column)) is not None and self.column != "answer":
+            return True
+        return is_table(reference) or bool(re.match(r"(?i)(SELECT|WITH)\b", reference_in(str(reference))))
+
+    def check_prompts(self, prompts: Sequence[Candidate]) -> None:
+        """Find all databases and run some of the references; warn about those that fail or have an empty result."""
+        prompts = [prompt for prompt in prompts if prompt.column(self.column) is not None]
+        queries = [prompt for prompt in prompts if is_query(prompt.column(self.column))]
+        for prompt in prompts:
+            databases_of(self.database, prompt)
+            self._is_ordered(prompt)
+        self._check_written([one for one in prompts if not is_query(one.column(self.column))], len(queries))
+        shown = [one for one in queries if any(str(one.column(self.column)) in m["content"] for m in one.messages[-1:])]
+        if 2 * len(shown) > len(prompts):
+            remedy = f"If the column {self.column} was added to the prompt, use --columns answer={self.column} instead"
+            warn_once(f"rule:sql: {len(shown)} of {len(prompts)} prompts contain their reference query. {remedy}.")
+        tried = prompts[:: -(-len(prompts) // MAX_CHECKED) or 1]
+        with ThreadPoolExecutor(self.num_threads) as threads:
+            results = [*threads.map(self._expected, tried)]
+        of = f"of {len(tried)} references" + f" (a sample of the {len(prompts)})" * (len(tried) < len(prompts))
+        if failed := [result for result in results if isinstance(result, NoScore)]:
+            text = f"{len(failed)} {of} cannot {'run' if queries else 'be read'}, such as: {failed[0].detail}"
+            if len(failed) == len(tried):
+                raise UserError(text)
+            warn_once(f"rule:sql: {text}. The responses to their prompts get no reward.")
+        if empty := [prompt for prompt, result in zip(tried, results, strict=True) if _is_empty(result)]:
+            warn_once(
+                f"rule:sql: {len(empty)} {of} have an empty result or 0, so a wrong query that finds nothing passes. "
+                f"Remove these prompts, or add a database with such rows. The first: {empty[0].column(self.column)}"
+            )
+
+    def _check_written(self, prompts: Sequence[Candidate], num_queries: int) -> None:
+        """Refuse expected rows that do not fit the databases, and warn about bare texts among queries."""
+        texts = [text for one in prompts if isinstance(text := structured(one.column(self.column)), str)]
+        if texts and num_queries:
+            warn_once(
+                f"rule:sql: {num_queries} references are queries, but {len(texts)} are read as the expected value, "
+                f'such as {brief(texts[0], 80)}. Correct those that are queries, and write a value as a list: ["..."].'
+            )
+        for prompt in prompts:
+            result = self._written(prompt)
+            if isinstance(result, NoScore) and result.reason == UNMATCHED and not num_queries:
+                asked = "".join(message["content"] for message in prompt.messages[-1:])
+                raise UserError(f"the column {self.column} of the prompt {brief(asked)}: {result.detail}")
+
+    def __call__(self, candidate: Candidate) -> float | NoScore:
+        expected = self._expected(candidate)
+        if isinstance(expected, NoScore):
+            return expected
+        if not (query := query_in(candidate.reading.answer or "")):
+            return Wrong("no query")
+        databases = databases_of(self.database, candidate)
+        found = self._cached(query, databases)
+        if not isinstance(found, list):
+            return found
+        ordered = self._is_ordered(candidate)
+        if not is_query(reference := candidate.column(self.column)):
+            parts = zip(found, expected, by_database(reference, databases), strict=True)
+            found = [as_written(rows, right, part) for rows, right, part in parts]
+        for database, rows, right in zip(databases, found, expected, strict=True):
+            where = f"on {Path(database.name).name}"
+            if not same_rows(rows, right, ordered=False):
+                return Wrong("other rows", f"{where}, found {_shown(rows)}, expected {_shown(right)}")
+            if ordered and not same_rows(rows, right, ordered=True):
+                return Wrong("other order", where)
+        return 0.0
+
+    def _is_ordered(self, candidate: Candidate) -> bool:
+        if not self.ordered:
+            return is_query(reference := candidate.column(self.column)) and is_ordered(reference_in(reference))
+        value = self.ordered if self.ordered in ("true", "false") else candidate.column(self.ordered)
+        if (text := str(value or False).lower().removesuffix(".0")) not in ("true", "false", "1", "0"):
+            raise UserError(f"the column {self.ordered}: found {brief(value)}, expected true or false")
+        return text in ("true", "1")
+
+    def _written(self, candidate: Candidate) -> list[Rows] | NoScore:
+        databases = databases_of(self.database, candidate)
+        try:
+            parts = by_database(candidate.column(self.column), databases)
+        except ValueError as error:
+            return NoScore(UNMATCHED, str(error))
+        try:
+            return [rows_in(part) for part in parts]
+        except ValueError as error:
+            return NoScore("could not read the expected rows", str(error))
+
+    def _expected(self, candidate: Candidate) -> list[Rows] | NoScore:
+        if (text := candidate.column(self.column)) is None:
+            return NoScore(f"was given no query in {self.column}", "set column=NAME to the column with the reference")
+        if not is_query(text):
+            return self._written(candidate)
+        query = reference_in(text)
+        result = self._cached(query, databases_of(self.database, candidate))
+        if isinstance(result, Wrong):
+            hint = '; if it is the expected value, write it as a list: ["..."]' * ("syntax error" in result.detail)
+            return NoScore("could not run the reference", f"{query:.200}: {result.text}{hint}")
+        return result
+
+    @cached_property
+    def _cached(self) -> Any:
+        """:meth:`_run` with a memory: the responses to a prompt share their reference, and often their query."""
+        known = lru_cache(maxsize=256)(self._run)
+
+        def run(query: str, databases: tuple[Database, ...]) -> list[Rows] | Wrong | NoScore:
+            if isinstance(result := known(query, databases), NoScore):  # a database may be readable again later
+                known.cache_clear()
+            return result
+
+        return run
+
+    def _run(self, query: str, databases: tuple[Database, ...]) -> list[Rows] | Wrong | NoScore:
+        request = {"query": query, "databases": [one.as_json() for one in databases]}
+        text = json.dumps(request | {"max_steps": self.max_steps, "max_rows": self.max_rows})
+        command = [sys.executable, "-I", "-S", sql_process.__file__]
+        try:  # in a session of its own, which Ctrl-C does not reach
+            done = subprocess.run(
+                command, input=text, text=True, capture_output=True, timeout=self.timeout * len(databases), check=False,
+                start_new_session=True,
+            )  # fmt: skip
+        except subprocess.TimeoutExpired:
+            return Wrong("timeout", f"over {self.timeout:g} seconds")
+        if done.returncode:
+            return NoScore(
+                "lost its process", done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
+            )
+        answer = json.loads(done.stdout)
+        if "stop" not in answer:
+            return [[tuple(map(rounded, row)) for row in rows] for rows in answer["results"]]
+        reason, detail = answer["stop"]
+        if reason == "database":
+            database = databases[answer["at"]]
+            hint = "; expected a script for SQLite, not a dump of MySQL or PostgreSQL" * bool(database.script)
+            return NoScore("could not read the database", f"{database.name}: {detail}{hint}")
+        return Wrong(reason, detail)
+
+
+def same_rows(found: Rows, expected: Rows, *, ordered: bool) -> bool:
+    """Whether the rows are equal, each as many times, in some order of the columns."""
+    if len(found) != len(expected) or not found or len(found[0]) != len(expected[0]):
+        return found == expected
+    kind: Any = list if ordered else Counter
+    if kind(found) == kind(expected):
+        return True
+    own, wanted = Counter(zip(*found, strict=True)), [*zip(*expected, strict=True)]
+    orders: list[list[Any]] = [[]]
+    for _ in range(MAX_ORDERS):
+        if not orders:
+            break
+        if len(chosen := orders.pop()) == len(wanted):
+            return True
+        start = kind(zip(*wanted[: len(chosen) + 1], strict=True))
+        orders += [[*chosen, one] for one in own - Counter(chosen) if kind(zip(*chosen, one, strict=True)) == start]
+    return False
+
+
+def _is_empty(result: list[Rows] | NoScore) -> bool:
+    """Whether there is no row, or only what counts, sums and maxima give without one."""
+    return isinstance(result, list) and not any(value for rows in result for row in rows for value in row)
+
+
+def _shown(rows: Rows) -> str:
+    return f"{len(rows)} row{'s' * (len(rows) != 1)}" + (f" such as {brief([*rows[0]])}" if rows else "")

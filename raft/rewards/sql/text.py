@@ -1,0 +1,67 @@
+"""Find the query in an answer, and read whether it orders its result."""
+
+from __future__ import annotations
+
+import re
+
+from raft.rewards.answers.marks import after_retraction
+from raft.rewards.code.blocks import fenced_blocks, inside_tags
+
+_SELECT = r"SELECT\b(?! (?:statement|query|clause)\b(?!\s*(?:,|FROM\b|from\b)))"  # as a word, not with such a column
+_QUERY = _SELECT + r"|WITH\s+(?:RECURSIVE\s+)?\S{1,99}\s*(?:\([^()]{1,999}\)\s*)?AS\b"
+_CHANGE = r"(?:INSERT|REPLACE)\s+INTO\b|DELETE\s+FROM\b|UPDATE\s+\S+\s+SET\b|(?:ATTACH|PRAGMA|VACUUM)\b"
+_STATEMENT = rf"(?:{_QUERY}|{_CHANGE}|(?:DROP|ALTER|CREATE)\s+(?:TABLE|VIEW|INDEX)\b)"
+# In a sentence, "select" is a word; in capitals, or first after a colon, a backtick or a line break, it starts a query.
+_START = re.compile(rf"\b{_STATEMENT}|(?:^|(?<=[:`]))[ \t]{{0,99}}(?i:{_STATEMENT})", re.MULTILINE)
+_ANY_START = re.compile(rf"\b{_STATEMENT}", re.IGNORECASE)
+_NEXT_STATEMENT = re.compile(rf"\s*{_STATEMENT}", re.IGNORECASE)
+_QUOTED = r"""'[^']*'?|"[^"]*"?|(?<![\w'")*;`])`[^`\n]+`|\[[^\]]*\]?|--[^\n]*|/\*.*?(?:\*/|\Z)"""
+_PART = re.compile(rf"{_QUOTED}|[;`]|\.(?= [A-Z][a-z]|\s*\Z)|\*\*|\n\s*", re.DOTALL)
+_CONTINUATION = re.compile(
+    r"(?:select|from|where|and|or|on|join|inner|left|right|full|cross|natural|group by|order by|having|limit|offset"
+    r"|union|intersect|except|case|when|then|else|end|window)\b|[(),]|--|/\*",
+    re.IGNORECASE,
+)
+
+
+def query_in(answer: str) -> str:
+    """Return the last query in a code block, or else the text from the first statement to the prose after it."""
+    answer = inside_tags(re.sub(r"(?i)[<\[](/?)sql[>\]]", r"<\1sql>", answer), "answer", "solution", "sql")
+    if blocks := [block for block in fenced_blocks(answer, ("sql", "sqlite")) if _ANY_START.search(block)]:
+        return blocks[-1].strip()
+    answer = after_retraction(answer)
+    for start in _START.finditer(answer):
+        is_comment = "--" in answer[max(0, start.start() - 200) : start.start()].rpartition("\n")[2]
+        if not (is_comment or _line_at(answer, start.start()).endswith(":")):  # "Select all the names:"
+            return answer[start.start() : _end_of_query(answer, start.start())].strip()
+    return ""
+
+
+def reference_in(text: str) -> str:
+    """Return a reference query as it is written, without a code block or tags around it."""
+    return query_in(text) if re.search("```|<answer>|<sql>", text) else text.strip()
+
+
+def _line_at(text: str, start: int) -> str:
+    return text[start : start + 1000].partition("\n")[0].strip()
+
+
+def _end_of_query(text: str, start: int) -> int:
+    """Find a semicolon that no other statement follows, the end of inline code or of a sentence, or prose."""
+    for part in _PART.finditer(text, start):
+        if part[0] in ("`", ".", "**") or (part[0] == ";" and not _NEXT_STATEMENT.match(text, part.end())):
+            return part.start()
+        if part[0][0] == "\n" and not _CONTINUATION.match(line := _line_at(text, part.end())):
+            is_sentence = line.endswith((".", ":", "!", "?")) or line.startswith(("**", "#"))
+            if is_sentence or part[0].count("\n") > 1:
+                return part.start()
+    return len(text)
+
+
+def is_ordered(query: str) -> bool:
+    """Whether a query orders its result, and not only a subquery or a window."""
+    depth, outer = 0, list[str]()
+    for part in re.split(r"([()])", re.sub(_QUOTED, " x ", query, flags=re.DOTALL)):
+        depth += (part == "(") - (part == ")")
+        outer += [] if depth else [part]
+    return re.search(r"\bORDER\s+(x\s+)*BY\b", " ".join(outer), re.IGNORECASE) is not None

@@ -1,0 +1,209 @@
+"""The interface of a rollout backend, and the built-in sampler as one."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Protocol, runtime_checkable
+
+import numpy as np
+import torch
+
+from raft.core.config import ModelConfig
+from raft.core.memory import half_after_oom, is_out_of_memory
+from raft.internals.of_peft import merged_copies
+from raft.internals.of_torch import packed_weights
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.generate import generate, uniforms_of
+from raft.rollout.decoding.slots import Stream, takes_slots
+from raft.rollout.decoding.steps import CudaGraphs
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
+
+
+class Backend(Protocol):
+    """Samples responses from the current policy.
+
+    Attributes:
+        identity: JSON values that distinguish its samples from those of other backends with the same random numbers.
+    """
+
+    identity: list[Any]
+
+    def sampling_from(self, policy: AbstractContextManager[Any]) -> AbstractContextManager[None]:
+        """Sample from ``policy`` within this context; on exit its memory is free for training again.
+
+        Args:
+            policy: not yet entered; yields a causal language model in eval mode with full weights
+                (``Engine.generating``), the same on every rank.
+        """
+        ...
+
+    def generate(
+        self,
+        prompts: Sequence[Sequence[int]],
+        rows: Sequence[int],
+        random_keys: Sequence[Sequence[int]],
+        sampling: SamplingParams,
+        on_tokens: Callable[[int], None] = lambda num_tokens: None,
+    ) -> list[GeneratedResponse]:
+        """Sample responses on this rank's device.
+
+        Args:
+            prompts, rows, sampling, on_tokens: see :func:`raft.rollout.decoding.generate.generate`.
+            random_keys: the seed of each response. The rest of the batch must not change a response.
+
+        Returns:
+            One response for each of ``rows``, in that order.
+        """
+        ...
+
+
+@runtime_checkable
+class Streaming(Protocol):
+    """A backend that can start responses as others end."""
+
+    def streams(self) -> bool:
+        """Whether it can for the current policy."""
+
+    def stream(
+        self,
+        prompts: Sequence[Sequence[int]],
+        random_keys: Sequence[Sequence[int]],
+        sampling: SamplingParams,
+        known: Mapping[int, GeneratedResponse],
+        num_slots: int,
+        on_tokens: Callable[[int], None] = lambda num_tokens: None,
+    ) -> Iterator[dict[int, GeneratedResponse]]:
+        """Sample one response to each prompt, and yield those that are not ``known`` by number, as they end."""
+
+
+class NativeBackend:
+    """The built-in sampler (:mod:`raft.rollout.decoding.generate`), run on the policy itself.
+
+    Args:
+        tokenizer: defines EOS, and decodes responses to find stop strings.
+        merges: whether LoRA layers are merged into copies of their weights.
+
+    Attributes:
+        on_step: gets the tokens of every decode step, to show a response while it grows.
+        on_ended: gets the random key and the response of those that end before the others of their batch.
+        max_rows: of a batch; lowered when memory runs out.
+    """
+
+    def __init__(self, tokenizer: Any, *, merges: bool = False) -> None:
+        self.identity: list[Any] = []  # empty, as in journals written before there were other backends
+        self._tokenizer, self._merges = tokenizer, merges
+        self.on_step: Callable[[torch.Tensor], object] | None = None
+        self.on_ended: Callable[[Sequence[int], GeneratedResponse], None] | None = None
+        self._model: Any = None
+        self._graphs: CudaGraphs | None = None
+        self._streams: bool | None = None
+        self.max_rows = sys.maxsize
+
+    @property
+    def model(self) -> Any:
+        """The policy, within :meth:`sampling_from`."""
+        return self._model
+
+    @contextmanager
+    def sampling_from(self, policy: AbstractContextManager[Any]) -> Iterator[None]:
+        """See :class:`Backend`."""
+        with policy as model, merged_copies(model) if self._merges else nullcontext(), packed_weights(model):
+            self._model, self._graphs = model, CudaGraphs(model)
+            try:
+                yield
+            finally:
+                self._model = self._graphs = None
+
+    def generate(
+        self,
+        prompts: Sequence[Sequence[int]],
+        rows: Sequence[int],
+        random_keys: Sequence[Sequence[int]],
+        sampling: SamplingParams,
+        on_tokens: Callable[[int], None] = lambda num_tokens: None,
+    ) -> list[GeneratedResponse]:
+        """See :class:`Backend`. Halves the batch on OOM, for later calls too."""
+        if len(rows) > self.max_rows:
+            parts = [slice(at, at + self.max_rows) for at in range(0, len(rows), self.max_rows)]
+            return [
+                x for part in parts for x in self.generate(prompts, rows[part], random_keys[part], sampling, on_tokens)
+            ]
+        uniforms = np.stack([uniforms_of(key, sampling) for key in random_keys])
+        place = {prompt: i for i, prompt in enumerate(dict.fromkeys(rows))}  # each prompt is encoded once
+        texts, places, numbers = [prompts[i] for i in place], [place[i] for i in rows], torch.from_numpy(uniforms)
+        limits = [sampling.limit(key) for key in random_keys]
+        arguments = (self._model, texts, places, numbers, sampling, self._tokenizer, on_tokens, self._graphs)
+        options: dict[str, Any] = {"on_step": self.on_step or (lambda tokens: None), "limits": limits}
+        if on_ended := self.on_ended:
+            options["on_ended"] = lambda i, response: on_ended(random_keys[i], response)
+        try:
+            return generate(*arguments, **options)
+        except (MemoryError, RuntimeError) as error:
+            if len(rows) == 1 or not is_out_of_memory(error):
+                raise
+        self.max_rows = half_after_oom(len(rows), "responses")  # not above: the traceback holds the tensors
+        return self.generate(prompts, rows, random_keys, sampling, on_tokens)
+
+    def streams(self) -> bool:
+        """See :class:`Streaming`."""
+        if self._streams is None:
+            self._streams = takes_slots(self._model)
+        return self._streams
+
+    def stream(
+        self,
+        prompts: Sequence[Sequence[int]],
+        random_keys: Sequence[Sequence[int]],
+        sampling: SamplingParams,
+        known: Mapping[int, GeneratedResponse],
+        num_slots: int,
+        on_tokens: Callable[[int], None] = lambda num_tokens: None,
+    ) -> Iterator[dict[int, GeneratedResponse]]:
+        """See :class:`Streaming`. Halves the slots on OOM, for later calls too."""
+        known = dict(known)
+        while len(known) < len(prompts):
+            size = min(num_slots, self.max_rows, len(prompts))
+            try:
+                stream = Stream(self._model, self._tokenizer, prompts, random_keys, sampling, known, size)
+                for ended in stream:
+                    on_tokens(len(ended) + stream.num_sampling)
+                    known |= ended
+                    yield ended
+                return
+            except (MemoryError, RuntimeError) as error:
+                if size == 1 or not is_out_of_memory(error):
+                    raise
+            self.max_rows = half_after_oom(size, "responses")
+
+
+def load_backend(
+    config: BackendConfig,
+    model: ModelConfig,
+    tokenizer: Any,
+    *,
+    width: int,
+    num_rows: int,
+    with_logprobs: bool = False,
+    lora_rank: int = 0,
+) -> Backend:
+    """Load the backend that the flags name. All ranks call this, after the trained models are loaded.
+
+    Args:
+        model: of the policy.
+        width: maximum tokens of prompt and response.
+        num_rows: maximum responses per batch.
+        with_logprobs: whether a sampler other than the policy itself reports the log-probabilities of its tokens.
+        lora_rank: of the policy's adapter, if vLLM keeps it apart from the base.
+
+    Raises:
+        UserError: if vLLM is requested but is not installed or does not start.
+    """
+    if config.rollout_backend != "vllm":
+        return NativeBackend(tokenizer, merges=config.merge_for_sampling == "true")
+    from raft.rollout.decoding.vllm_backend import VllmBackend
+
+    return VllmBackend(
+        config, model, tokenizer, width=width, num_rows=num_rows, with_logprobs=with_logprobs, lora_rank=lora_rank
+    )

@@ -1,0 +1,200 @@
+"""The built-in sampler: one prefill per prompt, then decode steps until every response has ended.
+
+Unlike transformers' ``generate``, k responses share the prefill of their prompt, finished rows leave the batch, and
+one uniform number from the caller decides each token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import takewhile
+from typing import Any
+
+import numpy as np
+import torch
+
+from raft.core.errors import UserError
+from raft.core.versions import Since
+from raft.data.chat.sampled_text import sampled_texts
+from raft.data.chat.tokenizing import vocabulary_size
+from raft.data.chat.turns import end_tokens
+from raft.functional.sampling import draw_tokens
+from raft.models.kv_cache import has_kv_cache
+from raft.rollout.decoding.prefill import prefill
+from raft.rollout.decoding.recurrent import decoder_kind
+from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
+from raft.rollout.decoding.steps import CudaGraphDecoder, CudaGraphs, Decoder, EagerDecoder, can_graph
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
+
+NO_TOKEN = -1  # the response has ended
+SYNC_EVERY = {False: 1, True: 8}  # decode steps between host syncs, without and with CUDA: a sync stalls the GPU
+
+
+@torch.no_grad()
+def generate(
+    model: Any,
+    prompts: Sequence[Sequence[int]],
+    rows: Sequence[int],
+    uniforms: torch.Tensor,
+    sampling: SamplingParams,
+    tokenizer: Any,
+    on_tokens: Callable[[int], None] = lambda num_tokens: None,
+    graphs: CudaGraphs | None = None,
+    on_step: Callable[[torch.Tensor], object] = lambda tokens: None,
+    limits: Sequence[int] | None = None,
+    on_ended: Callable[[int, GeneratedResponse], None] | None = None,
+) -> list[GeneratedResponse]:
+    """Sample responses.
+
+    Args:
+        model: a causal language model in eval mode.
+        prompts: token IDs; each is encoded once.
+        rows: the index of the prompt, for each response.
+        uniforms: (len(rows), max_tokens) in [0, 1), one per token.
+        sampling: temperature, limits and stop strings.
+        tokenizer: defines the end tokens (:func:`raft.data.chat.turns.end_tokens`) and finds stop strings.
+        on_tokens: called every few steps with the number of new tokens.
+        graphs: CUDA graphs of earlier calls with this model, to reuse.
+        on_step: called with the tokens of each step, (len(rows),) on the device, ``NO_TOKEN`` for ended responses.
+        limits: maximum length of each response; None: ``sampling.max_tokens`` for all.
+        on_ended: gets responses that end before the others, with their place in ``rows``.
+
+    Returns:
+        One response for each of ``rows``, in that order.
+
+    Raises:
+        UserError: if the logits are not finite.
+    """
+    device = model.get_input_embeddings().weight.device
+    ends, uniforms = torch.tensor(end_tokens(tokenizer, model, sampling.stop), device=device), uniforms.to(device)
+    logits, decoder = _start(model, prompts, torch.tensor(rows, device=device), sampling, tokenizer, graphs)
+    stops = StopStrings(tokenizer, sampling.stop, ends.tolist())
+    draw = partial(draw_tokens, temperature=sampling.temperature, top_p=sampling.top_p, top_k=sampling.top_k)
+    # The response of each row, whether it is unfinished, and all tokens: on the device, to avoid host syncs.
+    active, running = torch.arange(len(rows), device=device), torch.ones(len(rows), dtype=torch.bool, device=device)
+    drawn = torch.full((len(rows), sampling.max_tokens), NO_TOKEN, device=device)
+    max_lengths = torch.tensor(limits or [sampling.max_tokens] * len(rows), device=device)
+    num_reported, num_ids = 0, min(logits.shape[-1], vocabulary_size(tokenizer))  # many models have spare logits
+    ended = set[int]()
+    for step in range(sampling.max_tokens):
+        if step < sampling.min_tokens:
+            logits[:, ends] = -torch.inf
+        tokens = draw(logits[:, :num_ids], uniforms[active, step])
+        drawn[active, step] = tokens.where(running, NO_TOKEN)
+        running = running & (tokens[:, None] != ends).all(1) & ~stops.reached(drawn, active, running, step)
+        running = running & (max_lengths[active] > step + 1)
+        on_step(drawn[:, step])
+        if step == sampling.max_tokens - 1:
+            break
+        if step % SYNC_EVERY[device.type == "cuda"] == 0:
+            num_drawn, num_running = _counts(drawn, running, num_ids)
+            on_tokens(num_drawn - num_reported)
+            num_reported = num_drawn
+            if num_running == 0:
+                break
+            if on_ended and num_running < len(rows) - len(ended):
+                for i in sorted({*active[~running].tolist()} - ended):
+                    ended.add(i)
+                    on_ended(i, _response(drawn[i].tolist(), ends.tolist(), i in stops.found))
+            if num_running <= decoder.compacts_below * len(running):
+                decoder.keep(keep := running.nonzero().flatten())
+                tokens, active, running = tokens[keep], active[keep], running[keep]
+        logits = decoder.step(tokens.clamp(max=num_ids - 1))
+    on_tokens(_counts(drawn, running, num_ids)[0] - num_reported)
+    return [_response(row, ends.tolist(), i in stops.found) for i, row in enumerate(drawn.tolist())]
+
+
+def _counts(drawn: torch.Tensor, running: torch.Tensor, num_ids: int) -> tuple[int, int]:
+    """Count sampled tokens and unfinished responses, with a single host sync."""
+    num_drawn, num_running, largest = torch.stack([(drawn != NO_TOKEN).sum(), running.sum(), drawn.max()]).tolist()
+    check_drawn(largest, num_ids)
+    return num_drawn, num_running
+
+
+def check_drawn(largest: int, num_ids: int) -> None:
+    """Raise UserError if logits were not finite: ``draw_tokens`` then returns ``num_ids``, which is not a token ID."""
+    if largest >= num_ids:
+        raise UserError(
+            "the policy's logits are NaN or infinite. Did training diverge, or does the model need --dtype fp32?"
+        )
+
+
+def uniforms_of(random_key: Sequence[int], sampling: SamplingParams) -> np.ndarray:
+    """Draw the numbers that decide the tokens of a response."""
+    return np.random.default_rng([*random_key]).random(sampling.max_tokens, dtype=np.float32)
+
+
+def _start(
+    model: Any,
+    prompts: Sequence[Sequence[int]],
+    rows: torch.Tensor,
+    sampling: SamplingParams,
+    tokenizer: Any,
+    graphs: CudaGraphs | None,
+) -> tuple[torch.Tensor, Decoder]:
+    """Prefill: the logits (R, V) of every row's first token, and a decoder for the others."""
+    if not has_kv_cache(model):
+        decoder = decoder_kind(model)(model, prompts, rows)
+        return decoder.logits, decoder
+    logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id)
+    if can_graph(model, cache):
+        return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
+    if len(rows) > len(prompts) and can_share_prompts(model):
+        return logits[rows], SharedPromptDecoder(model, cache, rows, mask, sampling.max_tokens)
+    return logits[rows], EagerDecoder(model, cache, rows, mask, sampling.max_tokens)
+
+
+def _response(row: Sequence[int], ends: Sequence[int], stopped: bool) -> GeneratedResponse:
+    tokens = list(takewhile(lambda token: token != NO_TOKEN, row))
+    return GeneratedResponse(tokens, "stop" if stopped else "eos" if tokens[-1] in ends else "length")
+
+
+class StopStrings:
+    """Finds stop strings at the end of growing responses; ``found`` holds the responses that have one."""
+
+    def __init__(self, tokenizer: Any, stop: Sequence[str], ends: Sequence[int]) -> None:
+        self._tokenizer, self._stop, self._ends = tokenizer, stop, ends
+        # A token can be a single byte of a character; 8 more cover tokens without text.
+        self._window = max((len(string.encode()) for string in stop), default=0) + 8
+        self.found: set[int] = set()
+        self._may_end: dict[int, bool] = {}
+
+    def ends(self, tokens: Sequence[int]) -> bool:
+        """Whether the last token completes a stop string; few tokens can, and only these need decoding."""
+        if not self._stop:
+            return False
+        if (last := tokens[-1]) not in self._may_end:
+            text = self._tokenizer.decode([last, last], skip_special_tokens=True)  # the first may lose its space
+            self._may_end[last] = not text.strip() or "\ufffd" in text or any(stop[-1:] in text for stop in self._stop)
+        if not self._may_end[last]:
+            return False
+        text = self._tokenizer.decode([*tokens[-self._window :]], skip_special_tokens=True)
+        return any(stop in text for stop in self._stop)
+
+    def reached(self, drawn: torch.Tensor, active: torch.Tensor, running: torch.Tensor, step: int) -> torch.Tensor:
+        """Return a mask (R,) of the rows that this step ended with a stop string. EOS takes precedence."""
+        reached = torch.zeros_like(running)
+        if not self._stop:
+            return reached
+        tails = drawn[active, max(0, step + 1 - self._window) : step + 1].tolist()
+        for i, (response, runs, tail) in enumerate(zip(active.tolist(), running.tolist(), tails, strict=True)):
+            if runs and tail[-1] not in self._ends and self.ends(tail):
+                self.found.add(response)
+                reached[i] = True
+        return reached
+
+
+def response_text(generated: GeneratedResponse, sampling: SamplingParams, tokenizer: Any) -> str:
+    """Decode a response without special tokens, stop string and surrounding whitespace."""
+    return response_texts(generated, sampling, tokenizer)[0]
+
+
+def response_texts(
+    generated: GeneratedResponse, sampling: SamplingParams, tokenizer: Any, tail: str | None = ""
+) -> tuple[str, str | None]:
+    """Return ``response`` and ``as_sampled`` of a sample whose prompt ends with ``tail``."""
+    texts = sampled_texts(tokenizer, generated.tokens, tail, is_cut=generated.finish_reason == "length")
+    stops = sampling.stop if generated.finish_reason == "stop" else ()
+    text, whole = (one[: min((one.find(stop) for stop in stops if stop in one), default=len(one))] for one in texts)
+    return text.strip(), whole if whole != text.strip() and Since.ONE_READING.applies() else None

@@ -1,0 +1,154 @@
+"""Decoding for models with more state than a KV cache: recurrent, convolution and compressed layers.
+
+Padding would enter such a state, so only prompts of equal length share a prefill. There are three ways to continue;
+a model gets the fastest one whose logits equal those of a forward pass without a cache.
+
+Shapes: R rows, V vocabulary.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+
+from raft.core import distributed
+from raft.core.memory import is_out_of_memory
+from raft.data.tokens.batching import pad_left
+from raft.internals.of_transformers import accepted, cache_argument, cache_of, join_caches
+
+Prompts = Sequence[Sequence[int]]
+
+
+class UnpaddedRows:
+    """Rows of equal length, continued in the model's own cache or without one; ``logits`` are those of the prompts."""
+
+    def __init__(self, model: Any, ids: torch.Tensor, *, use_cache: bool) -> None:
+        self._model, self._ids, self._use_cache = model, ids, use_cache
+        self.cache: Any = None
+        self.logits = self._forward()
+
+    def step(self, tokens: torch.Tensor) -> torch.Tensor:
+        """Append a token to each row, and return the logits of the next."""
+        self._ids = torch.cat([self._ids, tokens[:, None]], dim=1)
+        return self._forward()
+
+    def _forward(self) -> torch.Tensor:
+        model, ids, options = self._model, self._ids, accepted(self._model, logits_to_keep=1)
+        if self.cache is not None:
+            ids = ids[:, -1:]
+            options |= cache_argument(model, self.cache)
+            options |= accepted(model, position_ids=torch.full_like(ids, self._ids.shape[1] - 1))
+        output = model(input_ids=ids, use_cache=self._use_cache, **options)
+        self.cache = cache_of(output) if self._use_cache else None
+        return output.logits[:, -1].clone()
+
+
+def _by_length(model: Any, texts: Prompts, *, use_cache: bool) -> list[tuple[list[int], UnpaddedRows]]:
+    """Encode texts in groups of equal length, the longest first; return each group with the indices of its texts."""
+    device, groups = model.get_input_embeddings().weight.device, []
+    for length in sorted({len(text) for text in texts}, reverse=True):
+        members = [i for i, text in enumerate(texts) if len(text) == length]
+        ids = torch.tensor([[*texts[i]] for i in members], device=device)
+        groups.append((members, UnpaddedRows(model, ids, use_cache=use_cache)))
+    return groups
+
+
+class JoinedDecoder:
+    """Decodes all rows in one batch, from one prefill per prompt: each row has its state and a left-padded KV cache."""
+
+    compacts_below = 7 / 8
+
+    def __init__(self, model: Any, prompts: Prompts, rows: torch.Tensor) -> None:
+        groups = _by_length(model, prompts, use_cache=True)
+        order = [i for members, _ in groups for i in members]
+        places = torch.tensor(order, device=rows.device).argsort()[rows]
+        self._model, self._cache = model, join_caches([group.cache for _, group in groups])
+        self._mask = pad_left([prompts[i] for i in order], 0)[1].to(rows.device)
+        self._attends = any(hasattr(layer, "keys") for layer in self._cache.layers)
+        self.logits = torch.cat([group.logits for _, group in groups])[places]
+        self.keep(places)
+
+    def step(self, tokens: torch.Tensor) -> torch.Tensor:
+        """See :class:`Decoder`."""
+        options = accepted(self._model, position_ids=self._mask.sum(1, keepdim=True))
+        self._mask = torch.cat([self._mask, self._mask.new_ones(len(tokens), 1)], dim=1)
+        options |= cache_argument(self._model, self._cache) | ({"attention_mask": self._mask} if self._attends else {})
+        return self._model(input_ids=tokens[:, None], use_cache=True, **options).logits[:, -1]
+
+    def keep(self, rows: torch.Tensor) -> None:
+        """See :class:`Decoder`."""
+        self._cache.reorder_cache(rows)
+        self._mask = self._mask[rows]
+
+
+class GroupedDecoder:
+    """Decodes the rows of each prompt length as a batch of their own, until all of them have ended."""
+
+    compacts_below = 7 / 8
+    use_cache = True
+
+    def __init__(self, model: Any, prompts: Prompts, rows: torch.Tensor) -> None:
+        self._groups = _by_length(model, [prompts[i] for i in rows.tolist()], use_cache=self.use_cache)
+        self._active = torch.arange(len(rows), device=rows.device)
+        order = torch.tensor([i for members, _ in self._groups for i in members], device=rows.device)
+        self.logits = torch.cat([group.logits for _, group in self._groups])[order.argsort()]
+
+    def step(self, tokens: torch.Tensor) -> torch.Tensor:
+        """See :class:`Decoder`."""
+        of_all = tokens.new_zeros(len(self.logits)).index_copy_(0, self._active, tokens)
+        logits = torch.empty_like(self.logits)
+        for members, group in self._groups:
+            logits[members] = group.step(of_all[members])
+        return logits[self._active]
+
+    def keep(self, rows: torch.Tensor) -> None:
+        """See :class:`Decoder`."""
+        self._active = self._active[rows]
+        active = set(self._active.tolist())
+        self._groups = [(members, group) for members, group in self._groups if active.intersection(members)]
+
+
+class UncachedDecoder(GroupedDecoder):
+    """Puts the whole text through the model for each token."""
+
+    use_cache = False
+
+
+Kind = type[JoinedDecoder] | type[GroupedDecoder]
+_KINDS: WeakKeyDictionary[Any, Kind] = WeakKeyDictionary()
+
+
+def decoder_kind(model: Any) -> Kind:
+    """Find the fastest decoder that is right for a model in eval mode. Tested once per model."""
+    if model not in _KINDS:
+        expected, kinds = _trial(model, UncachedDecoder), list[Kind]([JoinedDecoder, GroupedDecoder])
+        _KINDS[model] = kind = next((kind for kind in kinds if _agrees(model, kind, expected)), UncachedDecoder)
+        if kind is not JoinedDecoder and distributed.is_main():
+            how = "without a cache" if kind is UncachedDecoder else "in one batch per prompt length"
+            print(f"{model.config.model_type} is sampled {how}, which is slower", file=sys.stderr)
+    return _KINDS[model]
+
+
+def _agrees(model: Any, kind: Kind, expected: torch.Tensor) -> bool:
+    try:
+        errors = (_trial(model, kind) - expected).norm(dim=1) / expected.norm(dim=1)
+    except (RuntimeError, TypeError, ValueError, AttributeError, LookupError, StopIteration) as error:
+        if is_out_of_memory(error):
+            raise
+        return False
+    if model.get_input_embeddings().weight.dtype == torch.float32:
+        return bool(errors.max() < 1e-3)
+    return bool(errors.median() < 0.1)  # rounding may send single tokens to other experts
+
+
+def _trial(model: Any, kind: Kind) -> torch.Tensor:
+    """Return the logits of three decode steps, in which most rows are padded, one is repeated and one ends."""
+    rows = torch.tensor([0, 1, 2, 0], device=model.get_input_embeddings().weight.device)
+    decoder = kind(model, [[9, 5], [*range(4, 15)], [8, 7, 6, 12, 4]], rows)
+    first = decoder.step(rows.flip(0) + 4)
+    decoder.keep(rows[:3] + 1)
+    return torch.cat([first, decoder.step(rows[:3] + 7), decoder.step(rows[:3] + 10)]).float()

@@ -1,0 +1,231 @@
+"""The rollout: responses to all prompts on all ranks, streamed through slots or in chunks.
+
+A stream samples a fixed share on each rank, and journals every response. Chunks are pulled from a shared counter, and
+each ends before the next starts; they serve policies and backends without a stream.
+
+The random numbers of a sample depend only on (run seed, purpose, iteration, sample). Ranks and chunk sizes therefore
+do not change the samples, except through rounding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import asdict, dataclass
+from math import ceil
+from typing import Any
+
+import torch
+
+from raft.core import distributed, signals
+from raft.core.memory import device_memory
+from raft.core.progress import tqdm
+from raft.internals.of_deepspeed import patched
+from raft.models.kv_cache import cache_bytes, measured_cache_bytes
+from raft.rollout.decoding.backend import Backend, NativeBackend, Streaming
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.samplers.interface import Draw
+from raft.runs import journal
+
+
+@dataclass(frozen=True)
+class Chunk:
+    """A batch of samples: their IDs and the indices of their prompts."""
+
+    sample_ids: list[int]
+    prompt_indices: list[int]
+
+
+def plan_chunks(prompt_lengths: Sequence[int], num_samples: int, rollout_batch_size: int) -> list[Chunk]:
+    """Divide the samples of an iteration into chunks.
+
+    Prompts of similar length share a chunk, for less padding. Sample j of prompt i has ID ``i * num_samples + j``.
+
+    Args:
+        prompt_lengths: in tokens.
+        num_samples: responses per prompt.
+        rollout_batch_size: maximum responses per chunk.
+    """
+    order = sorted(range(len(prompt_lengths)), key=lambda i: (-prompt_lengths[i], i))
+    samples = [(i * num_samples + j, i) for i in order for j in range(num_samples)]
+    return [
+        Chunk([sample for sample, _ in part], [prompt for _, prompt in part])
+        for part in (samples[at : at + rollout_batch_size] for at in range(0, len(samples), rollout_batch_size))
+    ]
+
+
+def default_rollout_batch_size(
+    model_config: Any,
+    width: int,
+    dtype: torch.dtype,
+    *,
+    num_samples: int,
+    num_processes: int | None = None,
+    memory: int | None = None,
+    row_bytes: int | None = None,
+    on_gpu: bool = False,
+) -> int:
+    """Choose the maximum responses per batch: 256 on a CPU and 1,024 on a GPU, as memory allows.
+
+    The KV cache gets a quarter of the process's memory; the rest is for weights, optimizer and logits. Several ranks
+    use a smaller batch, so that all get the same number of chunks.
+
+    Args:
+        width: maximum tokens of prompt and response.
+        num_samples: responses to distribute over the ranks.
+        num_processes: number of ranks; None: those of this run.
+        memory: bytes per process; None: measured on this machine.
+        row_bytes: of the cache of one response; None: by the configuration.
+        on_gpu: choose for a GPU, although this machine has none.
+    """
+    num_processes = num_processes or distributed.world_size()
+    device = distributed.device()
+    quarter = (memory or device_memory(device, num_processes)) // 4
+    rows = max(1, quarter // (row_bytes or cache_bytes(model_config, width, dtype)))
+    limit = min(1024 if on_gpu or device.type == "cuda" else 256, 2 ** (rows.bit_length() - 1))
+    if num_processes == 1:
+        return limit
+    num_chunks = num_processes * ceil(num_samples / (num_processes * limit))
+    return ceil(num_samples / num_chunks)
+
+
+def fitting_batch_size(model: Any, width: int, num_samples: int | None = None) -> int:
+    """Choose the responses per batch of a loaded model; the same on all ranks.
+
+    Args:
+        num_samples: to distribute over the ranks; None: choose as for one process.
+    """
+    shares: dict[str, Any] = {"num_samples": num_samples or 1, "num_processes": None if num_samples else 1}
+    size = measured_cache_bytes(model, width)
+    return distributed.broadcast(default_rollout_batch_size(model.config, width, model.dtype, row_bytes=size, **shares))
+
+
+def rollout(
+    backend: Backend,
+    prompts: Sequence[Sequence[int]],
+    *,
+    num_samples: int,
+    sampling: SamplingParams,
+    rollout_batch_size: int,
+    seed: int,
+    iteration: int,
+    purpose: str = "sampling",
+    attempt: str = "",
+    first_id: int = 0,
+    may_stream: bool = False,
+    on_ended: Callable[[int, GeneratedResponse], None] | None = None,
+) -> list[GeneratedResponse]:
+    """Sample ``num_samples`` responses to each prompt, distributed over all ranks.
+
+    Args:
+        backend: of the same kind on every rank; the caller has entered its ``sampling_from``.
+        prompts: token IDs.
+        seed, iteration, purpose, attempt, first_id: see :class:`raft.rollout.samplers.interface.Draw`.
+        may_stream: whether new responses start as others end, if there are more than one batch holds.
+        on_ended: gets each response of this rank once, as soon as the backend has it, with its ID from 0.
+
+    Returns:
+        On every rank, all responses, ordered by sample ID.
+    """
+    total, draw = len(prompts) * num_samples, Draw(seed, purpose, iteration, first_id, attempt)
+    streaming = backend if may_stream and total > rollout_batch_size and isinstance(backend, Streaming) else None
+    streaming = streaming if streaming and all(distributed.all_gather(streaming.streams())) else None
+    chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streaming else rollout_batch_size)
+    sharing = shared_chunks(chunks, prompts, sampling, draw, backend.identity)
+    with sharing as (units, on_tokens), _reporting(backend, first_id, on_ended) as report:
+        if streaming:
+            mine = own_share(total, num_samples)
+            texts = [prompts[chunks[number].prompt_indices[0]] for number in mine]
+            keys = [draw.key(chunks[number].sample_ids[0]) for number in mine]
+            known = {i: GeneratedResponse.from_json(units.known[n][0]) for i, n in enumerate(mine) if n in units.known}
+            for ended in streaming.stream(texts, keys, sampling, known, rollout_batch_size, on_tokens):
+                for i, response in ended.items():
+                    units.finish(mine[i], [response.as_json()])
+                    report(keys[i], response)
+                if signals.requested():
+                    break
+        for number in () if streaming else units:
+            chunk = chunks[number]
+            keys = [*map(draw.key, chunk.sample_ids)]
+            generated = backend.generate(prompts, chunk.prompt_indices, keys, sampling, on_tokens)
+            units.finish(number, [one.as_json() for one in generated])
+            for key, response in zip(keys, generated, strict=True):
+                report(key, response)
+    return [*map(GeneratedResponse.from_json, in_order(chunks, units.results))]
+
+
+@contextmanager
+def _reporting(
+    backend: Backend, first_id: int, on_ended: Callable[[int, GeneratedResponse], None] | None
+) -> Iterator[Callable[[Sequence[int], GeneratedResponse], None]]:
+    """Yield a function that reports a response by its random key, unless the backend has done so within its batch."""
+    reported = set[int]()
+
+    def report(key: Sequence[int], response: GeneratedResponse) -> None:
+        if on_ended and key[-1] not in reported:
+            reported.add(key[-1])
+            on_ended(key[-1] - first_id, response)
+
+    with patched(backend, {"on_ended": report}) if on_ended and isinstance(backend, NativeBackend) else nullcontext():
+        yield report
+
+
+@contextmanager
+def shared_chunks(
+    chunks: Sequence[Chunk], prompts: Sequence[Sequence[int]], sampling: SamplingParams, draw: Draw, identity: list[Any]
+) -> Iterator[tuple[journal.Units, Callable[[int], None]]]:
+    """Share chunks between the ranks and the journal, under a progress bar.
+
+    Yields:
+        The units of this rank (see :func:`raft.runs.journal.share_units`), and a function that counts new tokens.
+    """
+
+    def key(number: int) -> list[Any]:
+        chunk = chunks[number]
+        tokens = [list(prompts[i]) for i in chunk.prompt_indices]
+        return [[*map(draw.key, chunk.sample_ids)], tokens, asdict(sampling), *identity]
+
+    sizes, hidden = [len(chunk.sample_ids) for chunk in chunks], not distributed.is_main()
+    label = f"{draw.purpose.replace('_', '-')}, {sum(sizes)} responses"
+    shape = "{l_bar}{bar}| [{elapsed}{postfix}]"  # without the time left, which depends on when the responses end
+    total = sum(sizes) * sampling.max_tokens
+    with tqdm(total=total, desc=label, bar_format=shape, miniters=0, leave=False, disable=hidden) as bar:
+        progress = _SamplingBar(bar, sampling.max_tokens)
+        with journal.share_units(draw.name, len(chunks), key=key, on_done=lambda n: progress.finish(sizes[n])) as units:
+            yield units, progress.add_tokens
+
+
+def in_order(chunks: Sequence[Chunk], results: Sequence[Sequence[Any]]) -> list[Any]:
+    """Order the results of chunks by sample ID."""
+    return journal.flatten_units([chunk.sample_ids for chunk in chunks], results)
+
+
+def own_share(total: int, num_samples: int) -> list[int]:
+    """Choose this rank's responses: equally many on all ranks, of prompts of all lengths, and few prompts split."""
+    rank, size = distributed.rank(), distributed.world_size()
+    dealt = sorted(range(total), key=lambda number: number // num_samples % size)
+    return dealt[total * rank // size : total * (rank + 1) // size]
+
+
+class _SamplingBar:
+    """Progress in tokens, as the responses of a batch may all end together. Each counts as ``max_tokens`` long."""
+
+    def __init__(self, bar: Any, max_tokens: int) -> None:
+        self._bar, self._max_tokens = bar, max_tokens
+        self._num_tokens, self._num_unfinished = 0, 0  # all sampled tokens, and those of running responses
+
+    def add_tokens(self, num_tokens: int) -> None:
+        self._num_tokens += num_tokens
+        self._num_unfinished += num_tokens
+        if not self._bar.disable and (seconds := self._bar.format_dict["elapsed"]):
+            speed = f"{self._num_tokens:,} tokens, {self._num_tokens / seconds:,.0f} tokens/s"
+            self._bar.set_postfix_str(speed, refresh=False)
+        self._advance(num_tokens)
+
+    def finish(self, num_responses: int) -> None:
+        counted = min(self._num_unfinished, num_responses * self._max_tokens)
+        self._num_unfinished -= counted
+        self._advance(num_responses * self._max_tokens - counted)
+
+    def _advance(self, num_tokens: int) -> None:
+        self._bar.update(min(num_tokens, self._bar.total - self._bar.n))  # a batch is repeated after OOM

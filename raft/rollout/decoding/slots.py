@@ -1,0 +1,291 @@
+"""Continuous batching: a fixed number of slots, in which a new response starts as soon as one has ended.
+
+The schedule depends only on the lengths of the responses. After a restart it is replayed from the finished ones,
+without the model, so that the others get the same batches, and thus the same rounding, as without the interruption.
+
+Shapes: S slots, V vocabulary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import groupby
+from typing import Any
+
+import torch
+from transformers import Cache
+
+from raft.core.memory import is_out_of_memory
+from raft.data.chat.tokenizing import vocabulary_size
+from raft.data.chat.turns import end_tokens
+from raft.data.tokens.batching import pad_left
+from raft.functional.sampling import draw_tokens
+from raft.internals.of_transformers import cache_argument
+from raft.models.kv_cache import StaticLayer, has_kv_cache, is_plain_kv
+from raft.models.packed_attention import is_close, may_pack
+from raft.rollout.decoding.generate import StopStrings, check_drawn, uniforms_of
+from raft.rollout.decoding.prefill import Encoded, prefill
+from raft.rollout.decoding.steps import WIDTH_STEP, CudaGraphs, grouped_attention, has_usual_heads
+from raft.rollout.parameters import FinishReason, GeneratedResponse, SamplingParams
+
+NUM_GROUPS = 4  # prefills that fill all slots; the KV cache of one of them waits outside the slots
+MAX_PIECE = 512  # new tokens of a slot in one pass, whose attention mask has a row for each
+
+
+class _SlotLayer(StaticLayer):
+    """A view of a layer's buffers in which each row writes at its own position (S, 1)."""
+
+    def __init__(self, layer: StaticLayer, position: torch.Tensor, width: int) -> None:
+        self.__dict__.update(vars(layer))
+        self.keys, self.values = (part[: len(position), :, :width] for part in (layer.keys, layer.values))
+        self._column = position[:, None, :, None]
+
+    def update(
+        self, key_states: torch.Tensor, value_states: torch.Tensor, *args: Any, **kwargs: Any
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        index = self._column.expand_as(key_states)
+        return self.keys.scatter_(2, index, key_states), self.values.scatter_(2, index, value_states)
+
+
+class _ExtendedLayer(StaticLayer):
+    """A view of a layer's buffers in which some slots (R, 1) write several tokens each, at ``columns`` (R, T)."""
+
+    def __init__(self, layer: StaticLayer, slots: torch.Tensor, columns: torch.Tensor, width: int) -> None:
+        self.__dict__.update(vars(layer))
+        self._slots, self._columns, self._width = slots, columns, width
+
+    def update(
+        self, key_states: torch.Tensor, value_states: torch.Tensor, *args: Any, **kwargs: Any
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        self.keys[self._slots, :, self._columns] = key_states.transpose(1, 2)
+        self.values[self._slots, :, self._columns] = value_states.transpose(1, 2)
+        return self.keys[self._slots[:, 0], :, : self._width], self.values[self._slots[:, 0], :, : self._width]
+
+
+class Slots(CudaGraphs):
+    """Decoding buffers whose rows have different ages; each starts at column 0."""
+
+    def put(self, slots: Sequence[int], cache: Cache, prompt: int, length: int) -> None:
+        """Copy one left-padded prompt of a prefill to some slots."""
+        places = torch.tensor(slots, device=self._tokens.device)
+        for static, layer in zip(self.layers, list[Any](cache.layers), strict=True):
+            static.keys[places, :, :length] = layer.keys[prompt, :, -length:]
+            static.values[places, :, :length] = layer.values[prompt, :, -length:]
+
+    def extend(self, slots: Sequence[int], pieces: Sequence[Sequence[int]], starts: Sequence[int]) -> torch.Tensor:
+        """Write several tokens to each of some slots, from its start on; return the logits after them.
+
+        Padding goes to the last column, which must be spare.
+        """
+        pieces, starts = [*pieces], [*starts]
+        while long := [i for i, piece in enumerate(pieces) if len(piece) > MAX_PIECE]:
+            self.extend([slots[i] for i in long], [pieces[i][:MAX_PIECE] for i in long], [starts[i] for i in long])
+            for i in long:
+                pieces[i], starts[i] = pieces[i][MAX_PIECE:], starts[i] + MAX_PIECE
+        device, width = self._tokens.device, max(start + len(one) for start, one in zip(starts, pieces, strict=True))
+        tokens, is_text = (tensor.to(device) for tensor in pad_left(pieces, 0))
+        positions = (is_text.cumsum(1) - 1).clamp(min=0) + torch.tensor(starts, device=device)[:, None]
+        columns, rows = positions.where(is_text.bool(), self._width - 1), torch.tensor(slots, device=device)[:, None]
+        cache = Cache(layers=[_ExtendedLayer(layer, rows, columns, width) for layer in self.layers])
+        return self._logits(tokens, positions, cache, width)
+
+    def advance(self, tokens: Sequence[int], positions: Sequence[int]) -> torch.Tensor:
+        """Write a token at its position in each of the first S slots, and return the logits (S, V) of the next."""
+        size = len(tokens)
+        self._tokens[:size, 0], self._position[:size, 0] = torch.tensor([tokens, positions], device=self._tokens.device)
+        self._used = self._width if self._tokens.is_cuda else max(positions) + 1  # a graph has fixed shapes
+        return self._run(size)
+
+    def _forward(self, size: int) -> torch.Tensor:
+        position, width = self._position[:size], self._used
+        cache = Cache(layers=[_SlotLayer(layer, position, width) for layer in self.layers])
+        return self._logits(self._tokens[:size], position, cache, width)
+
+    def _logits(self, tokens: torch.Tensor, positions: torch.Tensor, cache: Cache, width: int) -> torch.Tensor:
+        is_later = torch.arange(width, device=positions.device) > positions[:, :, None]
+        mask = torch.zeros_like(is_later, dtype=self._mask.dtype).masked_fill_(is_later, -torch.inf)
+        with grouped_attention(self._model):
+            return self._model(
+                input_ids=tokens,
+                attention_mask=mask[:, None],
+                position_ids=positions,
+                **cache_argument(self._model, cache),
+                use_cache=True,
+                logits_to_keep=1,
+            ).logits[:, -1]
+
+
+@torch.no_grad()
+def takes_slots(model: Any) -> bool:
+    """Test whether a language model in eval mode gives rows of different ages the logits of a plain pass."""
+    if not (may_pack(model.config) and has_kv_cache(model)):
+        return False
+    rows = [[4, 5, 6, 7, 8], [9, 10]]
+    logits, cache, _ = prefill(model, [row[:-1] for row in rows], 0)
+    if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
+        return False
+    slots = Slots(model)
+    slots.allocate(len(rows), WIDTH_STEP)
+    try:
+        for i, row in enumerate(rows):
+            slots.put([i], cache, i, len(row) - 1)
+        found = slots.advance([row[-1] for row in rows], [len(row) - 1 for row in rows])
+        extended = slots.extend([0, 1], [rows[0][2:], rows[1][1:]], [2, 1])
+    except (RuntimeError, TypeError, ValueError, IndexError) as error:  # no such mask or cache
+        if is_out_of_memory(error):
+            raise
+        return False
+    plain = [model(input_ids=torch.tensor([row], device=logits.device), use_cache=False).logits[0, -1] for row in rows]
+    return is_close(found, torch.stack(plain)) and is_close(extended, torch.stack(plain))
+
+
+@dataclass
+class _Group:
+    """The prompts of one prefill, which runs when the first of them is needed."""
+
+    model: Any
+    prompts: list[tuple[int, ...]]
+
+    @cached_property
+    def encoded(self) -> Encoded:
+        return prefill(self.model, self.prompts, 0)
+
+
+@dataclass
+class _Response:
+    """A response in a slot; it is ``known`` if it was finished before a restart."""
+
+    number: int
+    prompt: tuple[int, ...]
+    uniforms: Any
+    limit: int
+    known: GeneratedResponse | None
+    tokens: list[int] = field(default_factory=list)
+
+
+class Stream:
+    """Samples one response to each prompt; equal prompts should be neighbours, to share their prefill.
+
+    Args:
+        model: passes :func:`takes_slots`.
+        random_keys: the seed of each response.
+        known: finished responses by number, which are not sampled again.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        tokenizer: Any,
+        prompts: Sequence[Sequence[int]],
+        random_keys: Sequence[Sequence[int]],
+        sampling: SamplingParams,
+        known: Mapping[int, GeneratedResponse],
+        num_slots: int,
+    ) -> None:
+        self.model, self.sampling, self.num_ids = model, sampling, vocabulary_size(tokenizer)
+        self.ends = end_tokens(tokenizer, model, sampling.stop)
+        self.stops = StopStrings(tokenizer, sampling.stop, self.ends)
+        self.running: list[_Response | None] = [None] * min(num_slots, len(prompts))
+        self.waiting = self._queue([tuple(prompt) for prompt in prompts], random_keys, known)
+        self.slots, self.logits = Slots(model), torch.empty(0)
+        width = max(map(len, prompts)) + sampling.max_tokens
+        self.slots.allocate(len(self.running), width + -width % WIDTH_STEP)
+        self.compacts_below = 1 / 2 if model.get_input_embeddings().weight.is_cuda else 7 / 8
+
+    @torch.no_grad()
+    def __iter__(self) -> Iterator[dict[int, GeneratedResponse]]:
+        """Yield the responses that end in each step, by number."""
+        while self._refill():
+            yield self._append(self._draw())
+            if self._needs_model:
+                tokens = [one.tokens[-1] if one else 0 for one in self.running]
+                positions = [len(one.prompt) + len(one.tokens) - 1 if one else 0 for one in self.running]
+                self.logits = self.slots.advance(tokens, positions)
+
+    @property
+    def num_sampling(self) -> int:
+        """Responses in the slots that are sampled, not replayed."""
+        return sum(bool(one and not one.known) for one in self.running)
+
+    @property
+    def _needs_model(self) -> bool:
+        return any(one and not one.known for one in self.running)
+
+    def _queue(
+        self, prompts: Sequence[tuple[int, ...]], keys: Sequence[Sequence[int]], known: Mapping[int, GeneratedResponse]
+    ) -> Iterator[tuple[_Response, _Group]]:
+        size, group = -(-len(self.running) // NUM_GROUPS), _Group(self.model, [])
+        for i, (prompt, key) in enumerate(zip(prompts, keys, strict=True)):
+            if prompt not in group.prompts:
+                group = _Group(self.model, [*dict.fromkeys(prompts[i : i + size])])
+            yield _Response(i, prompt, uniforms_of(key, self.sampling), self.sampling.limit(key), known.get(i)), group
+
+    def _refill(self) -> bool:
+        """Start waiting responses in the free slots, or drop slots if none waits; return whether any is in use."""
+        free = [slot for slot, one in enumerate(self.running) if one is None]
+        started = zip(free, self.waiting, strict=False)
+        for (prompt, group), alike in groupby(started, key=lambda one: (one[1][0].prompt, one[1][1])):
+            new = {slot: response for slot, (response, _) in alike}
+            for slot, response in new.items():
+                self.running[slot] = response
+            if not all(response.known for response in new.values()):
+                (logits, cache, _), place = group.encoded, group.prompts.index(prompt)
+                self.slots.put([*new], cache, place, len(prompt))
+                if not len(self.logits):
+                    self.logits = logits.new_zeros(len(self.running), logits.shape[1])
+                self.logits[[*new]] = logits[place]
+        used = [slot for slot, one in enumerate(self.running) if one]
+        if 0 < len(used) <= self.compacts_below * len(self.running):
+            self.running = [self.running[slot] for slot in used]
+            if len(self.logits):
+                self.slots.keep(rows := torch.tensor(used, device=self.logits.device))
+                self.logits = self.logits[rows]
+        return bool(used)
+
+    def _draw(self) -> list[int]:
+        """Draw the next token of every slot: the step's only wait for the device."""
+        if not self._needs_model:
+            return [0] * len(self.running)
+        writing = {slot: one for slot, one in enumerate(self.running) if one}
+        early = [slot for slot, one in writing.items() if len(one.tokens) < self.sampling.min_tokens]
+        numbers = {slot: float(one.uniforms[len(one.tokens)]) for slot, one in writing.items()}
+        return next_tokens(self.logits, numbers, early, self.sampling, self.ends, self.num_ids)
+
+    def _append(self, tokens: Sequence[int]) -> dict[int, GeneratedResponse]:
+        ended = {}
+        for slot, one in enumerate(self.running):
+            if one is None:
+                continue
+            one.tokens.append(one.known.tokens[len(one.tokens)] if one.known else tokens[slot])
+            if reason := finish_reason(one.tokens, one.limit, self.ends, self.stops):
+                self.running[slot] = None
+                if not one.known:
+                    ended[one.number] = GeneratedResponse(one.tokens, reason)
+        return ended
+
+
+def next_tokens(
+    logits: torch.Tensor,
+    numbers: Mapping[int, float],
+    early: Sequence[int],
+    sampling: SamplingParams,
+    ends: Sequence[int],
+    num_ids: int,
+) -> list[int]:
+    """Draw a token for every slot, by its uniform number if it has one; the ``early`` slots may not end yet."""
+    if early:
+        logits[[[slot] for slot in early], ends] = -torch.inf
+    uniforms = torch.tensor([numbers.get(slot, 0.0) for slot in range(len(logits))], device=logits.device)
+    options: dict[str, Any] = {"temperature": sampling.temperature, "top_p": sampling.top_p, "top_k": sampling.top_k}
+    tokens: list[int] = draw_tokens(logits[:, :num_ids], uniforms, **options).tolist()
+    check_drawn(max(tokens), min(num_ids, logits.shape[1]))
+    return tokens
+
+
+def finish_reason(tokens: Sequence[int], limit: int, ends: Sequence[int], stops: StopStrings) -> FinishReason | None:
+    """Say why a response ends with its last token, if it does."""
+    if tokens[-1] in ends:
+        return "eos"
+    return "stop" if stops.ends(tokens) else "length" if len(tokens) == limit else None

@@ -1,0 +1,98 @@
+"""Answers that the data has beside its prompts, as a sampler."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from raft.core.config import require
+from raft.core.errors import UserError, brief, nearest
+from raft.core.versions import Since
+from raft.data.dialogues import parse_content, parse_messages
+from raft.data.logged_messages import tidied
+from raft.rollout.parameters import SamplingParams
+from raft.rollout.prompts import Prompt
+from raft.rollout.samplers.interface import Draw, TurnDraw, text_samples
+from raft.rollout.samplers.kinds import SamplerOptions
+from raft.rollout.samples import Sample
+
+
+class Column:
+    """A column with a text, a list of texts, or a conversation.
+
+    Of a conversation, the last answer counts. An agent replays all answers after the last user message, and runs
+    their calls.
+    """
+
+    template = None
+
+    def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
+        self.identity, self.flag = text.removeprefix("column:"), flag
+
+    def max_per_prompt(self, prompts: Sequence[Prompt]) -> int:
+        """Count the most responses to one prompt; raise UserError if the column is missing or invalid."""
+        name, columns = self.identity, {key for prompt in prompts for key in prompt.extra}
+        require(name in columns, f"{self.flag}: no prompt has the column {name}.{nearest(name, columns)}")
+        return max(1, *(len(self._responses(prompt)) for prompt in prompts))
+
+    def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
+        """See :class:`raft.rollout.samplers.interface.Sampler`."""
+        written = []
+        for i, prompt in enumerate(prompts):
+            responses = self._responses(prompt)
+            if isinstance(draw, TurnDraw):
+                texts = [text for turns in responses[draw.choices[i] :][:1] for text in turns[draw.turn :][:1]]
+            else:
+                texts = [turns[-1] for turns in responses]
+            written += [(i, text, "eos") for text in texts]
+        return text_samples(written, prompts, draw, self.identity)
+
+    def _responses(self, prompt: Prompt) -> list[list[str]]:
+        """Read the responses to a prompt, each as the texts of its turns."""
+        value = prompt.extra.get(self.identity)
+        if Since.CONVERSATIONS_IN_COLUMNS.applies():
+            value = _decoded(value)
+            if _is_conversation(value):
+                return [self._conversation(value, prompt)]
+        values = value if isinstance(value, list) else [value]
+        if values and all(map(_is_conversation, values)):
+            return [self._conversation(one, prompt) for one in values]
+        texts = [self._content(one, prompt) if isinstance(one, dict) else one for one in values]
+        if any(isinstance(one, dict | list) for one in texts):
+            where = f'{prompt.source}: field "{self.identity}"'
+            raise UserError(f"{where}: got {brief(value)}, expected one or more texts.")
+        return [[str(one).strip()] for one in texts if one is not None and str(one).strip()]
+
+    def _content(self, message: dict[str, Any], prompt: Prompt) -> Any:
+        content = message.get("content", message)
+        return parse_content(content, prompt.source, self.identity) if isinstance(content, list) else content
+
+    def _conversation(self, value: object, prompt: Prompt) -> list[str]:
+        if Since.LOGGED_MESSAGES.applies():
+            value = tidied(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[self.identity]
+        messages = parse_messages(value, prompt.source, self.identity)
+        if messages[-1]["role"] != "assistant":
+            found = f"a conversation that ends with a {messages[-1]['role']} message"
+            raise UserError(f'{prompt.source}: field "{self.identity}": got {found}, expected an answer at its end.')
+        start = max((i for i, message in enumerate(messages) if message["role"] == "user"), default=0)
+        return [message["content"].strip() for message in messages[start:] if message["role"] == "assistant"]
+
+
+def _roles(value: object) -> list[object]:
+    messages = value if isinstance(value, list) else []
+    return [one.get("role", one.get("from")) for one in messages if isinstance(one, dict)]
+
+
+def _is_conversation(value: object) -> bool:
+    """Whether a value has messages of others than the assistant; a list of answers is several responses."""
+    return any(role not in (None, "assistant") for role in _roles(value))
+
+
+def _decoded(value: Any) -> Any:
+    """Parse messages that a table stores as JSON text; any other text is an answer."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(value, str) and any(_roles(parsed := json.loads(value))):
+            return parsed
+    return value

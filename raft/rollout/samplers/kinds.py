@@ -1,0 +1,54 @@
+"""The kinds of samplers, by the text that names one in a flag. Imports torch only to load one."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from pkgutil import resolve_name
+
+from raft.endpoints.http_client import RemoteSettings
+from raft.rewards.spec import FUNCTION
+from raft.rollout.answering_config import LoadingConfig
+from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.samplers.interface import Sampler
+
+KINDS = {"llm:": "raft.rollout.samplers.endpoint:Endpoint", "column:": "raft.rollout.samplers.column:Column"}
+"""Prefix -> class, which is called with the text, its flag and the options."""
+HELP = "llm:URL,model=NAME for an OpenAI-compatible endpoint, column:NAME for texts in the data, or FILE.py:CLASS"
+
+
+@dataclass(frozen=True)
+class SamplerOptions:
+    """The settings that a sampler is loaded with; each kind reads its own.
+
+    Attributes:
+        batch_size: responses of a model per batch; None: as many as fit.
+        is_guest: whether a model shares its device with a policy in training.
+        length_flags: that limit a prompt with its response, for errors.
+    """
+
+    loading: LoadingConfig = field(default_factory=LoadingConfig)
+    backend: BackendConfig = field(default_factory=BackendConfig)
+    remote: RemoteSettings = field(default_factory=lambda: RemoteSettings(timeout=600))
+    batch_size: int | None = None
+    is_guest: bool = False
+    length_flags: str = "--prompt_max_length and --output_max_length"
+
+
+def names_model(text: str) -> bool:
+    """Whether a text names a model, an adapter or a run, and not another kind of sampler."""
+    return not text.startswith(tuple(KINDS)) and not (FUNCTION.fullmatch(text) and not Path(text).exists())
+
+
+def short_name(text: str) -> str:
+    """Name a sampler by the end of its text: the folder, model, column or class."""
+    return re.split("[/:=]", re.sub(r"(/final|/best)?/*$", "", text))[-1]
+
+
+def load_sampler(text: str, flag: str, options: SamplerOptions) -> Sampler:
+    """Load the sampler that a flag names; raise UserError if it does not exist."""
+    other = "raft.rollout.samplers." + ("saved_model:load" if names_model(text) else "own_sampler:OwnSampler")
+    place = next((place for prefix, place in KINDS.items() if text.startswith(prefix)), other)
+    sampler: Sampler = resolve_name(place)(text, flag, options)
+    return sampler

@@ -1,0 +1,136 @@
+"""A sampler that answers one conversation at a time, as in a chat."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.thoughts import Reading
+from raft.data.dialogues import Message
+from raft.models.loading import max_context_length
+from raft.rollout.answering_config import AnswerConfig, LoadingConfig
+from raft.rollout.compatibility import refuse_unknown_tokens
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.parameters import SamplingParams
+from raft.rollout.prompts import Prompt, prompt_tail
+from raft.rollout.samplers.interface import Sampler, TurnDraw
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.samplers.saved_model import Source, load_model, load_template
+from raft.rollout.text_stream import rest_of
+
+
+def sampling_of(config: AnswerConfig) -> SamplingParams:
+    """Convert the flags to the sampler's parameters."""
+    return SamplingParams(
+        temperature=config.temperature,
+        top_p=config.top_p,
+        top_k=config.top_k,
+        max_tokens=config.max_new_tokens,
+        stop=tuple(config.stop),
+    )
+
+
+@dataclass
+class Answer:
+    """An answer: its text, the token IDs as sampled (EOS included) and why it ended."""
+
+    text: str
+    tokens: list[int]
+    finish_reason: str
+    turns: Sequence[Message] = ()
+    reading: Reading | None = None
+
+
+class Responder:
+    """Answers conversations with its ``sampler``.
+
+    Args:
+        name: for output.
+        model: a causal language model in eval mode; without a template, a sampler of texts.
+        template: encodes conversations.
+    """
+
+    def __init__(self, name: str, model: Any, template: ConversationTemplate | None = None) -> None:
+        self.name, self.model, self.template = name, model, template
+        self.sampler: Sampler = model
+        self.equip: Callable[[Sequence[Message]], Sequence[Message]] = tuple  # adds the schemas of tools
+        self._started = ExitStack()  # never closed, so that all answers share their CUDA graphs
+        if template:
+            context, running = max_context_length(model.config), Running(NativeBackend(template.tokenizer), 1)
+            self.sampler = sampler = ModelSampler(template, LiveModel(running, lambda: nullcontext(model), context))
+            self._started.enter_context(sampler.running(context, 1))
+
+    @property
+    def reads_system(self) -> bool:
+        """Whether the chat template includes system messages; some ignore them."""
+        return not self.template or self.template.system_messages != "dropped"
+
+    def answer(
+        self,
+        messages: Sequence[Message],
+        sampling: SamplingParams,
+        seed: Sequence[int],
+        on_text: Callable[[str], None] = lambda piece: None,
+    ) -> Answer:
+        """Answer a conversation that ends with a user message.
+
+        Args:
+            seed: of the random numbers; the same seed gives the same answer.
+            on_text: called with the answer piece by piece.
+
+        Raises:
+            UserError: if the last message alone exceeds the model's context, or the template rejects it.
+        """
+        messages, tokens, shown = self.equip(messages), list[int](), list[str]()
+        if self.template:
+            tokens = fit(messages, self.template, max_context_length(self.model.config), sampling.max_tokens)
+            num_ids = len(self.model.get_input_embeddings().weight)
+            refuse_unknown_tokens([tokens], num_ids, name=self.name, where="the message")
+
+        def show(piece: str) -> None:
+            shown.append(piece)
+            on_text(piece)
+
+        tail = prompt_tail(self.template, messages) if self.template else ""
+        prompt, draw = Prompt("", tuple(messages), tokens, {}, tail), TurnDraw(keys=[seed], on_text=show)
+        sample = next(iter(self.sampler.sample([prompt], 1, sampling, draw)), None)
+        if sample is None:
+            raise UserError(f"{self.name} has no answer to this message.")
+        if rest := rest_of(sample.text, "".join(shown)):
+            on_text(rest)
+        turns = [turn.as_message() for turn in sample.turns] if sample.episode else ()
+        return Answer(sample.text, sample.response_tokens, sample.finish_reason, turns, sample.reading)
+
+
+def fit(messages: Sequence[Message], template: ConversationTemplate, context: int, max_new_tokens: int) -> list[int]:
+    """Encode a conversation; drop its oldest turns, but never the system message, until it fits the context.
+
+    Args:
+        context: the model's context length in tokens.
+        max_new_tokens: tokens of it to reserve for the answer.
+
+    Raises:
+        UserError: if the last message alone does not fit, or the template rejects the conversation.
+    """
+    first = 1 if messages and messages[0]["role"] == "system" else 0
+    system, turns = list(messages[:first]), list(messages[first:])
+    while True:
+        tokens = template.encode_prompt([*system, *turns])
+        if len(tokens) + max_new_tokens <= context:
+            return tokens
+        if len(turns) == 1:
+            raise UserError(
+                f"the message has {len(tokens)} tokens with its template, but the model's context is {context}, and "
+                f"--max_new_tokens reserves {max_new_tokens} of them. Shorten the message or lower --max_new_tokens."
+            )
+        next_user = (i for i, turn in enumerate(turns) if i and turn["role"] == "user")
+        turns = turns[next(next_user, len(turns) - 1) :]
+
+
+def load_responder(source: Source, loading: LoadingConfig) -> Responder:
+    """Load a model with its template."""
+    return Responder(source.name, load_model(source, loading), load_template(source, loading))

@@ -1,0 +1,204 @@
+"""Saved models, adapters and runs: where they are, and how they are loaded as a sampler."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoModelForCausalLM
+
+from raft.core import distributed
+from raft.core.config import ModelConfig
+from raft.core.errors import UserError
+from raft.core.precision import resolve_dtype
+from raft.core.terminal import warn_once
+from raft.data.chat.templates import ConversationTemplate
+from raft.models.adapter_settings import adapter_base
+from raft.models.auto import load_causal_lm, load_merged
+from raft.models.loading import (
+    DTYPES,
+    check_context_length,
+    fingerprint,
+    max_context_length,
+    moved_to,
+    reward_model_error,
+)
+from raft.models.lora import adapter_task, load_merged_config
+from raft.models.pretrained import check_model_available, is_adapter, load_tokenizer, model_in
+from raft.rollout.answering_config import LoadingConfig
+from raft.rollout.compatibility import rope_warning
+from raft.rollout.decoding.backend import NativeBackend, load_backend
+from raft.rollout.decoding.rollout import fitting_batch_size
+from raft.rollout.samplers.kinds import SamplerOptions, names_model, short_name
+from raft.rollout.samplers.model_sampler import ModelSampler, Running
+
+GUEST_ROWS = 64  # responses per batch of a model that shares its device with the policy
+
+
+@dataclass(frozen=True)
+class Source:
+    """The location of a model.
+
+    Attributes:
+        name: short and unique, for output.
+        path: directory or hub name of a full model, or directory of a LoRA adapter.
+        base: directory or hub name of an adapter's base model; None for a full model.
+        flag: that named it, for errors.
+    """
+
+    name: str
+    path: str
+    base: str | None
+    flag: str
+
+    def config(self, loading: LoadingConfig) -> ModelConfig:
+        """The input of the loaders in ``raft.models``."""
+        return ModelConfig(model_name_or_path=self.path, **vars(loading))
+
+
+def find_sources(paths: Sequence[tuple[str, str]], adapter: str | None = None) -> list[Source]:
+    """Locate the models that the flags name and give each a unique name.
+
+    Args:
+        paths: (flag, value) for every model: a full model, a LoRA adapter, or a run directory (its ``final/``).
+        adapter: LoRA adapter to load on the first model.
+
+    Raises:
+        UserError: if one is a reward model or is named twice, or ``adapter`` is not an adapter.
+    """
+    sources = []
+    for number, (flag, path) in enumerate(paths):
+        path, base = model_in(path), None
+        if adapter and not number:
+            flag, path, base = "--adapter", model_in(adapter), path
+            if not is_adapter(path):
+                raise UserError(f"--adapter: {adapter} has no adapter_config.json, expected a LoRA adapter.")
+        elif is_adapter(path):
+            base = adapter_base(path)
+        if is_adapter(path) and adapter_task(path) == "SEQ_CLS":
+            raise reward_model_error(flag, path)
+        sources.append(Source("", path, base, flag))
+    names = short_names([source.path for source in sources])
+    return [replace(source, name=name) for source, name in zip(sources, names, strict=True)]
+
+
+def short_names(paths: Sequence[str]) -> list[str]:
+    """Shorten paths to as many last parts as keep them unique. The ``final`` of a run is named after the run.
+
+    Raises:
+        UserError: if two are the same.
+    """
+    parts = [Path(path).resolve().parts if Path(path).exists() else tuple(path.split("/")) for path in paths]
+    for i, path in enumerate(paths):
+        if parts[i] in parts[:i]:
+            raise UserError(f"{path} is named twice. Name different models.")
+    run_names = [_named_by_run(part) for part in parts]
+    parts = run_names if len(set(run_names)) == len(run_names) else parts
+    depth = next(n for n in range(1, 10**6) if len({part[-n:] for part in parts}) == len(parts))
+    return ["/".join(part[-depth:]) for part in parts]
+
+
+def sampler_names(texts: Sequence[str], sources: Sequence[Source]) -> list[str]:
+    """Give samplers of any kind unique names; ``sources`` are those of the models among them."""
+    of_models = (source.name for source in sources)
+    names = [next(of_models) if names_model(text) else short_name(text) for text in texts]
+    if twice := next((text for i, text in enumerate(texts) if text in texts[:i] and not names_model(text)), None):
+        raise UserError(f"{twice} is named twice. Name different models.")
+    return [
+        name if names_model(text) or names.count(name) == 1 else text for name, text in zip(names, texts, strict=True)
+    ]
+
+
+def _named_by_run(parts: tuple[str, ...]) -> tuple[str, ...]:
+    """``(..., run, final)`` -> ``(..., run)``; ``(..., run, best)`` -> ``(..., run/best)``."""
+    if len(parts) < 2 or parts[-1] not in ("final", "best"):
+        return parts
+    return parts[:-1] if parts[-1] == "final" else (*parts[:-2], "/".join(parts[-2:]))
+
+
+def read_config(source: Source, loading: LoadingConfig) -> Any:
+    """Read the transformers configuration of a model without loading it."""
+    options: dict[str, Any] = {"trust_remote_code": loading.trust_remote_code, "flag": source.flag}
+    return load_merged_config(source.path, AutoModelForCausalLM, base=source.base, **options)
+
+
+def load_template(source: Source, loading: LoadingConfig) -> ConversationTemplate:
+    """Load the tokenizer and template of a model; those of the base for an adapter without a tokenizer."""
+    tokenizer = load_tokenizer(source.config(loading), base=source.base, flag=source.flag)
+    return ConversationTemplate(tokenizer, loading.template)
+
+
+def load_model(source: Source, loading: LoadingConfig) -> Any:
+    """Load a model in eval mode on this rank's device.
+
+    Raises:
+        UserError: if it cannot be loaded, or is not a language model.
+    """
+    config, dtype = source.config(loading), DTYPES[resolve_dtype(loading.dtype)]
+    if source.base is not None:
+        model = load_merged(config, AutoModelForCausalLM, base=source.base, dtype=dtype)
+    else:
+        model = load_causal_lm(config, dtype=dtype, flag=source.flag)
+    return model.eval().requires_grad_(False).to(distributed.device())
+
+
+class SavedModel:
+    """A model that is in memory only while it samples: see :class:`model_sampler.Model`."""
+
+    def __init__(self, source: Source, template: ConversationTemplate, options: SamplerOptions) -> None:
+        self.source, self.tokenizer, self.options = source, template.tokenizer, options
+        self.config = read_config(source, options.loading)
+        self.identity, self.context = source.path, max_context_length(self.config)
+
+    @contextmanager
+    def start(self, width: int, num_samples: int) -> Iterator[Running]:
+        """Load the model, and free its memory afterwards."""
+        options, name = self.options, self.source.path
+        check_context_length(self.config, width, flags=options.length_flags)
+        if warning := rope_warning(self.config, width, name=name, flags=options.length_flags):
+            warn_once(warning.removeprefix("warning: "))
+        gc.collect()  # a model that sampled before this one
+        torch.cuda.empty_cache()
+        loading = replace(options.loading, dtype=resolve_dtype(options.loading.dtype))
+        model = load_model(self.source, loading)
+        size = options.batch_size or fitting_batch_size(model, width, num_samples)
+        backend = load_backend(options.backend, self.source.config(loading), self.tokenizer, width=width, num_rows=size)
+        backend.identity += [name, loading.dtype, fingerprint(model)]  # a journal may be another model's
+        with backend.sampling_from(nullcontext(model)):
+            yield Running(backend, size)
+        del model, backend
+        gc.collect()
+        torch.cuda.empty_cache()
+
+
+class GuestModel:
+    """A model that waits in host memory while a policy is trained: see :class:`model_sampler.Model`.
+
+    Its batches do not depend on the number of ranks, so that a run finds them in its journal on any number.
+    """
+
+    def __init__(self, source: Source, template: ConversationTemplate, options: SamplerOptions) -> None:
+        self.flags, self.tokenizer = f"{source.flag}: {options.length_flags}", template.tokenizer
+        self.model = load_model(source, options.loading).to("cpu")
+        self.identity, self.context = fingerprint(self.model), max_context_length(self.model.config)
+
+    @contextmanager
+    def start(self, width: int, num_samples: int) -> Iterator[Running]:
+        """Move the model to the device for a while."""
+        check_context_length(self.model.config, width, flags=self.flags)
+        backend = NativeBackend(self.tokenizer)
+        with moved_to(self.model, distributed.device()), backend.sampling_from(nullcontext(self.model)):
+            yield Running(backend, min(fitting_batch_size(self.model, width), GUEST_ROWS), may_stream=False)
+
+
+def load(text: str, flag: str, options: SamplerOptions) -> ModelSampler:
+    """Load the sampler of a model, an adapter or a run."""
+    check_model_available(model_in(text), flag)
+    (source,) = find_sources([(flag, text)])
+    template = load_template(source, options.loading)
+    return ModelSampler(template, (GuestModel if options.is_guest else SavedModel)(source, template, options))

@@ -1,0 +1,73 @@
+"""Finds out whether a server writes prompts as a model's own template does."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from raft.core import json_file
+from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.tool_syntax import common_start
+from raft.data.dialogues import Message
+from raft.endpoints.http_client import HttpClient
+from raft.rollout.parameters import SamplingParams
+from raft.rollout.samplers.endpoint import Endpoint
+
+SHOWN = 60  # characters of each text, from their first difference
+
+
+def template_finding(
+    endpoint: Endpoint, template: ConversationTemplate, prompts: Sequence[tuple[Sequence[Message], Sequence[Message]]]
+) -> str | None:
+    """Say how the server's prompts differ from the template's, or that this is unknown; None if they are the same.
+
+    Every server counts the tokens of a prompt. llama.cpp, vLLM and Ollama also show its text.
+
+    Args:
+        prompts: each as it is sent, and as training had it: a server may add the system message.
+    """
+    is_known = False
+    for messages, in_training in prompts:
+        tokens = template.encode_prompt(in_training)
+        num_served = endpoint.ask(messages, SamplingParams(0, max_tokens=1)).num_prompt_tokens
+        served, own = served_prompt(endpoint, template, messages), template.tokenizer.decode(tokens)
+        bos = template.tokenizer.bos_token or ""  # a server may add it after it has shown the text
+        if served is not None and served != own and served != own.removeprefix(bos):
+            at = max(0, len(common_start([served, own])) - 10)
+            return (
+                f"its chat template differs from training. From character {at} of a prompt, the server writes "
+                f"{served[at : at + SHOWN]!r}, where training had {own[at : at + SHOWN]!r}."
+            )
+        if num_served and num_served != len(tokens):
+            cause = (
+                "its chat template or its tokenizer" if served is None else "its tokenizer, or the BOS that it adds,"
+            )
+            return f"{cause} differs from training: it counts {num_served} tokens in a prompt that had {len(tokens)}."
+        is_known |= bool(num_served) or served is not None
+    return None if is_known else "its chat template could not be checked: it neither shows prompts nor counts tokens."
+
+
+def served_prompt(endpoint: Endpoint, template: ConversationTemplate, messages: Sequence[Message]) -> str | None:
+    """Ask a server for the text that it makes of a conversation; None if it has no way to show that."""
+    known, request = endpoint.chat.client, endpoint.request_for(messages) | {"model": endpoint.identity}
+    root = known.address._replace(path=known.address.path.removesuffix("/v1")).geturl()
+    client = HttpClient(root, replace(known.settings, retries=0), token=known.token, flag=known.flag)
+    ways: Sequence[tuple[str, dict[str, Any], Callable[[Any], Any]]] = (
+        ("/apply-template", {}, lambda body: body["prompt"]),  # llama.cpp
+        ("/tokenize", {}, lambda body: template.tokenizer.decode(body["tokens"])),  # vLLM
+        (  # Ollama
+            f"{known.address.path.removeprefix(client.address.path)}/chat/completions",
+            {"_debug_render_only": True, "max_tokens": 1},
+            lambda body: body["_debug_info"]["rendered_template"],
+        ),
+    )
+    for path, further, text_in in ways:
+        with suppress(UserError, LookupError, TypeError, ValueError, OverflowError):
+            text = text_in(json_file.parse(client.request("POST", path, json.dumps(request | further).encode()), ""))
+            if text and isinstance(text, str):
+                return text
+    return None

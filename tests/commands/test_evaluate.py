@@ -1,0 +1,222 @@
+"""`raft evaluate`: it repeats a run's held-out evaluation, and its figures are those derived by hand."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+import yaml
+
+import raft
+from raft.cli.main import main
+from raft.core.errors import UserError
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.other_programs.test_services import said, server  # noqa: F401
+
+CODE = """
+def even(responses): return [float(len(text) % 2 == 0) for text in responses]
+def length(responses): return [float(len(text)) for text in responses]
+def vowels(responses): return [float(sum(map(text.count, "aeiou"))) for text in responses]
+def double(number: int) -> int:
+    '''Doubles a number.
+
+    Args:
+        number: any.
+    '''
+    return 2 * number
+"""
+TASK = {
+    **{"model_name_or_path": "model", "dtype": "fp32", "dataset_path": "rows.jsonl", "output_dir": "run"},
+    **{"validation_split_percentage": 40, "system": "Be nice", "seed": 3, "eval_temperature": 0.9},
+    **{"reward": ["own.py:even,correct=1", "own.py:length"], "reward_normalization": ["none", "batch"]},
+    **{"judge": ["own.py:vowels"], "benchmark": ["quiz.jsonl"], "eval_samples_per_prompt": 2, "group_by": "topic"},
+    **{"output_max_length": 6, "prompt_max_length": 60, "num_eval_prompts": 12, "use_lora": True},
+    **{"num_raft_iteration": 1, "raft_batch_size": 4, "learning_rate": 0.02, "kl_num_responses": 0},
+}
+LABELLED = "--dataset_path tickets.jsonl --reward rule:exact,column=category"
+ONLY_IN_RUNS = ("weights_changed_share", "perplexity", "best_iteration")
+
+
+@pytest.fixture(autouse=True)
+def work(talkative_model, tmp_path, monkeypatch, no_reports):
+    monkeypatch.chdir(tmp_path)
+    Path("model").symlink_to(talkative_model)
+    Path("own.py").write_text(CODE)
+    prompts = (f"Q{i}" + " and so on" * 30 * (i % 7 == 0) for i in range(40))
+    write_jsonl(Path("rows.jsonl"), ({"prompt": text, "topic": "ab"[i % 2]} for i, text in enumerate(prompts)))
+    write_jsonl(Path("quiz.jsonl"), ({"prompt": f"Quiz {i}", "answer": "a"} for i in range(3)))
+    # "lazy" always says card. "good" is wrong in rows 0 (card) and 12 to 14 (fee).
+    labels = ["card"] * 12 + ["fee"] * 8
+    tickets = (
+        {"prompt": f"T{i}", "category": label, "lazy": "card", "good": "no" if i in (0, 12, 13, 14) else label}
+        for i, label in enumerate(labels)
+    )
+    write_jsonl(Path("tickets.jsonl"), tickets)
+
+
+def evaluate(line, directory="out"):
+    assert main(["evaluate", *shlex.split(line), "--output_dir", directory]) == 0
+    return json.loads(Path(directory, "evaluation.json").read_text())
+
+
+def responses(name, directory="out"):
+    return [row for row in read_jsonl(Path(directory, "responses.jsonl")) if row["model"] == name]
+
+
+def assert_as_in_the_run(model, iteration):
+    """Responses, scores and metrics equal those that the run recorded."""
+    keys = ("prompt_id", "prompt", "response_tokens", "finish_reason", "scores", "judges", "reward", "verdict")
+    recorded = read_jsonl(Path(f"run/held_out/{iteration:04d}.jsonl"))
+    assert [[row[key] for key in keys] for row in responses(model["name"])] == [
+        [row[key] for key in keys] for row in recorded
+    ]
+    (row,) = (row for row in read_jsonl(Path("run/metrics.jsonl")) if _is_evaluation(row, iteration))
+    expected = {key: x for key, x in row.items() if key.startswith(("held_out", "skills/"))}
+    assert model["metrics"] == {key: x for key, x in expected.items() if not key.endswith(ONLY_IN_RUNS)}
+
+
+def _is_evaluation(row, iteration):
+    return row.get("iteration") == iteration and "held_out/reward_mean" in row
+
+
+@pytest.mark.parametrize(
+    ("command", "settings"),
+    [
+        ("align", {"num_samples_per_prompt": 2}),
+        ("align", {"num_samples_per_prompt": 2, "tools": ["own.py:double"], "prompt_max_length": 500}),
+        ("ppo", {"gae_lambda": 0.9, "clip_low": 0.1, "use_lora": False, "temperature": 1.0}),
+    ],
+    ids=["raft", "tools", "ppo"],
+)
+def test_the_figures_of_a_run_are_repeated(command, settings, capsys):
+    Path("task.yaml").write_text(yaml.safe_dump(TASK | settings))
+    assert main([command, "--config", "task.yaml"]) == 0
+    capsys.readouterr()
+    report = evaluate("run")
+    before, after = report["models"]
+    assert (before["model"], after["model"]) == ("model", "run")
+    assert [row["response"] for row in responses(before["name"])] != [row["response"] for row in responses("run")]
+    assert {"pass@2", "quiz"} <= before["skills"].keys()
+    assert_as_in_the_run(before, 0)
+    assert_as_in_the_run(after, 1)
+    summary = json.loads(Path("run/summary.json").read_text())
+    assert after["accuracy_difference"]["ci95"] == summary["change_in_accuracy"]["ci95"]
+    assert after["reward_difference"]["mean"] == summary["held_out_reward"]["difference"]
+    assert after["groups"]["a"]["reward"] == pytest.approx(summary["changes"]["reward"]["topic a"]["final"])
+    assert "12 prompts of the 16 held-out rows (40%) of rows.jsonl (" in capsys.readouterr().out
+    for config in ("task.yaml", "run/config.yaml"):  # the config's model, and not into the config's output_dir
+        (only,) = evaluate(f"--config {config}")["models"]
+        assert_as_in_the_run(only, 0)
+    # Other rows, with the run's reward and system message.
+    assert evaluate("run/final --eval_dataset_path tickets.jsonl --group_by none")["prompts"]["num_prompts"] == 20
+    assert responses("run")[0]["prompt"][0]["content"].startswith("Be nice")
+
+
+def test_a_run_of_sft(conversations, capsys):
+    line = f"sft --model_name_or_path model --dataset_path {conversations} --num_rows 10 --max_steps 1 --dtype fp32"
+    assert main(shlex.split(f"{line} --validation_split_percentage 30 --output_dir run")) == 0
+    for line in ("run", "model run --config run/config.yaml"):
+        report = evaluate(f"{line} --reward own.py:length --output_max_length 3")
+        assert [(model["model"], model["num_prompts"]) for model in report["models"]] == [("model", 3), ("run", 3)]
+    assert main(["evaluate", "run"]) == 2
+    assert "run/config.yaml has no reward to measure with" in capsys.readouterr().err
+    assert main(shlex.split("evaluate run --reward own.py:length --validation_split_percentage 0")) == 2
+    assert "hold out no rows" in capsys.readouterr().err
+
+
+def test_accuracy_differences_labels_and_the_constant_answer(capsys):
+    report = evaluate(f"column:lazy column:good {LABELLED}")
+    lazy, good = report["models"]
+    assert (lazy["accuracy"], good["accuracy"], lazy["accuracy_difference"]) == (0.6, 0.8, None)
+    assert good["accuracy_ci95"] == pytest.approx([0.5840, 0.9193], abs=1e-4)  # Wilson's, for 16 of 20
+    # Five gains and one loss. The exact distribution of the resampled sums has its 2.5% and 97.5% quantiles at 0 and 8.
+    assert good["accuracy_difference"] == {"mean": 0.2, "ci95": pytest.approx([0, 0.4]), "num_prompts": 20}
+    assert report["constant_answer"] == {"answer": "card", "num_correct": 12, "num_prompts": 20, "accuracy": 0.6}
+    assert capsys.readouterr().out.split("\n\n")[1:] == [
+        "model  accuracy    95% interval  difference (points)   95% interval  cut off  tokens\n"
+        "lazy      60.0%  38.7% to 78.1%                                         0.0%       -\n"
+        "good      80.0%  58.4% to 91.9%                +20.0  +0.0 to +40.0     0.0%       -",
+        "accuracy by category  prompts    lazy   good\n"
+        "card                       12  100.0%  91.7%\n"
+        "fee                         8    0.0%  62.5%",
+        "Always answering 'card' would score 60.0%.\nresponses: out/responses.jsonl\n",
+    ]
+    assert [row["verdict"] for row in responses("good")[:2]] == ["wrong", "correct"]
+
+
+def test_json_and_the_python_function_give_the_file(capsys):
+    report = evaluate(f"model column:good {LABELLED} --json --dtype bf16 --output_max_length 1")
+    assert json.loads(capsys.readouterr().out) == report
+    assert (report["settings"]["dtype"], report["models"][0]["cut_off_share"]) == ("bf16", 1)
+    Path("task.yaml").write_text("eval_dataset_path: tickets.jsonl\ndataset_path: rows.jsonl\nlearning_rate: 1.0")
+    found = raft.evaluate("column:good", config="task.yaml", reward=lambda responses: [*map(len, responses)])
+    assert found == json.loads(Path(found["directory"], "evaluation.json").read_text())
+    (good,) = found["models"]
+    assert (good["accuracy"], good["reward"], found["constant_answer"]) == (None, (11 * 4 + 5 * 3 + 4 * 2) / 20, None)
+
+
+@pytest.mark.parametrize("flag", ["--dataset_path", "--eval_dataset_path"])
+def test_without_a_config_all_rows_are_evaluated(flag, capsys):
+    write_jsonl(Path("many.jsonl"), ({"prompt": "Q " * (1 if i else 150), "answer": f"A{i}"} for i in range(520)))
+    flags = f"{flag} many.jsonl --reward rule:exact --output_max_length 1 --temperature 0"
+    report = evaluate(f"column:answer {flags}" if flag == "--dataset_path" else f"model {flags}")
+    assert (report["models"][0]["num_scored"], report["settings"]["eval_temperature"]) == (520, 0)
+    assert capsys.readouterr().out.startswith("520 prompts: all rows of many.jsonl\ngreedy")
+
+
+def test_an_endpoint_and_a_column_with_gaps(server, capsys):  # noqa: F811
+    server.answer = lambda body: said("fee", "length" if body["messages"][-1]["content"] == "T0" else "stop")
+    rows = read_jsonl(Path("tickets.jsonl"))
+    write_jsonl(
+        Path("tickets.jsonl"), (row | {"good": None if i < 2 else [row["good"], "x"]} for i, row in enumerate(rows))
+    )
+    line = f"llm:{server.url},model=served column:good {LABELLED} --system Sort --eval_samples_per_prompt 3"
+    served, good = evaluate(line)["models"]
+    assert (served["accuracy"], served["cut_off_share"], served["skills"]["pass@3"]) == (0.4, 0.05, 0.4)
+    assert server.seen[0][1]["messages"][0] == {"role": "system", "content": "Sort"}
+    assert (good["num_correct"], good["num_scored"], len(responses("good"))) == (15, 18, 20)
+    assert good["accuracy_difference"]["mean"] == pytest.approx((15 - 8) / 18)
+    assert "the figures of good exclude 2 prompts" in capsys.readouterr().out
+
+
+def test_the_texts_of_users_stay_texts(capsys):
+    labels = ["[bold]a|b_c\x1b[2J", "退款\n<b>&amp;"]
+    write_jsonl(Path("odd.jsonl"), ({"prompt": f"Q{i}", "answer": labels[i % 3 == 0]} for i in range(9)))
+    evaluate("column:answer --dataset_path odd.jsonl --reward rule:exact")
+    assert (
+        "accuracy by answer  prompts  answer\n"
+        "[bold]a|b_c\\x1b[2J        6  100.0%\n"
+        "退款\\n<b>&amp;            3  100.0%\n"
+    ) in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        (f"column:god {LABELLED}", "no prompt has the column god"),
+        (f"column:good {LABELLED} --group_by topic", "--group_by: no held-out prompt has the column topic"),
+        (f"column:good {LABELLED} --output_dir .", "has other files"),
+        ("model --config typo.yaml", 'typo.yaml, line 3: unknown key "sampling.sytem". Did you mean'),
+        ("model --config raft:sql --eval_temperature 1 --temperature 0", "Use --eval_temperature 0"),
+        ("model --eval_dataset_path no.jsonl --reward rule:exact", "--eval_dataset_path"),
+    ],
+)
+def test_mistakes_are_named(line, message, capsys):
+    Path("typo.yaml").write_text("gamma: 1\nsampling:\n  sytem: Hi")
+    assert main(["evaluate", *shlex.split(line)]) == 2
+    assert message in capsys.readouterr().err
+    assert not Path("output_models").exists()
+
+
+def test_a_config_object_is_refused():
+    with pytest.raises(UserError, match="expected the path of a config file"):
+        raft.evaluate(config={"seed": 1})
+
+
+def test_compare_shows_accuracy_and_sends_configs_here(capsys):
+    assert main(shlex.split(f"compare column:category column:good {LABELLED}")) == 0
+    text = capsys.readouterr().out
+    assert "| category | 100.0%, 83.9% to 100.0% |" in text
+    assert "mean reward" not in text
+    assert main(shlex.split("compare model --config raft:sql")) == 2
+    assert "use raft evaluate" in capsys.readouterr().err

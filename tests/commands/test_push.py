@@ -1,0 +1,143 @@
+"""``raft push`` against a hub on this machine, which speaks HTTP like the real one."""
+
+from __future__ import annotations
+
+import base64
+import json
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft.cli.main import main
+from raft.rewards.models.contract import RewardContract, ScoredPair
+from tests.reports.test_model_card import finished_run
+
+
+class Hub(ThreadingHTTPServer):
+    """Accepts uploads of small files, and records them."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.status = 200
+        self.rejects = ""  # the metadata of a card
+        self.files: dict[str, str] = {}
+        self.created: dict[str, Any] = {}
+        self.tokens: set[str | None] = set()
+
+    def answer(self, path: str, body: str) -> dict[str, Any]:
+        if path.endswith("/validate-yaml") and self.rejects:
+            return {"errors": [{"message": self.rejects}], "warnings": []}
+        if path.endswith("/repos/create"):
+            self.created = json.loads(body)
+            return {"url": f"{self.url}/me/aligned"}
+        if "/preupload/" in path:
+            files = json.loads(body)["files"]
+            return {"files": [{"path": f["path"], "uploadMode": "regular", "shouldIgnore": False} for f in files]}
+        if "/tree/" in path:
+            return [{"type": "file", "path": name, "size": 1, "oid": "0"} for name in self.files]
+        if "/commit/" in path:
+            for row in map(json.loads, body.splitlines()):
+                if row["key"] == "deletedFile":
+                    del self.files[row["value"]["path"]]
+            rows = [row["value"] for row in map(json.loads, body.splitlines()) if row["key"] == "file"]
+            self.files |= {row["path"]: base64.b64decode(row["content"]).decode() for row in rows}
+            return {"success": True, "commitOid": "0" * 40, "commitUrl": f"{self.url}/me/aligned/commit/{'0' * 40}"}
+        return {}
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Hub
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length") or 0)).decode()
+        self.server.tokens.add(self.headers.get("Authorization"))
+        found = self.server.answer(self.path, body)
+        answer = json.dumps(found).encode()
+        self.send_response(400 if "errors" in found else self.server.status)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(answer)))
+        self.end_headers()
+        self.wfile.write(answer)
+
+    do_GET = do_POST
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture
+def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    hub = Hub()
+    threading.Thread(target=hub.serve_forever, args=(0.01,), daemon=True).start()
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.url)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    monkeypatch.setenv("HF_TOKEN", "hf_secret")
+    yield hub
+    hub.shutdown()
+    hub.server_close()
+
+
+def test_the_model_its_card_and_the_curve_are_uploaded(
+    hub: Hub, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = finished_run(tmp_path / "run")
+    assert main(["push", str(run), "me/aligned", "--private"]) == 0
+    assert capsys.readouterr().out == f"{hub.url}/me/aligned\n"
+    assert {"name": "aligned", "organization": "me"}.items() <= hub.created.items()
+    assert hub.created.get("private") or hub.created["visibility"] == "private"  # by version of huggingface_hub
+    assert hub.files.keys() == {"config.json", "README.md", "reward.png"}
+    assert 'pipeline("text-generation", "me/aligned")' in hub.files["README.md"]
+    assert "Bearer hf_secret" in hub.tokens
+    assert hub.tokens <= {"Bearer hf_secret", None}
+
+
+def test_a_reward_model_is_uploaded_without_the_pairs_of_its_self_test(hub: Hub, tmp_path: Path) -> None:
+    pair = ScoredPair(({"role": "user", "content": "a secret"},), "yes", "no", 1.0, 0.0)
+    (tmp_path / "config.json").write_text("{}")
+    RewardContract(accuracy=0.7, examples=(pair,)).save(tmp_path)
+    assert main(["push", str(tmp_path), "me/reward"]) == 0
+    assert hub.files.keys() == {"config.json", "reward_model.json"}
+    assert json.loads(hub.files["reward_model.json"])["accuracy"] == 0.7
+    assert "secret" not in str(hub.files)
+
+
+def test_refusals(hub: Hub, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = finished_run(tmp_path / "run")
+
+    def error(*arguments: object) -> str:
+        assert main(["push", *map(str, arguments)]) == 2
+        return capsys.readouterr().err
+
+    assert "got 1 values, expected two: the run, and OWNER/NAME on the hub" in error(run)
+    assert "expected a run with final/, or the directory of a model" in error(tmp_path, "me/aligned")
+    assert "got the name me/a/b, expected OWNER/NAME" in error(run, "me/a/b")
+    hub.rejects = "base_model with value /tmp/x is not valid"
+    assert "final/README.md: " in (found := error(run, "me/aligned"))
+    assert hub.rejects in found
+    hub.rejects, hub.status = "", 401
+    assert "(status 401). Log in with `hf auth login`, or set HF_TOKEN." in error(run, "me/aligned")
+    (run / "final/adapter_config.json").write_text('{"base_model_name_or_path": "output_models/sft/final"}')
+    assert "not on the hub. Merge it first: raft merge --adapter" in error(run, "me/aligned")
+    assert hub.files == {}
+
+
+def test_an_earlier_model_is_deleted_but_not_the_users_files(hub, tmp_path):
+    old, own = ["adapter_config.json", "model-00001-of-00002.safetensors"], ["LICENSE", "v1/config.json", "q4.gguf"]
+    hub.files = dict.fromkeys(old + own, "")
+    assert main(["push", str(finished_run(tmp_path / "run")), "me/aligned"]) == 0
+    assert hub.files.keys() & {*old, *own} == set(own)
+
+
+def test_other_failures_are_not_blamed_on_the_card(hub, tmp_path, capsys):
+    command, hub.status = ["push", str(finished_run(tmp_path / "run")), "me/aligned"], 400
+    assert main(command) == 2
+    assert "refused the upload to me/aligned (status 400)" in capsys.readouterr().err
+    hub.shutdown()
+    hub.server_close()
+    assert main(command) == 2
+    assert "no connection" in capsys.readouterr().err

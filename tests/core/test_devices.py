@@ -1,0 +1,207 @@
+"""A GPU is used, or the user learns why not: drivers, cards and the builds of torch. nvidia-smi is a script here."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.nn import functional
+
+from raft.cli.main import main
+from raft.commands.before import doctor
+from raft.core import distributed, environment, gpu
+from raft.core.errors import UserError
+from raft.internals.of_deepspeed import import_deepspeed
+from raft.models import varlen
+from raft.planning.live import counting
+from raft.rollout.decoding.host_syncs import HostSyncs
+from tests.conftest import ROOT
+
+CU126 = "torch==2.13.0+cu126 --extra-index-url https://download.pytorch.org/whl/cu126"
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    """Return a function that installs an nvidia-smi for a driver and its cards."""
+
+    def install(driver, *cards):
+        rows = "".join(f"{driver}, {card}\\n" for card in cards)
+        known = f"printf '{rows}'" if driver >= "510" else "exit 2"  # older ones lack compute_cap
+        tool = tmp_path / "nvidia-smi"
+        tool.write_text(f'#!/bin/sh\ncase "$1" in *compute_cap*) {known} ;; *) echo {driver} ;; esac\n')
+        tool.chmod(0o755)
+
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr("platform.machine", lambda: "x86_64")
+    for name in ("CUDA_VISIBLE_DEVICES", "DS_ACCELERATOR"):
+        monkeypatch.delenv(name, raising=False)
+    return install
+
+
+@pytest.mark.skipif(not torch.__version__.startswith(gpu.TORCH), reason="another torch has other builds")
+def test_the_table_of_builds_is_that_of_the_pinned_torch():
+    assert f"\ntorch=={gpu.TORCH}" in (ROOT / "constraints.txt").read_text()
+    for build in gpu.BUILDS:
+        own = torch.cuda.PYTORCH_RELEASES_CODE_CC[f"{build.name[2:4]}.{build.name[4]}"]
+        assert {machine: set(kernels) for machine, kernels in build.kernels.items()} == own
+        for kernel, card in itertools.product({*itertools.chain(*own.values())}, torch.cuda.DEVICE_REQUIREMENT):
+            assert gpu.has_kernels([kernel], card) == (card in torch.cuda.DEVICE_REQUIREMENT[kernel]), (kernel, card)
+
+
+@pytest.mark.parametrize(
+    ("driver", "cards", "code", "expected"),
+    [
+        ("580.65.06", ["9.0", "8.9"], 0, ""),
+        ("550.54.15", ["7.5"], 0, CU126),
+        ("580.65.06", ["7.0"], 0, CU126),
+        ("535.104.05", ["6.1"], 0, CU126),
+        ("570.86.10", ["12.0"], 1, "Update the NVIDIA driver from 570 to 580 or later."),
+        (
+            "470.57.02",
+            ["7.0"],
+            1,
+            "Update the NVIDIA driver from 470 to 525 or later. The GPU needs compute capability 5.0 or higher.",
+        ),
+        ("580.65.06", ["7.0", "12.0"], 1, "No build of torch 2.13.0 supports compute capability 7.0 and 12.0"),
+        ("540.4.0", ["8.7"], 1, "No build of torch 2.13.0 supports compute capability 8.7"),
+    ],
+)
+def test_the_scripts_learn_the_build_that_fits_without_any_package(machine, driver, cards, code, expected):
+    machine(driver, *cards)
+    done = subprocess.run([sys.executable, "-S", "-m", "raft.core.gpu"], cwd=ROOT, capture_output=True, text=True)
+    assert (done.returncode, (done.stdout + done.stderr).strip().partition(": choose")[0]) == (code, expected)
+
+
+def test_an_old_driver_is_named_by_the_doctor_and_by_a_run(machine, monkeypatch, capsys):
+    machine("550.54.15", "8.0")
+    monkeypatch.setattr("torch.version.cuda", "13.0")
+    text = (
+        f"torch is built for CUDA 13.0, which needs driver 580, found 550. Run: {sys.executable} -m pip install {CU126}"
+    )
+    assert next(doctor._device()) == doctor.Finding("device", "warn", text)
+    monkeypatch.setattr("torch.distributed.is_initialized", lambda: False)
+    monkeypatch.setattr("torch.distributed.init_process_group", lambda *_, **__: None)
+    assert main(["sft", "--dataset_path", "raft:reviews", "--model_name_or_path", "tests", "--dtype", "fp32"]) == 2
+    printed = capsys.readouterr()
+    assert f"warning: the GPU is not used: {text}" in printed.err
+    assert "device: CPU, 1 thread; dtype: fp32" in printed.out
+
+
+def test_the_error_of_nvidia_smi_is_quoted(machine, tmp_path):
+    machine("550.54.15", "8.0")
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho Driver/library version mismatch; exit 18\n")
+    assert gpu.problem().startswith('nvidia-smi fails with "Driver/library version mismatch".')
+
+
+@pytest.mark.parametrize(("order", "cards"), [("FASTEST_FIRST", (70, 89)), ("PCI_BUS_ID", (89,))])
+def test_a_number_selects_a_card_only_in_the_order_of_nvidia_smi(machine, tmp_path, monkeypatch, order, cards):
+    machine("580.65.06")
+    script = '#!/bin/sh\n[ "$3" = --id=1 ] || echo 580.65, 7.0\necho 580.65, 8.9\n'
+    (tmp_path / "nvidia-smi").write_text(script)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    monkeypatch.setenv("CUDA_DEVICE_ORDER", order)
+    assert gpu.find_gpus().capabilities == cards
+
+
+def test_a_hidden_gpu_is_no_fault(machine, monkeypatch):
+    machine("550.54.15", "8.0")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert gpu.problem() is None
+
+
+def test_without_nvidia_smi_the_kernel_module_names_the_driver(machine, tmp_path, monkeypatch):
+    (file := tmp_path / "version").write_text(
+        "NVRM version: NVIDIA UNIX x86_64 Kernel Module  535.104.05  Sat Aug 19\n"
+    )
+    monkeypatch.setattr(gpu, "VERSION_FILE", file)
+    monkeypatch.setattr(gpu, "SIGNS", (str(file),))
+    monkeypatch.setattr("shutil.which", lambda name, path=None: None)
+    monkeypatch.setattr("torch.version.cuda", None)
+    assert gpu.problem().endswith(f"is built without CUDA. Run: {sys.executable} -m pip install {CU126}")
+
+
+def test_only_torch_sends_deepspeed_to_the_cpu(machine, monkeypatch):
+    environment.set_defaults()
+    assert "DS_ACCELERATOR" not in os.environ
+    script = 'source scripts/common.sh; echo "${DS_ACCELERATOR:-unset}"'
+    assert subprocess.check_output(["bash", "-c", script], cwd=ROOT) == b"unset\n"
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    with pytest.raises(UserError, match="DS_ACCELERATOR is cpu, but torch uses a GPU"):
+        import_deepspeed()
+
+
+def with_card(monkeypatch, name, capability):
+    monkeypatch.setattr("torch.version.cuda", "13.0")
+    answers = {"is_available": True, "device_count": 1, "get_device_name": name, "get_device_capability": capability}
+    answers["get_arch_list"] = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120"]
+    for function, answer in answers.items():
+        monkeypatch.setattr(torch.cuda, function, lambda *_, answer=answer: answer)
+
+
+def test_a_card_without_kernels_is_refused(machine, monkeypatch):
+    machine("580.65.06", "7.0")
+    with_card(monkeypatch, "L4", (8, 9))
+    gpu.check_usable()
+    with_card(monkeypatch, "V100", (7, 0))
+    with pytest.raises(UserError, match=r"has no kernels for the V100\. Run: .*\+cu126"):
+        gpu.check_usable()
+
+
+@pytest.mark.parametrize(("capability", "is_quadratic"), [((7, 5), True), ((8, 0), False)])
+def test_the_plan_counts_the_quadratic_kernel_for_bf16_before_ampere(monkeypatch, capability, is_quadratic):
+    with_card(monkeypatch, "", capability)
+    query = torch.empty(1, 2, 1024, 8, dtype=torch.bfloat16, device="meta")
+    with counting(on_gpu=True) as live:
+        functional.scaled_dot_product_attention(query, query, query)
+    assert (live.peak >= 2 * 1024**2 * 4) == is_quadratic
+
+
+def test_tree_attention_works_with_the_signature_of_torch_2_10(monkeypatch):
+    from tests.second_device.attention import _attend
+
+    def old(query, key, value, cu_seq_q, cu_seq_k, max_q, max_k, is_causal=False, return_aux=None):
+        assert query.shape[1] == key.shape[1]
+        return _attend(query, key, value, cu_seq_q, cu_seq_k, is_causal, 1 / math.sqrt(query.shape[2]))
+
+    monkeypatch.setattr("torch.nn.attention.varlen.varlen_attn", old)
+    assert varlen.is_proven.__wrapped__(((4, 16), (2, 16), (2, 16)), torch.float32, torch.device("cpu"))
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_operators_that_wait_for_the_gpu_are_found(mode):
+    def waits(function, tensor):
+        with mode(), HostSyncs() as syncs:
+            function(tensor)
+        return bool(syncs.found)
+
+    for function in (torch.Tensor.item, bool, torch.where, torch.nonzero, lambda one: one[one > 0]):
+        assert waits(function, torch.ones(1)), function
+    with FakeTensorMode():  # its tensors name a GPU without needing one
+        on_gpu = torch.ones(2, device="cuda")
+        assert waits(torch.Tensor.cpu, on_gpu)
+        assert not waits(lambda one: torch.where(one > 0, one * 2, 0), on_gpu)
+
+
+def test_nodes_with_and_without_a_gpu_do_not_wait_for_each_other(machine, monkeypatch):
+    machine("550.54.15", "8.0")
+    monkeypatch.setattr("torch.version.cuda", "13.0")
+    monkeypatch.setattr("torch.distributed.is_initialized", lambda: False)
+    monkeypatch.setattr("torch.distributed.init_process_group", lambda *_, **__: None)
+    store = torch.distributed.HashStore()
+    monkeypatch.setattr(distributed, "_meet", lambda: store)
+    monkeypatch.setattr(distributed, "_schedule_as_batch", lambda: None)
+    monkeypatch.setattr(os, "environ", os.environ | {"WORLD_SIZE": "2", "RANK": "0"})
+    with monkeypatch.context() as first:
+        with_card(first, "A100", (8, 0))
+        first.setattr("torch.cuda.set_device", lambda _: None)
+        distributed.initialize()
+    os.environ["RANK"] = "1"
+    with pytest.raises(UserError, match=r"has no usable GPU, but the first node has one\. torch is built for CUDA 13"):
+        distributed.initialize()

@@ -1,0 +1,187 @@
+"""Run every command and Python snippet of README.md, docs/ and the benchmarks' pages, with tiny models and numbers.
+
+Bash runs the unmodified commands in the order of the pages, in a copy of the repository with a tiny random model in
+place of the default one (``tests.shell``). ``tests.documented`` lists the replaced flags and the excluded commands.
+tests/benchmarks/test_benchmarks.py runs the benchmarks.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests import documented
+from tests.docs.test_docs import tables
+from tests.documented import EXCLUDED, Printed
+from tests.shell import MODEL, Result, Shell, furnish
+
+ROOT = Path(__file__).parents[2]
+WITH_CURVES = ("--output_dir output_models/first_run", "raft plot")
+
+
+@dataclass
+class Session:
+    """A copy of the repository after all commands, and their results."""
+
+    root: Path
+    results: dict[Printed, Result]
+
+    def result_of(self, part: str) -> Result:
+        """Result of the only command that contains ``part``."""
+        (result,) = (result for printed, result in self.results.items() if part in printed.text)
+        return result
+
+
+def remove_earlier_run(root: Path, printed: Printed) -> None:
+    """Delete the run that another page left in a command's run directory."""
+    directory = re.search(r"--output_dir (\S+)", printed.text)
+    if directory and "--resume" not in printed.text:
+        shutil.rmtree(root / directory[1], ignore_errors=True)
+
+
+def commands() -> list[Printed]:
+    items = [item for item in documented.printed() if item.where != "docs/first_model.md"]  # it has its own test
+    return [item for item in items if not item.is_excluded and not item.is_benchmark]
+
+
+@pytest.fixture(scope="module")
+def session(
+    tmp_path_factory: pytest.TempPathFactory, tiny_model: str, preferences: str, conversations: str, prompts: str
+) -> Iterator[Session]:
+    shell = Shell(tmp_path_factory.mktemp("docs"))
+    furnish(shell, tiny_model, preferences, conversations, prompts)
+    shell.adapt = documented.tiny
+    items = commands()
+    for item in items:
+        if name := re.match(r"# (\w+\.py)\n", item.text):
+            (shell.root / name[1]).write_text(item.text)
+    results: dict[Printed, Result] = {}
+    for item, adapted in zip(items, documented.with_free_ports(items), strict=True):
+        first = documented.GRADED
+        first += "" if any(part in item.text for part in WITH_CURVES) else documented.NO_CURVES
+        shell.before = lambda program, arguments, first=first: first  # type: ignore[misc]
+        text = adapted.text
+        if item.language == "python":
+            (shell.root / "snippet.py").write_text(text)
+            text = "python snippet.py"
+        remove_earlier_run(shell.root, item)
+        results[item] = shell.run(text)
+    yield Session(shell.root, results)
+    shell.close()
+
+
+def test_the_first_model_needs_only_the_files_of_its_page(tmp_path, tiny_model):
+    shell = Shell(tmp_path)
+    shutil.copytree(tiny_model, shell.root / MODEL)
+    shell.adapt = documented.tiny
+    page = ROOT / "docs/first_model.md"
+    for name, text in documented.settings_in(page).items():
+        (shell.root / name).write_text(text)
+    for item in documented.printed_in(page):
+        if item.is_excluded:
+            continue
+        name = match[1] if (match := re.match(r"# (\w+\.py)\n", item.text)) else "snippet.py"
+        (shell.root / name).write_text(item.text)
+        result = shell.run(f"python {name}" if item.language == "python" else item.text)
+        assert result.code == 0, f"{item.text}\n{result.errors[-3000:]}"
+    assert (shell.root / "output_models/shop_model/model.safetensors").is_file()
+    shell.close()
+
+
+def test_every_exclusion_matches_a_documented_command() -> None:
+    pages = [*documented.printed(), *documented.printed_in(documented.BENCHMARKS / "README.md")]
+    for part in EXCLUDED:
+        assert any(part in item.text for item in pages), f"no command contains {part!r}: remove it from EXCLUDED"
+
+
+@pytest.mark.parametrize("printed", commands(), ids=lambda item: f"{item.where}: {item.text[:60]}")
+def test_every_command_and_snippet_runs(session: Session, printed: Printed) -> None:
+    result = session.results[printed]
+    finds_nothing = printed.text.startswith("grep ") and result.code == 1
+    assert result.code == 0 or finds_nothing, f"{printed.text}\n{result.output[-1500:]}\n{result.errors[-3000:]}"
+
+
+# ---------------------------------------------------------------- output that the pages describe
+
+
+def test_failing_commands_are_detected(tmp_path: Path) -> None:
+    shell = Shell(tmp_path)
+    assert shell.run("raft align --no_such_flag 1").code == 2
+    script = "bash scripts/run_score.sh --reward_model_or_path x --y 1"
+    line = f"printf 'a\\nb\\n' | python snippet.py --flag 'c  d' && {script}"
+    (shell.root / "snippet.py").write_text("import sys; print(sys.argv[1:], [line for line in sys.stdin])")
+    result = shell.run(line)
+    assert (result.code, result.output) == (2, "['--flag', 'c  d'] ['a\\n', 'b\\n']\n")
+    assert "unknown flag --y" in result.errors
+    assert shell.run("echo data | cat; exit 3") == Result(3, "data\n", "", pytest.approx(0, abs=60))
+
+
+def test_only_numbers_are_replaced() -> None:
+    arguments = ["--raft_batch_size", "32", "--reward", "a", "b", "--num-raft-iteration=20", "--output_dir", "x"]
+    changed = documented.tiny("raft align", arguments)
+    assert changed[:5] == ["--reward", "a", "b", "--output_dir", "x"]
+    assert changed[changed.index("--raft_batch_size") + 1] == "2"
+    assert changed.count("--num_raft_iteration") == 1
+    assert documented.tiny("raft align", ["--help"]) == ["--help"]
+    assert documented.tiny("raft merge", arguments) == arguments
+
+
+def run_files() -> list[str]:
+    """The files of a run directory that the documentation lists, as patterns."""
+    cells = [row[0] for row in tables((ROOT / "docs/run_directory.md").read_text(encoding="utf-8"), "## Files")]
+    names = [name for cell in cells for name in re.findall(r"`([^`]+)`", cell)]
+    return [re.sub(r"\b\d{4}\b", "0006", name) for name in names]
+
+
+@pytest.mark.parametrize("name", run_files())
+def test_every_documented_file_of_the_run_directory_exists(session: Session, name: str) -> None:
+    run = session.root / "output_models/first_run"
+    if "drift" in name:  # the first run has no drift watch
+        run, name = session.root / "output_models/reviews_raft", name.replace("0006", "0001")
+    if name == "metrics.json":
+        name = "iterations/0006/metrics.json"
+    paths = [path for path in run.glob(name.rstrip("/")) if path.is_file() or any(path.iterdir())]
+    assert paths, f"docs/run_directory.md lists {name}"
+
+
+def test_samples_have_the_documented_fields(session: Session) -> None:
+    text = (ROOT / "docs/run_directory.md").read_text(encoding="utf-8")
+    line = re.search(r"^A row of `samples.jsonl`: (.+)$", text, re.M)
+    assert line
+    listed = {name for name in re.findall(r"`(\w+)`", re.sub(r"\([^)]*\)", "", line[1]))}
+    path = session.root / "output_models/first_run/iterations/0006/samples.jsonl"
+    rows = [json.loads(row) for row in path.read_text().splitlines()]
+    assert len(rows) == 4
+    assert all(listed <= set(row) for row in rows)
+
+
+def test_the_last_line_of_raft_score_has_the_accuracy(session: Session) -> None:
+    result = session.result_of("raft score --dataset_path raft:review_pairs")
+    last = json.loads(result.output.splitlines()[-1])
+    assert 0 <= last["accuracy"] <= 1
+
+
+def test_piped_answers_have_the_documented_format(session: Session) -> None:
+    (block,) = re.findall(r"```json\n(.*?)```", (ROOT / "docs/using.md").read_text(encoding="utf-8"), re.S)
+    expected, rows = json.loads(block), (session.root / "answers.jsonl").read_text().splitlines()
+    assert [json.loads(row)["message"] for row in rows] == ["How do I bake bread?", "And without yeast?"]
+    for row in map(json.loads, rows):
+        assert row.keys() == expected.keys()
+        assert row["answers"].keys() == expected["answers"].keys() == {"first_run"}
+        assert row["answers"]["first_run"].keys() == expected["answers"]["first_run"].keys()
+
+
+@pytest.mark.parametrize("name", ["comparison.html", "comparison.md", "comparison.json"])
+def test_comparisons_are_written(session: Session, name: str) -> None:
+    assert (session.root / name).stat().st_size > 100
+
+
+def test_the_model_card_has_the_evaluation(session: Session) -> None:
+    card = (session.root / "output_models/reviews_reward/final/README.md").read_text()
+    assert "on the held-out 25% of" in card

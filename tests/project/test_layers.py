@@ -1,0 +1,99 @@
+"""A subpackage imports only from those below it, and there are no circular imports."""
+
+from __future__ import annotations
+
+import ast
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from raft.cli.main import COMMANDS
+
+# Subpackages from top to bottom: a module imports only from its own and from those below it.
+ORDER = (
+    "api", "cli", "commands", "stages", "planning", "reports", "analysis", "examples", "algorithms", "onpolicy",
+    "environments", "rollout", "rewards", "endpoints", "engine", "models", "data", "runs", "internals", "core",
+    "functional",
+)  # fmt: skip
+
+REPOSITORY = Path(__file__).parents[2]
+ROOT = REPOSITORY / "raft"
+
+
+def modules_of(root: Path) -> dict[str, Path]:
+    """Module names below a directory -> their files."""
+    names = {file: file.relative_to(root.parent).with_suffix("").parts for file in sorted(root.rglob("*.py"))}
+    return {".".join(parts).removesuffix(".__init__"): file for file, parts in names.items()}
+
+
+MODULES = modules_of(ROOT)
+
+
+@cache
+def references_in(file: Path) -> list[ast.AST]:
+    """The imports and attributes in a file."""
+    nodes = ast.walk(ast.parse(file.read_text(encoding="utf-8")))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom | ast.Attribute)]
+
+
+def imports_of(file: Path, modules: dict[str, Path]) -> set[str]:
+    """Modules that a file imports: at its top, within functions, for type checking, or as attributes of a package."""
+    found: set[str] = set()
+    for node in references_in(file):
+        if isinstance(node, ast.Import):
+            found |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            names = {f"{node.module}.{alias.name}" for alias in node.names}
+            found |= names & modules.keys() or {node.module}
+        elif isinstance(node, ast.Attribute):
+            found.add(ast.unparse(node))
+    return found & modules.keys()
+
+
+def subpackage_of(name: str) -> str:
+    """``raft.data.loading`` -> ``data``; ``raft`` -> an empty text."""
+    return name.split(".")[1] if "." in name else ""
+
+
+@pytest.mark.parametrize("name", MODULES)
+def test_imports_point_down(name: str) -> None:
+    own = subpackage_of(name)
+    if own in ("", "__main__"):
+        return  # the public API, on top of everything
+    for other in imports_of(MODULES[name], MODULES) - {"raft"}:
+        assert ORDER.index(subpackage_of(other)) >= ORDER.index(own), f"{name} imports {other}, which is above it"
+
+
+def test_the_root_of_the_package_contains_only_its_api() -> None:
+    assert {file.name for file in ROOT.glob("*.py")} == {"__init__.py", "__main__.py"}
+    assert {folder.name for folder in ROOT.iterdir() if (folder / "__init__.py").exists()} == set(ORDER)
+
+
+@pytest.mark.parametrize("root", [ROOT, REPOSITORY / "benchmarks"], ids=lambda root: root.name)
+def test_no_circular_imports(root: Path) -> None:
+    modules = modules_of(root)
+    # Everything can import the version from `raft`, which imports the Python API at its first use.
+    graph = {name: imports_of(file, modules) - {name, "raft"} for name, file in modules.items()}
+    while leaves := [name for name, others in graph.items() if not others & graph.keys()]:
+        for name in leaves:
+            del graph[name]
+    assert not graph, f"in an import cycle, or dependent on one: {sorted(graph)}"
+
+
+def test_commands_never_import_each_other() -> None:
+    commands = {command.module for command in COMMANDS.values()}
+    for path in [*(ROOT / "stages").glob("*.py"), *(ROOT / "commands").rglob("*.py")]:
+        assert not commands & imports_of(path, MODULES), path.name
+
+
+def test_engine_and_models_are_algorithm_independent() -> None:
+    for location in ("engine", "models", "functional/logprobs.py", "data/tokens/batching.py"):
+        paths = [ROOT / location] if location.endswith(".py") else (ROOT / location).glob("*.py")
+        for path in paths:
+            names = {n.id for n in ast.walk(ast.parse(path.read_text())) if isinstance(n, ast.Name)}
+            assert not {"raft_batch_size", "num_raft_iteration", "collection_strategy"} & names, path.name
+
+
+def test_nothing_imports_the_examples() -> None:
+    assert not [name for name, file in MODULES.items() if "examples" in map(subpackage_of, imports_of(file, MODULES))]

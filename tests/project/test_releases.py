@@ -1,0 +1,232 @@
+"""Programs written against a released version keep working, and its runs and models open."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import json
+import shutil
+import subprocess
+import sys
+from importlib.metadata import EntryPoint
+from operator import attrgetter
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import load_file
+
+from raft.cli.arguments import parse
+from raft.cli.flag import convert_texts
+from raft.cli.main import COMMANDS
+from raft.cli.schema import schema_of
+from raft.core import hub
+from raft.core.moves import MOVES
+from raft.onpolicy.config import AlignConfig
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.documented import NO_CURVES
+from tests.processes import ROOT, Forked
+
+RELEASES = ROOT / "tests/releases"
+FIRST, SECOND, THIRD, FOURTH = COMMITS = ("e3029c6", "d79b153", "4e0ae99", "839e3d97")
+STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
+
+
+@pytest.fixture
+def raft(commit, tmp_path, monkeypatch):
+    """Run a command line in a copy of a release's folder, and return what it prints."""
+    shutil.copytree(RELEASES / commit, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+
+    def run(line, code=0):
+        process = Forked(("-m", "raft"), line.split(), directory=tmp_path, before=NO_CURVES)
+        ended, (output, errors) = process.wait(300), process.printed()
+        process.close()
+        assert ended == code, errors[-3000:]
+        return errors if code else output
+
+    return run
+
+
+def losses(run):
+    return [row["train/loss"] for row in read_jsonl(Path(run, "metrics.jsonl")) if {"step", "train/loss"} <= set(row)]
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_python_names_and_arguments_remain(commit):
+    for line in (RELEASES / commit / "names.txt").read_text().splitlines():
+        module, *entries = line.split()
+        imported = importlib.import_module(module)
+        for name, _, arguments in (entry.rstrip(")").partition("(") for entry in entries):
+            function, released = attrgetter(name)(imported), arguments.split(",")
+            assert callable(function)
+            if arguments:
+                signature = inspect.signature(function)
+                signature.bind(**dict.fromkeys(released))
+                assert [one for one in signature.parameters if one in released] == released, f"{module}.{name}"
+
+
+def test_constants_of_the_second_release_remain():
+    from raft.data.batching import BatchT
+    from raft.rollout.backend_config import USE_VLLM_HINT
+
+    from raft.data.files import ALWAYS_ALLOWED, MAX_EXPANSION
+    from raft.reports.panels import CRITIC_PANELS, PREFERENCE_PANELS
+
+    assert (BatchT.__name__, MAX_EXPANSION, ALWAYS_ALLOWED) == ("BatchT", 200, 64 << 20)
+    assert (len(CRITIC_PANELS), len(PREFERENCE_PANELS), USE_VLLM_HINT) == (4, 3, ", or --rollout_backend vllm")
+
+
+def test_every_move_leads_to_the_same_objects():
+    for old, new in MOVES.items():
+        before, now = (EntryPoint("", f"raft.{place}", "").load() for place in (old, new))
+        names = [] if before is now else [name for name in before.__all__ if f"{old}:{name}" not in MOVES]
+        assert before is now or (names and all(getattr(before, name) is getattr(now, name) for name in names))
+
+
+def test_functions_of_the_first_release_take_their_arguments():
+    from raft.functional.diversity import distinct_n, repetition_share
+    from raft.functional.selection import select_local, select_top
+
+    rewards, prompts = [3.0, 4.0, 1.0, 1.0, None], "aabbc"
+    assert vars(select_local(rewards, prompts)) == {"indices": [1, 2], "skipped_prompts": ["c"]}
+    assert select_top(rewards, prompts, 2).indices == [0, 1]
+    assert (distinct_n([list("ababa")], 2), repetition_share([list("ababa")], 2)) == (0.5, 0.5)
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_commands_flags_and_choices_remain(commit):
+    for line in (RELEASES / commit / "flags.txt").read_text().splitlines():
+        (command, *stage), entries = (part.split() for part in line.split(":"))
+        flags = schema_of(COMMANDS[command].load(stage)[0]).flags
+        for name, _, choices in (entry.partition("=") for entry in entries):
+            assert name in flags, command
+            for choice in filter(None, choices.split("|")):
+                convert_texts(flags[name], [choice], name)
+
+
+@pytest.mark.parametrize("module", ["raft.cli", "raft.cli.main"])
+def test_both_entry_points_work(module):
+    code = f"from {module} import main; raise SystemExit(main())"
+    assert subprocess.check_output([sys.executable, "-c", code, "--version"], cwd=ROOT).startswith(b"raft 0.")
+
+
+@pytest.mark.parametrize(("commit", "run"), STOPPED)
+def test_a_stopped_run_continues(raft, commit, run):
+    before, is_within = losses(run), any(Path(run).glob("checkpoints/*-*"))
+    printed = raft(f"{run.partition('_')[0]} --resume --output_dir {run} {'--num_train_epochs 4' * ('_text' in run)}")
+    assert Path(run, "final/adapter_model.safetensors").is_file()
+    assert len(losses(run)) > len(before)
+    assert ("going back to the last whole checkpoint" in printed) == (commit == FIRST and is_within)
+    expected = json.loads(Path("losses.json").read_text())[run] if commit != FIRST else before
+    assert losses(run)[: len(expected)] == pytest.approx(expected, abs=0.05 if "bf16" in run else 1e-3)
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_stored_models_and_runs_open(raft):
+    raft("merge --adapter sft_lora/final --output_dir merged")
+    raft("report align_complete sft_lora")
+    raft("align --resume --output_dir align_complete --num_raft_iteration 4")
+    assert json.loads(Path("align_complete/summary.json").read_text())["num_iterations"] == 4
+    samples = Path("align_complete/held_out/0000.jsonl")
+    lines = raft(f"score --dataset_path {samples} --reward_model_or_path reward_lora/final --reward_dtype fp32")
+    scores = [json.loads(line)["score"] for line in lines.splitlines()]
+    assert scores == pytest.approx([row["reward"] for row in read_jsonl(samples)], abs=1e-4)
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_the_last_checkpoint_of_a_stored_run_exports_as_its_final_model(raft):
+    raft("export align_complete --output_dir exported")
+    final, exported = (load_file(f"{name}/adapter_model.safetensors") for name in ("align_complete/final", "exported"))
+    assert {name: value.tolist() for name, value in final.items()} == {k: v.tolist() for k, v in exported.items()}
+
+
+@pytest.mark.parametrize("commit", [FOURTH])
+def test_stored_runs_keep_their_split(raft):
+    last = [f"prompts.jsonl:{line}" for line in range(len(read_jsonl(Path("prompts.jsonl"))) + 1)[-3:]]
+    assert [row["prompt_id"] for row in read_jsonl(Path("align_complete/held_out/0000.jsonl"))] == last
+    raft("evaluate align_complete --output_dir evaluated")
+    assert [row["prompt_id"] for row in read_jsonl(Path("evaluated/responses.jsonl"))] == last * 2
+    flags = "--dataset_path pairs.jsonl --validation_split_percentage 50 --num_probed_pairs 0 --reward_dtype fp32"
+    raft(f"evaluate-reward --reward reward_lora/final {flags} --output_dir pairs")
+    count = len(read_jsonl(Path("pairs.jsonl")))
+    lines = [int(row["source"].rpartition(":")[2]) for row in read_jsonl(Path("pairs/scores.jsonl"))]
+    assert lines == [*range(count // 2 + 1, count + 1)]
+
+
+@pytest.mark.parametrize("commit", [SECOND])
+def test_moved_models_are_recognised_by_their_contents(raft, tiny_reward_model, talkative_model):
+    Path("models").mkdir()
+    for name in ("tiny", "reward_lora"):
+        shutil.move(name, "models")
+    resume = "align --resume --output_dir align_stopped --model_name_or_path {} --reward {}"
+    assert "contents differ" in raft(resume.format(talkative_model, "models/reward_lora/final"), 2)
+    shutil.copytree(tiny_reward_model, "other/reward_lora/final")
+    assert "contents differ" in raft(resume.format("models/tiny", "other/reward_lora/final"), 2)
+    assert "(+2 optimizer steps" in raft(resume.format("models/tiny", "models/reward_lora/final"))
+
+
+@pytest.mark.parametrize("commit", [SECOND])
+@pytest.mark.parametrize("num_common", [0, 2])
+def test_changed_held_out_prompts_are_paired_by_prompt(raft, num_common):
+    held, run = Path("held.jsonl"), Path("align_stopped")
+    write_jsonl(held, [{"prompt": "Something new"}, *read_jsonl(held)[:num_common]])
+    assert "held-out prompts changed" in raft(f"align --resume --output_dir {run} --changed_inputs accept")
+    reward = json.loads((run / "summary.json").read_text())["held_out_reward"]
+    assert reward["num_prompts"] == (run / "before_after.md").read_text().count("\n## ") == num_common
+    if num_common:
+        before, after = ([row["reward"] for row in read_jsonl(run / f"held_out/000{i}.jsonl")] for i in (0, 3))
+        assert (reward["initial"], reward["final"]) == pytest.approx((sum(before[:2]) / 2, sum(after[1:]) / 2))
+
+
+def test_runs_on_the_first_prompts_find_them(tmp_path):
+    text = (RELEASES / FIRST / "align_function_stopped/config.yaml").read_text()
+    (tmp_path / "config.yaml").write_text(text.replace(" prompts.jsonl", " data/prompts/train.jsonl"))
+    named, resume = "--dataset_path data/prompts/train.jsonl", f"--resume --output_dir {tmp_path}"
+    for flags, count in (
+        (resume, 384),
+        (f"{resume} {named}", 384),
+        (f"--config {tmp_path}/config.yaml", 384),
+        (named, 174),
+    ):
+        assert len(read_jsonl(Path(parse(AlignConfig, flags.split(), prog="").raft.dataset_path))) == count
+
+
+@pytest.mark.parametrize("commit", [FIRST])
+def test_a_later_format_is_refused(raft):
+    Path("sft_text_stopped/environment.json").write_text('{"raft": "9", "format": 99}')
+    assert "has format 99" in raft("sft --resume --output_dir sft_text_stopped", 2)
+
+
+@pytest.mark.parametrize("commit", [FIRST])
+@pytest.mark.parametrize("model", ["tiny", "absent"])
+def test_plans_take_the_first_flags_and_have_the_first_keys(raft, model):
+    shape = "hidden_size=8 num_hidden_layers=1 intermediate_size=16 num_attention_heads=2 vocab_size=500"
+    flags = f"--no_probe --probe_seconds 1 --model_shape {shape} --dtype fp32 --json"
+    plan = json.loads(raft(f"plan sft --model_name_or_path {model} --dataset_path chats.jsonl {flags}"))
+    assert plan["parts"]["policy: weights"] == 4 * (2 * 500 * 8 + 4 * 8 * 8 + 3 * 8 * 16 + 3 * 8)
+    assert (plan["disk_free"], plan["seconds"]) == (plan["free_disk"], {})
+
+
+@pytest.mark.parametrize("commit", [FIRST])
+def test_scores_of_pairs_have_both_names_unless_one_is_data(raft):
+    command = "evaluate-reward --dataset_path pairs.jsonl --reward my_rewards.py:short --output_dir"
+    for rest in ("out --num_probed_pairs 2", "out", "."):
+        raft(f"{command} {rest}")
+    assert Path("out/pairs.jsonl").read_text() == Path("out/scores.jsonl").read_text()
+    assert Path("pairs.jsonl").read_text() == (RELEASES / FIRST / "pairs.jsonl").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [FIRST])
+def test_the_first_reward_model_gives_its_recorded_scores_on_the_prepared_base(raft):
+    if reason := hub.unreachable():
+        pytest.skip(reason)
+    shutil.copytree(ROOT / "data/reward_model", "old")
+    example = json.loads(Path("old/reward_model.json").read_text())["examples"][0]
+    write_jsonl(Path("one.jsonl"), [{"prompt": example["messages"], "response": example["chosen"]}])
+    score = "score --dataset_path one.jsonl --reward_model_or_path old --reward_dtype fp32 --no_reward_self_test"
+    assert "`raft prepare` writes it" in raft(score, 2)
+    raft("prepare")
+    assert "is there already" in raft("prepare")
+    assert json.loads(raft(score))["score"] == pytest.approx(example["chosen_score"], abs=1e-3)
+    shutil.rmtree("output_models")
