@@ -20,7 +20,6 @@ from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
 from raft.core.errors import UserError, closest, nearest
 from raft.core.resources import located
-from raft.core.shared_files import flattened
 from raft.core.versions import Since
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
@@ -116,26 +115,25 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
     """Read ``--config`` files in order, then ``flags``. The result names the files as ``config``, for defaults.
 
     A config class that takes the files of other commands has ``of_file(mapping, flags)``, which keeps its own.
+    It may also have ``implied_by(mappings, values)``, which derives settings once everything is read.
     """
     values: dict[str, Any] = {"config": files} if files else {}
+    mappings = []
     for path in files:
         mapping, lines = load_yaml_with_lines(located(path, "--config"))
+        mappings.append(mapping)
         if hasattr(config_class, "of_file"):
-            earlier = {name: value for name, value in values.items() if name not in flattened(mapping)}
-            given, mapping = flattened(mapping), config_class.of_file(mapping, {**earlier, **flags})
-            extended = (
-                name
-                for name in ("columns", "reference_columns")
-                if mapping.get(name, given.get(name)) != given.get(name)
-            )
-            flags = {**flags, **{name: mapping[name] for name in extended if name in flags}}  # they include the flags
+            mapping = config_class.of_file(mapping, flags)
         if tool := tool_of(mapping.keys() - schema.flags.keys() - schema.groups.keys()):
             command = f"raft migrate {shlex.quote(path)} > run.yaml"
             raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")
         settings = _read_mapping(schema, mapping, path, lines)
         settings = {name: of_caller(schema.flags[name], value) for name, value in settings.items()}
         values |= formats.with_first_prompts(settings) if formats.format_of(mapping) == 1 else settings
-    return {**values, **flags}
+    values |= flags
+    if hasattr(config_class, "implied_by"):
+        values |= config_class.implied_by(mappings, values)
+    return values
 
 
 def _read_flags(schema: Schema, argv: Sequence[str], prog: str) -> tuple[list[str], dict[str, list[str]]]:

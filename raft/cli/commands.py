@@ -24,19 +24,19 @@ class Command:
 
     Attributes:
         module: has the config class and ``main(config) -> None``.
-        group: its heading in ``raft --help``.
         flags: a module that has the config class and few imports, so that ``--help`` and errors in flags are fast.
         hides_torch: the command needs only a tokenizer. Transformers would import torch if installed, which takes
             longer than everything else.
+        group: its heading in ``raft --help``.
     """
 
     name: str
     module: str
     config_class_name: str
     summary: str
-    group: str = OTHER
     flags: str | None = None
     hides_torch: bool = False
+    group: str = OTHER
 
     def load(self, arguments: Sequence[str]) -> tuple[Any, list[str]]:
         """Return the config class for these arguments, and the arguments that it parses.
@@ -52,67 +52,70 @@ class Command:
 
 _TABLE = (
     Command("probe", "raft.commands.task.probe", "ProbeConfig",
-            "find out whether RAFT, SFT or a prompt suits the task", MAIN, flags="raft.commands.task.probe_config"),
+            "find out whether RAFT, SFT or a prompt suits the task", group=MAIN,
+            flags="raft.commands.task.probe_config"),
     Command("align", "raft.stages.align", "AlignConfig",
-            "RAFT: sample, score, keep the best, fine-tune, repeat", MAIN, flags="raft.onpolicy.config"),
+            "RAFT: sample, score, keep the best, fine-tune, repeat", group=MAIN, flags="raft.onpolicy.config"),
     Command("sft", "raft.stages.sft", "SFTConfig",
-            "supervised fine-tuning, full or LoRA", MAIN, flags="raft.stages.sft_config"),
+            "supervised fine-tuning, full or LoRA", group=MAIN, flags="raft.stages.sft_config"),
     Command("evaluate", "raft.commands.task.evaluate", "EvaluateConfig",
-            "measure models on a task, with 95% intervals", MAIN, flags="raft.commands.task.evaluate_config"),
+            "measure models on a task, with 95% intervals", group=MAIN, flags="raft.commands.task.evaluate_config"),
     Command("chat", "raft.commands.task.chat", "ChatConfig",
-            "chat with a model, or with several side by side", MAIN, flags="raft.commands.task.chat_config"),
+            "chat with a model, or with several side by side", group=MAIN, flags="raft.commands.task.chat_config"),
     Command("reward", "raft.stages.reward_modeling", "RewardModelingConfig",
-            "train a reward model on preference pairs", TRAINING, flags="raft.stages.reward_config"),
+            "train a reward model on preference pairs", group=TRAINING, flags="raft.stages.reward_config"),
     Command("dpo", "raft.stages.dpo", "DPOConfig",
-            "direct preference optimisation on preference pairs", TRAINING, flags="raft.stages.dpo_config"),
+            "direct preference optimisation on preference pairs", group=TRAINING, flags="raft.stages.dpo_config"),
     Command("ppo", "raft.stages.ppo", "PpoRunConfig",
-            "PPO with a critic", TRAINING, flags="raft.algorithms.ppo_config"),
+            "PPO with a critic", group=TRAINING, flags="raft.algorithms.ppo_config"),
     Command("doctor", "raft.commands.before.doctor", "DoctorConfig",
-            "check this machine: packages, devices, disk, hub", BEFORE),
+            "check this machine: packages, devices, disk, hub", group=BEFORE),
     Command("preview", "raft.commands.before.preview", "PreviewConfig",
-            "show the rows and tokens that a stage would train on", BEFORE,
+            "show the rows and tokens that a stage would train on", group=BEFORE,
             flags="raft.commands.before.preview_config", hides_torch=True),
     Command("plan", "raft.commands.before.plan", "PlanConfig",
-            "estimate the memory and disk space that a run needs", BEFORE, flags="raft.commands.before.plan_config"),
+            "estimate the memory and disk space that a run needs", group=BEFORE,
+            flags="raft.commands.before.plan_config"),
     Command("evaluate-reward", "raft.commands.before.evaluate_reward", "EvaluateRewardConfig",
-            "measure on pairs how reliable a reward is", BEFORE, flags="raft.commands.before.evaluate_reward_config"),
+            "measure on pairs how reliable a reward is", group=BEFORE,
+            flags="raft.commands.before.evaluate_reward_config"),
     Command("migrate", "raft.cli.migrate", "MigrateConfig",
-            "translate LLaMA-Factory, TRL, LMFlow or DeepSpeed-Chat", BEFORE),
+            "translate LLaMA-Factory, TRL, LMFlow or DeepSpeed-Chat", group=BEFORE),
     Command("watch", "raft.commands.results.watch", "WatchConfig",
-            "show a run's page in a browser, updated while it trains", RESULTS),
+            "show a run's page in a browser, updated while it trains", group=RESULTS),
     Command("report", "raft.commands.results.report", "ReportConfig",
-            "write one HTML page of one or several runs", RESULTS),
+            "write one HTML page of one or several runs", group=RESULTS),
     Command("plot", "raft.commands.results.plot", "PlotConfig",
-            "redraw the curves of a run", RESULTS),
+            "redraw the curves of a run", group=RESULTS),
     Command("compare", "raft.commands.results.compare", "CompareConfig",
-            "compare several models' answers to the same prompts", RESULTS,
+            "compare several models' answers to the same prompts", group=RESULTS,
             flags="raft.commands.results.compare_config"),
     Command("drift", "raft.commands.results.drift", "DriftToolConfig",
-            "find what became frequent in a run's responses", RESULTS),
+            "find what became frequent in a run's responses", group=RESULTS),
     Command("diversity", "raft.commands.results.diversity", "DiversityConfig",
-            "measure how varied the responses in files are", RESULTS),
+            "measure how varied the responses in files are", group=RESULTS),
     Command("merge", "raft.commands.models.merge_lora", "MergeConfig",
-            "merge a LoRA adapter into its base model", MODELS, flags="raft.commands.models.merge_lora_config"),
+            "merge a LoRA adapter into its base model", group=MODELS, flags="raft.commands.models.merge_lora_config"),
     Command("push", "raft.commands.models.push", "PushConfig",
-            "upload a run's model with its card to the hub", MODELS),
+            "upload a run's model with its card to the hub", group=MODELS),
     Command("export", "raft.commands.models.export", "ExportConfig",
-            "turn a checkpoint into a model", MODELS, flags="raft.commands.models.export_config"),
+            "turn a checkpoint into a model", group=MODELS, flags="raft.commands.models.export_config"),
     Command("convert", "raft.commands.models.convert", "ConvertConfig",
-            "copy a model with .bin weights to safetensors", MODELS),
+            "copy a model with .bin weights to safetensors", group=MODELS),
     Command("sample", "raft.commands.steps.sample", "SampleConfig",
-            "sample responses from a model or an endpoint", STEPS, flags="raft.commands.steps.steps_config"),
+            "sample responses from a model or an endpoint", group=STEPS, flags="raft.commands.steps.steps_config"),
     Command("score", "raft.commands.steps.score", "ScoreConfig",
-            "score texts, responses or pairs with any reward", STEPS, flags="raft.commands.steps.score_config"),
+            "score texts, responses or pairs with any reward", group=STEPS, flags="raft.commands.steps.score_config"),
     Command("select", "raft.commands.steps.select", "SelectConfig",
-            "keep the best of scored samples", STEPS, flags="raft.commands.steps.steps_config"),
+            "keep the best of scored samples", group=STEPS, flags="raft.commands.steps.steps_config"),
     Command("pairs", "raft.commands.steps.pairs", "PairsConfig",
-            "make preference pairs from a run or from raft score", STEPS),
+            "make preference pairs from a run or from raft score", group=STEPS),
     Command("serve-reward", "raft.commands.serve_reward", "ServeRewardConfig",
-            "serve reward models or functions over HTTP", OTHER, flags="raft.commands.serve_reward_config"),
+            "serve reward models or functions over HTTP", group=OTHER, flags="raft.commands.serve_reward_config"),
     Command("completion", "raft.cli.completion", "CompletionConfig",
-            "complete commands and flags in bash and zsh", OTHER),
+            "complete commands and flags in bash and zsh", group=OTHER),
     Command("prepare", "raft.commands.models.prepare_model", "PrepareConfig",
-            "write the default model of 0.1.0, for its adapters", HIDDEN),
+            "write the default model of 0.1.0, for its adapters", group=HIDDEN),
 )  # fmt: skip
 COMMANDS: dict[str, Command] = {command.name: command for command in _TABLE}
 

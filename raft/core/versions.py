@@ -34,6 +34,7 @@ class Since(Enum):
     SPREAD_SPLIT = 5, "held-out rows come from the whole file, not from one end"
     HIDDEN_REFERENCES = 5, "the columns that a reward checks against are not part of the prompt"
     RESPONSE_FIRST = 5, "beside a column response, the column answer is the reference, whatever the prompt's column"
+    TRUTH_VALUES = 5, "true and false are responses to train on, not invalid rows"
     TEXT_AS_PROMPT = 5, "a column text is the prompt if --columns names a response"
     # Tokenizers and templates
     OWN_THOUGHTS = 4, "thoughts in data are trained in the model's own markup, and an answer keeps its channel"

@@ -10,6 +10,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
+from raft.core.versions import Since
 from raft.data.columns import CHOICES, NAMES, PAIR_PROMPTS, REPLIES, format_of, plain_name
 from raft.data.dialogues import ROLES, assistant, parse_markup, raise_field_error, user
 
@@ -166,7 +167,7 @@ def _write_numbers(row: Columns, source: str) -> None:
     layout = format_of(frozenset(key for key, value in row.items() if value is not None))
     for name in layout.replies if layout else ():
         value = row[name]
-        if type(value) in (int, float, Decimal, bool):
+        if type(value) in (int, float, Decimal) or (type(value) is bool and Since.TRUTH_VALUES.applies()):
             row[name] = str(value).removesuffix(".0")
         is_index = isinstance(choices, list) and row[name] in [*map(str, range(len(choices) + 1))]
         if is_index and (type(value) is int or row[name] not in map(str, choices or ())):

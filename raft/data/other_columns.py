@@ -109,7 +109,7 @@ class OtherColumns:
                 for name in others
                 if guards and name in NAMES and any(map(is_named, {name, origins.get(name, name)}))
             }
-            read |= {name for name in others if name + UNLESS_PROMPT in reading.reference_columns}
+            read |= {name for name in others if guards and name + UNLESS_PROMPT in reading.reference_columns}
             hidden = {*references, *read.intersection(MAY_BE_ANSWERS)}
             wanted = (name for names, _, _ in _needed(row, others) for name in names) if hidden else ()
             self.withheld |= dict.fromkeys(origins.get(name, name) for name in wanted if name in hidden)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import ChainMap
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raft.core.errors import UserError, brief
 from raft.core.resources import held_out_of
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note
@@ -24,39 +26,61 @@ def is_task(config_class: type, settings: Mapping[str, Any]) -> bool:
     return not (OF_A_TASK - own).isdisjoint(flattened(settings))
 
 
-def task_settings(
-    config_class: type, settings: Mapping[str, Any], flags: Mapping[str, Any], *, trains: bool
-) -> Mapping[str, Any]:
-    """Keep the settings that a command has, and add those that follow from the rest. Other files stay as they are.
-
-    Args:
-        flags: those of the command line, and of earlier files.
-        trains: whether the command trains on the answers.
-    """
+def usable_settings(config_class: type, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Keep the settings of a task's file that a command has. Other files stay as they are."""
     if not is_task(config_class, settings):
         return settings
     settings, ours = formats.upgraded(settings), {name: group for group, name in flags_of(config_class)}
+    if flattened(settings).get("num_samples_per_prompt") is None:  # only a run takes none
+        ours.pop("num_samples_per_prompt", None)
     kept = own_settings(settings, ours, {*flags_of(AlignConfig)})
     if ignored := [name for name in flattened(settings) if name not in flattened(kept)]:
         more = f" and {len(ignored) - MAX_NAMED} more" * (len(ignored) > MAX_NAMED)
         note(f"--config: ignoring the settings of raft align: {', '.join(ignored[:MAX_NAMED])}{more}")
-    values = {**flattened(settings), **flags}
-    added: dict[str, Any] = {"reference_columns": _references(values)}
+    return kept
+
+
+def implied_settings(
+    config_class: type, files: Sequence[Mapping[str, Any]], own: Mapping[str, Any], *, trains: bool
+) -> dict[str, Any]:
+    """Return the settings by which a command reads the same prompts as the run; none if no file is a task's.
+
+    Args:
+        files: as they were written, in their order.
+        own: the command's settings, from all files and flags.
+        trains: whether the command trains on the answers.
+    """
+    tasks = [flattened(formats.upgraded(file)) for file in files if is_task(config_class, file)]
+    if not tasks:
+        return {}
+    values, ours = ChainMap({**own}, *reversed(tasks)), {name for _, name in flags_of(config_class)}
+    implied: dict[str, Any] = {"reference_columns": _references(values)}
     if trains:
-        added |= _answers_as_responses(values)
+        implied |= _answers_as_responses(values)
     if "eval_dataset_path" in ours:
-        added |= _held_out(values)
-    if "num_samples_per_prompt" in ours and (share := values.get("top_reward_percentage")):
-        k = values.get("num_samples_per_prompt")
-        added["num_samples_per_prompt"] = k or RaftConfig(top_reward_percentage=share).k
-    others = {name: group for name, group in ours.items() if name not in added}
-    return own_settings(kept, others, {*flags_of(config_class)}) | added
+        implied |= _held_out(values)
+    if "num_samples_per_prompt" in ours - own.keys() and (share := values.get("top_reward_percentage")):
+        implied["num_samples_per_prompt"] = _samples_for(share)
+    return implied
+
+
+def _samples_for(share: Any) -> int:
+    """Derive k from ``top_reward_percentage``, which YAML may have read as a text."""
+    try:
+        fraction = float(share)
+    except (TypeError, ValueError):
+        raise UserError(f"--config: top_reward_percentage: got {brief(share)}, expected a number.") from None
+    return RaftConfig(top_reward_percentage=fraction).k
 
 
 def _references(values: Mapping[str, Any]) -> list[str]:
     """List the columns that the run keeps out of its prompts."""
     named = [*texts_of(values.get("reference_columns")), *reference_columns(values), answer_column(values)]
-    read = [name + UNLESS_PROMPT for name in function_columns(values, MAY_BE_ANSWERS)]
+    try:
+        read = [name + UNLESS_PROMPT for name in function_columns(values, MAY_BE_ANSWERS)]
+    except UserError as error:
+        read = []
+        note(f"warning: {error} If that reward checks against a column, name the column in --reference_columns.")
     return [*dict.fromkeys(filter(None, [*named, *read]))]
 
 

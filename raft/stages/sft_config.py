@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -11,7 +11,7 @@ from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig,
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens.encoding import Overlong
-from raft.onpolicy.task_file import task_settings
+from raft.onpolicy.task_file import implied_settings, usable_settings
 from raft.stages.data_config import DataConfig
 
 
@@ -49,8 +49,13 @@ class SFTConfig(HasInputs):
 
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Take the config file of ``raft align``, too: train on its answers, and hold out the same rows."""
-        return task_settings(cls, settings, flags, trains=True)
+        """Take the config file of ``raft align``, too."""
+        return usable_settings(cls, settings)
+
+    @classmethod
+    def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
+        """Train on the answers of such a file, and hold out the same rows."""
+        return implied_settings(cls, files, values, trains=True)
 
     also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
     examples: ClassVar[tuple[str, ...]] = (

@@ -13,12 +13,12 @@ import yaml
 from raft.data.preference_batching import collate_preferences
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from raft.api.released_batches import encode_pairs
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
-from raft.data.tokens.encoding import encode_pairs
 from raft.data.tokens.preferences import encode_preferences
 from raft.engine.preferences import pair_logprobs
 from tests import families

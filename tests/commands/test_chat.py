@@ -25,7 +25,8 @@ from raft.core.errors import UserError
 from raft.data.loading import load_rows
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.parameters import SamplingParams
-from raft.rollout.samplers.responder import Answer, find_sources, load_responder
+from raft.rollout.samplers.responder import Answer, load_responder
+from raft.rollout.samplers.saved_model import find_sources
 from raft.runs.files import read_jsonl
 from tests.conftest import ROOT
 

@@ -12,20 +12,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoModelForCausalLM
 
+from raft.api.released_batches import PairRow, collate_pairs, pair_length, shared_prefix_pair_length
 from raft.data.tokens.batching import (
     IGNORED,
     collate,
-    collate_pairs,
     min_padding_groups,
     pad_left,
     pad_right,
-    pair_length,
     plan_epoch,
     shard_neighbours,
     shard_step,
-    shared_prefix_pair_length,
 )
-from raft.data.tokens.encoding import PairRow, TokenRow, pack
+from raft.data.tokens.encoding import TokenRow, pack
 from raft.engine.losses import next_token_loss
 from raft.models.forward import target_logits
 

@@ -14,11 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from raft.api.released_batches import encode_pairs
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import FOREIGN_TOKENS, TokenRow, encode_pairs, encode_rows, encode_scored, pack
+from raft.data.tokens.encoding import FOREIGN_TOKENS, TokenRow, encode_rows, encode_scored, pack
 from raft.models.forward import target_logits
 from raft.rollout.prompts import encode_prompts
 from tests.conftest import SENTENCES

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
+from raft.api.released_batches import encode_pairs
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import LOSS_KEYS
@@ -18,7 +19,7 @@ from raft.data.formats import parse_row
 from raft.data.loading import CUT_UNANSWERED, Dataset, load_rows
 from raft.data.pairs import SKIPPED_NO_LOSS, SKIPPED_UNWANTED
 from raft.data.rows import Row
-from raft.data.tokens.encoding import IDENTICAL, TRUNCATED, encode_pairs, encode_rows
+from raft.data.tokens.encoding import IDENTICAL, TRUNCATED, encode_rows
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ from raft.data.chat.turns import answer_text
 from raft.data.tokens.encoding import encode_scored
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import ContractTokenizer
-from raft.rollout.samplers.responder import TextStream
+from raft.rollout.text_stream import TextStream
 from tests.conftest import build_tokenizer
 
 END, CHANNEL, EMPTY = "<|im_end|>", "<|to|>user<|says|>", "<think>\n\n</think>\n\n"

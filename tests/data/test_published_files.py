@@ -282,7 +282,7 @@ def test_what_a_function_reads_is_hidden_by_every_command_of_its_config(row, pro
 
 def test_a_config_may_give_k_as_a_share_and_have_no_reward():
     write_jsonl(Path("rows.jsonl"), [{"prompt": "Why?"}] * 2)
-    Path("task.yaml").write_text("dataset_path: rows.jsonl\nnum_raft_iteration: 2\ntop_reward_percentage: 0.5")
+    Path("task.yaml").write_text("dataset_path: rows.jsonl\nnum_raft_iteration: 2\ntop_reward_percentage: 5e-1")
     run(f"sample {TINY} --config task.yaml --output_max_length 1 --output_file samples.jsonl")
     assert len(read_jsonl(Path("samples.jsonl"))) == 2  # one prompt is held out
 
@@ -294,6 +294,8 @@ def test_sft_says_that_expected_rows_are_not_for_it(capsys):
 
 def test_a_truth_value_is_a_response():
     assert turns({"question": "Is it?", "answer": False}, {"conversation"}) == ["Is it?", "False"]
+    with pytest.raises(UserError, match="expected a string"):  # a resumed run skips the same rows as before
+        turns({"question": "Is it?", "answer": False}, {"conversation"}, data_rules=4)
 
 
 def test_a_table_without_a_header_is_named_as_that():
@@ -308,3 +310,25 @@ def test_a_long_text_in_a_flag_is_not_taken_for_a_path():
     for _ in range(2):
         run(f"sft {TINY} --dataset_path rows.jsonl --system {'x' * 300} --output_dir run --overwrite_output_dir")
     assert yaml.safe_load(Path("run/config.yaml").read_text())["reading"]["system"] == "x" * 300
+
+
+@pytest.mark.parametrize(
+    "later", ["--reference_columns context", "--config passage.yaml", "--columns prompt=question"]
+)
+def test_the_last_reward_decides_whatever_follows_it(later, capsys):
+    write_jsonl(Path("rows.jsonl"), [{"question": "Why?", "query": "SECRET", "gold": "OLD"}] * 2)
+    Path("first.yaml").write_text("dataset_path: rows.jsonl\nreward: ['rule:exact,column=gold']")
+    Path("second.yaml").write_text("reward: ['rule:exact,column=query']\nreference_columns: [query]")
+    Path("passage.yaml").write_text("reference_columns: [context]")
+    line = f"preview --config first.yaml second.yaml {later} --model_name_or_path model --num_shown 1"
+    run(line)
+    assert "Why?‹" in capsys.readouterr().out
+    run(f"{line} --stage sft")
+    assert "⟦SECRET" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("text", ["Report\nby me\n2024\nDraft\nq;a\nx;1\n", "q;a\nx;1,5\ny;2,5\n"])
+def test_the_separator_of_a_table_with_unknown_columns(text):
+    Path("table.csv").write_text(text)
+    with pytest.raises(UserError, match='keys "q", "a"'):
+        load_rows("table.csv", kinds={"prompt"})

@@ -48,7 +48,8 @@ from raft.rewards.models.reward_model import load_reward_model
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.vllm_backend import VllmBackend
-from raft.rollout.samplers.responder import find_sources, load_model, read_config
+from raft.rollout.samplers.responder import load_model
+from raft.rollout.samplers.saved_model import find_sources, read_config
 from tests.conftest import build_tokenizer
 
 DOCS = Path(__file__).parents[2] / "docs" / "adapters.md"

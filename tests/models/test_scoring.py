@@ -20,10 +20,10 @@ from transformers import (
     Qwen2Config,
 )
 
+from raft.api.released_batches import PairRow, collate_pairs
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
-from raft.data.tokens.batching import collate_pairs, pad_left, pad_right
-from raft.data.tokens.encoding import PairRow
+from raft.data.tokens.batching import pad_left, pad_right
 from raft.functional.losses import bradley_terry_loss
 from raft.models.loading import cast
 from raft.models.lora import attach

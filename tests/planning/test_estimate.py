@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from raft.api.released_batches import PairBatch
 from raft.core.config import TrainingConfig
-from raft.data.tokens.batching import PairBatch
 from raft.engine.sums import LossSums
 from raft.planning.estimate import ResourcePlan, estimate
 from raft.planning.machine import Machine

@@ -14,15 +14,8 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.models.loading import max_context_length
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.parameters import SamplingParams
-from raft.rollout.samplers.responder import (
-    Responder,
-    find_sources,
-    fit,
-    load_responder,
-    load_template,
-    read_config,
-    short_names,
-)
+from raft.rollout.samplers.responder import Responder, fit, load_responder, load_template
+from raft.rollout.samplers.saved_model import find_sources, read_config, short_names
 from tests.adapters import build_adapter
 
 FP32 = LoadingConfig(dtype="fp32")

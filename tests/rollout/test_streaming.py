@@ -9,7 +9,7 @@ from transformers import AutoTokenizer
 
 from raft.rollout.decoding.generate import response_text
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
-from raft.rollout.samplers.responder import TextStream
+from raft.rollout.text_stream import TextStream
 
 
 @pytest.fixture(scope="module")

@@ -10,12 +10,13 @@ import pytest
 from transformers import AutoTokenizer
 
 import raft
+from raft.api.released_batches import encode_pairs
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
-from raft.data.tokens.encoding import encode_pairs, encode_rows
+from raft.data.tokens.encoding import encode_rows
 from raft.data.tokens.preferences import encode_preferences
 from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig, schemas_for

@@ -12,13 +12,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from raft.api.released_batches import PairBatch, PairRow, collate_pairs, pair_length
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.data.split import spread
-from raft.data.tokens.batching import Batching, PairBatch, collate_pairs, pair_length
-from raft.data.tokens.encoding import PairRow
+from raft.data.tokens.batching import Batching
 from raft.functional.losses import bradley_terry_loss
 from raft.rewards.models.reward_model import load_reward_model
 from raft.stages.reward_config import RewardModelingConfig

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
@@ -15,7 +15,7 @@ from raft.environments.config import OWN_PROMPTS, ActingConfig
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept, thoughts_argument
-from raft.onpolicy.task_file import task_settings
+from raft.onpolicy.task_file import implied_settings, usable_settings
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.samplers.kinds import HELP
@@ -98,7 +98,12 @@ class SampleConfig:
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too."""
-        return task_settings(cls, settings, flags, trains=False)
+        return usable_settings(cls, settings)
+
+    @classmethod
+    def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
+        """Sample for the same prompts as the run of such a file."""
+        return implied_settings(cls, files, values, trains=False)
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from decimal import ROUND_HALF_UP, Decimal, localcontext
 from itertools import islice
-from statistics import median_high
 from typing import Any
 
 from raft.core.errors import UserError
@@ -52,10 +51,13 @@ def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, obje
         start = list(islice(lines, MAX_TITLE_ROWS))
     tables = {separator: list(csv.reader(start, delimiter=separator)) for separator in SEPARATORS}
 
-    def fit(separator: str) -> tuple[int, int]:
-        """Count the known names of the header, then its cells; without such names, those of the usual row."""
+    def fit(separator: str) -> tuple[int, int, int]:
+        """Count the known names of the header, then its cells; without such names, the rows of equal width."""
         (num_known, width), _ = find_header(tables[separator], names)
-        return num_known, width if num_known else median_high([*map(len, filter(None, tables[separator]))] or [0])
+        if num_known:
+            return num_known, width, 0
+        widths = Counter(len(cells) for cells in tables[separator] if len(cells) > 1)
+        return 0, *max(((count, num_cells) for num_cells, count in widths.items()), default=(0, 0))
 
     separator = max(tables, key=fit)
     (_, width), index = find_header(tables[separator], names)
