@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from raft.core.errors import UserError, nearest
+from raft.core.shared_files import with_callers_paths
 
 NONE_WORDS = ("none", "null")
 TRUE_WORDS = ("true", "yes", "on", "1")
@@ -114,12 +115,7 @@ def of_caller(flag: Flag, value: Any) -> Any:
     if flag.name.startswith("output"):
         there = os.path.join(caller, value)
         return there if os.path.exists(there) or not os.path.exists(value) else value
-
-    def moved(part: re.Match[str]) -> str:
-        there = os.path.join(caller, part[0].strip())
-        return there if os.path.exists(there) and part[0] not in ("raft", "rule", "llm") else part[0]
-
-    return re.sub(r"(?:^|(?<=[,=]))[^,=:]+(?=[,:]|$)", moved, value)
+    return with_callers_paths(value)
 
 
 def _convert_one(flag: Flag, value: Any, where: str) -> Any:

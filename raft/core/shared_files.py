@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import fields
 from typing import Any
@@ -40,3 +42,14 @@ def own_settings(
         elif str(key).replace("-", "_") not in unused and (key not in groups or key in ours or value is not None):
             kept[key] = value
     return kept
+
+
+def with_callers_paths(text: str) -> str:
+    """Complete the paths in a setting that exist in the folder from which a script was called."""
+    caller = os.environ.get("RAFT_CALLER_DIR", os.getcwd())
+
+    def moved(part: re.Match[str]) -> str:
+        there = os.path.join(caller, part[0].strip())
+        return there if os.path.exists(there) and part[0] not in ("raft", "rule", "llm") else part[0]
+
+    return text if caller == os.getcwd() else re.sub(r"(?:^|(?<=[,=]))[^,=:]+(?=[,:]|$)", moved, text)

@@ -13,7 +13,7 @@ from raft.core.terminal import note
 from raft.data.other_columns import MAY_BE_ANSWERS, UNLESS_PROMPT
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
-from raft.rewards.references import answer_column, checks_results, function_columns, reference_columns, texts_of
+from raft.rewards.references import answer_column, checks_results, named_columns, reference_columns, texts_of
 from raft.runs import formats
 
 MAX_NAMED = 8
@@ -76,11 +76,7 @@ def _samples_for(share: Any) -> int:
 def _references(values: Mapping[str, Any]) -> list[str]:
     """List the columns that the run keeps out of its prompts."""
     named = [*texts_of(values.get("reference_columns")), *reference_columns(values), answer_column(values)]
-    try:
-        read = [name + UNLESS_PROMPT for name in function_columns(values, MAY_BE_ANSWERS)]
-    except UserError as error:
-        read = []
-        note(f"warning: {error} If that reward checks against a column, name the column in --reference_columns.")
+    read = [name + UNLESS_PROMPT for name in named_columns(values, MAY_BE_ANSWERS)]
     return [*dict.fromkeys(filter(None, [*named, *read]))]
 
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raft.core.errors import UserError
+from raft.core.shared_files import with_callers_paths
+from raft.core.terminal import note
 from raft.rewards.spec import RewardSpec, parse_specs
 
 SAMPLERS = ("candidates", "models", "model_name_or_path")
@@ -34,13 +37,20 @@ def checks_results(values: Mapping[str, Any]) -> bool:
     return any(spec.target in ("math", "sql") for spec in _specs(values, "reward"))
 
 
-def function_columns(values: Mapping[str, Any], columns: Iterable[str]) -> list[str]:
-    """Keep the columns that a reward function asks for by name. This imports the function."""
+def named_columns(values: Mapping[str, Any], columns: Sequence[str]) -> list[str]:
+    """Keep the columns that a reward function or a judge's prompt asks for by name. This imports the function."""
     from raft.rewards.columns import sources_name  # imports every rule
 
-    specs = [spec for flag in ("reward", "judge") for spec in parse_specs(texts_of(values.get(flag)), f"--{flag}")]
-    functions = [spec for spec in specs if spec.kind == "function"]
-    return [column for column in columns if sources_name(functions, column)]
+    named: list[str] = []
+    for flag in ("reward", "judge"):
+        for spec in parse_specs([*map(with_callers_paths, texts_of(values.get(flag)))], f"--{flag}"):
+            if spec.kind not in ("function", "llm"):
+                continue
+            try:
+                named += [column for column in columns if sources_name([spec], column)]
+            except UserError as error:
+                note(f"warning: {error} If it checks against a column, name that column in --reference_columns.")
+    return named
 
 
 def texts_of(value: object) -> list[str]:

@@ -327,8 +327,22 @@ def test_the_last_reward_decides_whatever_follows_it(later, capsys):
     assert "⟦SECRET" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("text", ["Report\nby me\n2024\nDraft\nq;a\nx;1\n", "q;a\nx;1,5\ny;2,5\n"])
+@pytest.mark.parametrize(
+    "text", ["Report\nby me\n2024\nDraft\nq;a\nx;1\n", "q;a\nx;1,5\ny;2,5\n", 'q,a\nx,"a;\nb;\nc;\nd;"\n']
+)
 def test_the_separator_of_a_table_with_unknown_columns(text):
     Path("table.csv").write_text(text)
     with pytest.raises(UserError, match='keys "q", "a"'):
         load_rows("table.csv", kinds={"prompt"})
+
+
+@pytest.mark.parametrize("reward", ["own.py:by_query", "llm:http://127.0.0.1:9/v1,model=m,prompt=judge.txt"])
+def test_a_script_hides_what_the_rewards_in_its_callers_folder_read(reward, tmp_path, monkeypatch, capsys):
+    write_jsonl(Path("rows.jsonl"), [{"question": "Why?", "query": "SECRET"}] * 2)
+    Path("judge.txt").write_text("Reference: {query}")
+    task = {"dataset_path": "rows.jsonl", "reward": [reward], "judge": ["missing.py:score"]}
+    Path("task.yaml").write_text(yaml.safe_dump(task))
+    monkeypatch.setenv("RAFT_CALLER_DIR", str(tmp_path))
+    monkeypatch.chdir(tmp_path.parent)
+    run(f"preview --config {tmp_path}/task.yaml --model_name_or_path {tmp_path}/model")
+    assert "Why?‹" in capsys.readouterr().out

@@ -14,7 +14,6 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from raft.api.released import response_logprobs
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
 from raft.core.precision import Dtype, StoredDtype
@@ -25,6 +24,7 @@ from raft.engine.engine import Engine
 from raft.engine.export import export
 from raft.models.auto import load_causal_lm
 from raft.models.loading import DTYPES
+from raft.models.logprobs import response_logprobs
 from raft.models.lora import attach
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase, SharedBaseClassifier, active_adapter, load_on_shared_base

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
-from raft.api.released import response_logprobs
 from raft.data.tokens.batching import padded
 from raft.data.tokens.encoding import TokenRow
 from raft.models.forward import target_logits
+from raft.models.logprobs import response_logprobs
 from raft.rollout.decoding import generate as sampler
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.decoding.rollout import default_rollout_batch_size, plan_chunks, rollout

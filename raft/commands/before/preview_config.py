@@ -11,7 +11,7 @@ from raft.core.config import Template, require, template_settings_argument
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy.config import SamplingConfig
-from raft.onpolicy.task_file import implied_settings, is_task, usable_settings
+from raft.onpolicy.task_file import implied_settings, usable_settings
 from raft.stages.dpo_config import PreferenceDataConfig
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.sft_config import SupervisedDataConfig
@@ -78,13 +78,13 @@ class PreviewConfig:
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too, whose prompts are then shown."""
-        own = usable_settings(cls, settings)
-        return {"stage": "align", **own} if is_task(cls, settings) else own
+        return usable_settings(cls, settings)
 
     @classmethod
     def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
         """Read the rows as the commands do with such a file."""
-        return implied_settings(cls, files, values, trains=values.get("stage") == "sft")
+        implied = implied_settings(cls, files, values, trains=values.get("stage") == "sft")
+        return {"stage": values.get("stage", "align"), **implied} if implied else {}
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft preview chats.jsonl",

@@ -50,14 +50,19 @@ def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, obje
     with closing(file.lines()) as lines:
         start = list(islice(lines, MAX_TITLE_ROWS))
     tables = {separator: list(csv.reader(start, delimiter=separator)) for separator in SEPARATORS}
+    has_names = any(find_header(table, names)[0][0] for table in tables.values())
 
-    def fit(separator: str) -> tuple[int, int, int]:
-        """Count the known names of the header, then its cells; without such names, the rows of equal width."""
+    def fit(separator: str) -> tuple[int, ...]:
+        """Rank by the header's known names and cells; without such names, by valid quotes and rows of equal width."""
         (num_known, width), _ = find_header(tables[separator], names)
-        if num_known:
-            return num_known, width, 0
+        if has_names:
+            return num_known, width
         widths = Counter(len(cells) for cells in tables[separator] if len(cells) > 1)
-        return 0, *max(((count, num_cells) for num_cells, count in widths.items()), default=(0, 0))
+        if not widths:
+            return ()
+        num_cells, num_rows = widths.most_common(1)[0]
+        is_valid = separator == "\t" or _has_valid_quotes(file, {"delimiter": separator})
+        return is_valid, num_rows, num_cells
 
     separator = max(tables, key=fit)
     (_, width), index = find_header(tables[separator], names)
