@@ -43,7 +43,7 @@ EXTRAS = {
     "monty": ["pydantic-monty>=1.7,<2; python_version >= '3.11'"],  # rule:code,sandbox=monty
     "vllm": ["vllm>=0.32,<0.33"],  # --rollout_backend vllm
     "dev": [
-        "pytest>=8",
+        "pytest>=8.2",
         "pytest-xdist>=3.6",
         "starlette>=0.41",
         "uvicorn>=0.30",

@@ -108,6 +108,7 @@ nav:
       - data/reward_models/helpful/README.md
       - data/reward_models/helpful_judge/README.md
   - For contributors:
+      - CONTRIBUTING.md
       - docs/architecture.md
       - docs/guarantees.md
       - docs/papers.md

@@ -26,7 +26,7 @@ sys.path.insert(0, str(ROOT))
 from raft.cli.command_help import flag_sections  # noqa: E402
 from raft.cli.commands import COMMANDS  # noqa: E402
 
-PLACES = ("README.md", "CHANGELOG.md", "docs/*.md", "data/**/*.md", "benchmarks/*.md")
+PLACES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/*.md", "data/**/*.md", "benchmarks/*.md")
 LINK = re.compile(r"\]\(([^)#\s:]+)\)")
 REFERENCE = "# Python reference\n\n::: raft.api.commands\n\n::: raft.api.run\n\n::: raft.core.errors.UserError\n"
 WHOLE_NAMES = "<style>td code { white-space: nowrap } td wbr { white-space: normal }</style>"  # breaks only at <wbr>

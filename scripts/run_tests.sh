@@ -1,14 +1,22 @@
 #!/usr/bin/env bash
-# Run all checks: ruff, mypy, the tests, and every command from a wheel with the newest allowed libraries.
-# Arguments go to pytest (-n 0 for one process), and skip the last check.
+# Run ruff, mypy and tests. Without arguments, these are the quick tests of tests/quick.txt.
+# --all runs every test, and then every command from a wheel with the newest allowed libraries.
+# Other arguments go to pytest (-n 0 for one process), and choose among all tests.
 #     bash scripts/run_tests.sh
-#     bash scripts/run_tests.sh -k engine
-#     bash scripts/run_tests.sh -m "not slow and not benchmarks" -x
-#     bash scripts/run_tests.sh -m benchmarks
+#     bash scripts/run_tests.sh --all
+#     bash scripts/run_tests.sh tests/rewards
+#     bash scripts/run_tests.sh -k engine -x
 # shellcheck source=scripts/common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 FAILED=""
+WITH_WHEEL=false
+if [ "${1:-}" = --all ]; then
+    shift
+    [ $# -gt 0 ] || WITH_WHEEL=true
+elif [ $# -eq 0 ]; then
+    set -- @tests/quick.txt
+fi
 
 # stage NAME COMMAND...: run it and report the outcome in one line; the next stage runs in any case.
 stage() {
@@ -44,5 +52,7 @@ if [ -n "${TYPES:-}" ]; then
     wait $! || FAILED="$FAILED mypy"
     cat "$TYPES" >&2
 fi
-[ $# -gt 0 ] || stage installed "$PYTHON" -m tests.installed
+if $WITH_WHEEL; then
+    stage installed "$PYTHON" -m tests.installed
+fi
 [ -z "$FAILED" ] || die "failed:$FAILED"

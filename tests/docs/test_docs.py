@@ -34,6 +34,7 @@ _LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 _FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.M | re.S)
 _FLAG = re.compile(r"--([a-z]\w*)")
 _EXTERNAL_FLAGS = {
+    "all",
     "nproc",
     "config_dir",
     "help",

@@ -534,7 +534,7 @@ def test_run_tests_fails_if_a_stage_fails_but_runs_the_others(ready: Repository,
     assert result.returncode == 1
     assert f"{stage}: FAILED (exit code 1)" in result.stderr
     assert result.stderr.endswith(f"failed: {stage}\n")
-    assert len(ready.done()) == 4
+    assert sorted(ready.done()) == ["mypy", f"{PYTEST} @tests/quick.txt", "ruff check --no-cache ."]
 
 
 def test_ci_runs_the_test_command(repository: Repository, tmp_path: Path) -> None:
