@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.shared_files import with_callers_paths
 from raft.core.terminal import note
@@ -47,6 +48,8 @@ def named_columns(values: Mapping[str, Any], columns: Sequence[str]) -> list[str
             if spec.kind not in ("function", "llm"):
                 continue
             try:
+                if file := spec.options.get("prompt"):
+                    require(os.path.isfile(file), f"{spec.flag}: file not found: {file}.")
                 named += [column for column in columns if sources_name([spec], column)]
             except UserError as error:
                 note(f"warning: {error} If it checks against a column, name that column in --reference_columns.")

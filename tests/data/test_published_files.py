@@ -346,3 +346,9 @@ def test_a_script_hides_what_the_rewards_in_its_callers_folder_read(reward, tmp_
     monkeypatch.chdir(tmp_path.parent)
     run(f"preview --config {tmp_path}/task.yaml --model_name_or_path {tmp_path}/model")
     assert "Why?‹" in capsys.readouterr().out
+
+
+def test_a_stray_quotation_mark_does_not_change_the_separator():
+    Path("table.csv").write_text('q,a\nx,1\ny,so; yes\nz,"Hi" he said\nw,4\n')
+    with pytest.raises(UserError, match=r"table\.csv:4: found a quotation mark"):
+        load_rows("table.csv", kinds={"prompt"})

@@ -61,7 +61,8 @@ def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, obje
         if not widths:
             return ()
         num_cells, num_rows = widths.most_common(1)[0]
-        is_valid = separator == "\t" or _has_valid_quotes(file, {"delimiter": separator})
+        splits_first_line = len(next(filter(None, tables[separator]))) > 1
+        is_valid = splits_first_line and (separator == "\t" or _has_valid_quotes(file, {"delimiter": separator}))
         return is_valid, num_rows, num_cells
 
     separator = max(tables, key=fit)
