@@ -205,7 +205,7 @@ class _AlignSampling(TypedDict, total=False):
 
 
 class _AlignRounds(TypedDict, total=False):
-    sampling_strategy: Literal["fixed", "dynamic", "adaptive"]
+    sampling_strategy: Literal["auto", "fixed", "until_correct", "dynamic", "adaptive"]
     max_samples_per_prompt: int | None
     target_quantile: float
 

@@ -28,7 +28,7 @@ _OF_SCORES = {"source", "score", "scores", "verdict", "failures", "judged"}
 _OF_SCORED_PAIRS = {f"{side}_{key}" for side in ("chosen", "rejected") for key in ("score", "scores", "episode")}
 _OF_SAMPLES = {
     *("sample_id", "prompt_index", "prompt_tail", "response_tokens", "response_mask", "as_sampled", "episode"),
-    *("finish_reason", "columns", "judges", "reward", "low_reward", "discarded", "selected", "logged"),
+    *("finish_reason", "columns", "judges", "reward", "low_reward", "discarded", "selected", "logged", "retry"),
 }
 MAY_BE_ANSWERS = ("query", "input", "text")
 """Columns that join a prompt unless a function reads them. It may read a passage, too, but not as the answer."""

@@ -18,6 +18,7 @@ from torch import nn
 
 from raft.functional.frozen_linear import frozen_linear
 from raft.functional.rounding import narrow
+from raft.internals.of_torch import linear_with
 from raft.internals.patching import patched
 
 QUANTIZED_LAYERS = {"Linear4bit", "Ragged4bit", "Linear8bit"}
@@ -88,14 +89,17 @@ def matrix_of(base: Any) -> Any:
 
 @contextmanager
 def merged_copies(model: nn.Module) -> Iterator[None]:
-    """Run each plain LoRA layer as one product with a merged copy of its weights. The model's weights do not change."""
+    """Run each plain LoRA layer as one product with a merged copy of its weights. The model's weights do not change.
+
+    On a CPU, the copy is packed, and takes the place of the packed copy of the base layer.
+    """
     from peft.tuners.lora import Linear
 
     with ExitStack() as stack, torch.no_grad():
         for layer in adapted_layers(model).values():
             base = layer.base_layer
             if type(layer) is Linear and type(base).__name__ in _PLAIN_LAYERS and not layer.lora_variant:
-                forward = partial(nn.functional.linear, weight=_merged_weight(layer), bias=base.bias)
+                forward = linear_with(_merged_weight(layer), base.bias)
                 stack.enter_context(patched(layer, {"forward": forward}))
         yield
 

@@ -9,9 +9,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any
 
 import torch
@@ -74,6 +74,17 @@ def can_pack() -> bool:
         return False
 
 
+def linear_with(weight: torch.Tensor, bias: torch.Tensor | None) -> Callable[[torch.Tensor], torch.Tensor]:
+    """Return a linear layer for passes without gradients. If it can pack the weights, it keeps only that copy."""
+    if weight.device.type == "cpu" and _gains_from_packing(weight) and can_pack():
+        return partial(packed_linear, packed=pack(weight), bias=bias)
+    return partial(nn.functional.linear, weight=weight, bias=bias)
+
+
+def _gains_from_packing(weight: torch.Tensor) -> bool:
+    return weight.dtype == torch.float32 and weight.numel() >= MIN_WEIGHTS
+
+
 class _PackedForward:
     """The forward pass of a linear layer. It packs the weights at the first batch that is large enough."""
 
@@ -98,7 +109,7 @@ def to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
     for layer in model.modules():
         if type(layer) is not nn.Linear or "forward" in vars(layer):  # it may compute more than a plain product
             continue
-        if layer.weight.dtype == torch.float32 and layer.weight.numel() >= MIN_WEIGHTS:
+        if _gains_from_packing(layer.weight):
             layers.append(layer)
     num_bytes = sum(layer.weight.nbytes for layer in layers)
     if MEMORY_SHARE * num_bytes > memory:

@@ -14,6 +14,7 @@ from raft.core.preference_config import PreferenceLossConfig
 from raft.onpolicy.needs import needs_of
 
 LEARNING_RATE = 1e-5
+UNTIL_CORRECT = "until_correct"
 OF_THE_SWITCH = ("switch_when", "switch_learning_rate", "switch_temperature")
 
 
@@ -143,21 +144,30 @@ def defaults_of(given: Mapping[str, Any]) -> dict[str, Any]:
 class RoundsConfig:
     """Sampling rounds"""
 
-    sampling_strategy: Literal["fixed", "dynamic", "adaptive"] = argument(
-        "fixed",
-        "fixed: k responses to each prompt. dynamic: drop prompts whose responses all have the same reward, and sample "
-        "others in their place. adaptive: sample k more responses to a prompt until one is above target_quantile.",
+    sampling_strategy: Literal["auto", "fixed", "until_correct", "dynamic", "adaptive"] = argument(
+        "auto",
+        "fixed: k responses to each prompt. until_correct: up to k, and no more once a checker accepts one. dynamic: "
+        "drop prompts whose responses all have the same reward, and sample others in their place. adaptive: sample k "
+        "more responses to a prompt until one is above target_quantile. auto: until_correct where it selects the same "
+        "responses in less time, else fixed.",
+        resolved_at_start=True,
         legacy_value="fixed",
     )
     max_samples_per_prompt: int | None = argument(
         None,
         "Budget of adaptive sampling: responses to a prompt. Dynamic sampling spends up to this times the number of "
-        "prompts in an iteration. Default: 4 times num_samples_per_prompt.",
+        "prompts in an iteration. Default: 4 times num_samples_per_prompt. With until_correct, unsolved prompts get up "
+        "to this many, from the responses that solved ones have saved.",
     )
     target_quantile: float = argument(
         0.75,
         "Adaptive sampling: the reward to exceed, as a quantile of the rewards in the iteration's first round.",
     )
+
+    @property
+    def exceeds_b_times_k(self) -> bool:
+        """Whether an iteration may sample more responses than with fixed sampling."""
+        return self.sampling_strategy in ("dynamic", "adaptive")
 
     def __post_init__(self) -> None:
         check_at_least(1, self, "max_samples_per_prompt")
@@ -165,8 +175,9 @@ class RoundsConfig:
         require(0 <= quantile < 1, f"--target_quantile: got {quantile}, expected a number in [0, 1).")
         strategy, budget = self.sampling_strategy, self.max_samples_per_prompt
         require(
-            strategy != "fixed" or budget is None,
-            f"--max_samples_per_prompt: got {budget}, expected --sampling_strategy dynamic or adaptive with it.",
+            strategy not in ("auto", "fixed") or budget is None,
+            f"--max_samples_per_prompt: got {budget}, expected --sampling_strategy dynamic, adaptive or until_correct "
+            "with it.",
         )
         require(
             strategy == "adaptive" or quantile == RoundsConfig.target_quantile,

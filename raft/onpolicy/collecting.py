@@ -1,7 +1,7 @@
 """Collect the samples of an iteration: take prompts, sample responses to them, and score the responses.
 
-An iteration usually does this once. With dynamic or adaptive sampling it does so in several *rounds*, until it has
-enough useful responses: see ``raft.onpolicy.rounds``.
+With fixed sampling, an iteration does this once. The other strategies do it in several *rounds*, until there are enough
+useful responses: see ``raft.onpolicy.rounds``.
 
 *Candidates* are responses from other samplers than the policy, such as a teacher model (``--candidates``). They answer
 the same prompts and get the same rewards, so an algorithm can train on them too.
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls
+from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.decoys import PROMPTS_IN_A_RUN, holes_of
 from raft.onpolicy.phases import Phase
@@ -22,8 +23,9 @@ from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.refusals import check_first_rewards
 from raft.onpolicy.reporter import say
-from raft.onpolicy.rounds import drop_candidates_without_gain, next_prompts
+from raft.onpolicy.rounds import drop_candidates_without_gain, marking_retries, max_samples, next_prompts
 from raft.onpolicy.scoring import Scorer, apply_discard_rules, assign_rewards
+from raft.onpolicy.until_correct import next_responses, random_numbers
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt, draw_prompts
@@ -75,18 +77,37 @@ class Collector:
         scores_together = bool(phase.candidates) and self.scorer.rewards.compares
         samples: list[Sample] = []
         candidates: list[Sample] = []
+        if phase.config.rounds.sampling_strategy == UNTIL_CORRECT:
+            samples = self._collect_until_correct(phase)
         while prompts := self.take_prompts(phase, samples):
             responses = self.sample(phase, prompts, first_id=len(samples))
             if scores_together:
                 candidates = self.ask_candidates(phase, responses)
             self.score(phase, [*responses, *candidates])
-            samples += responses
+            samples += marking_retries(responses, samples)
         if self.progress.iteration == 1:
             self.check_rewards(phase.config, samples)
             self.try_decoys(phase, samples)
         if not scores_together:
             candidates = self.take_candidates(phase, samples)
         return samples + candidates
+
+    def _collect_until_correct(self, phase: Phase) -> list[Sample]:
+        """Return the samples of all rounds, ordered by prompt, so that training sees the order of fixed sampling."""
+        config, samples = phase.config, list[Sample]()
+        with ExitStack() as stack:
+            if not config.held_out.judge_samples:  # a judge may need the device, or the policy's base model
+                width = config.sampling.prompt_max_length + config.sampling.output_max_length
+                with self.progress.timed("sampling"):  # the weights are prepared once for all rounds
+                    stack.enter_context(self.sampler.running(width, max_samples(config)))
+            while prompts := self.take_prompts(phase, samples):
+                responses = self.sample(phase, prompts, len(samples), responses=next_responses(config, samples))
+                self.score(phase, responses)
+                samples += marking_retries(responses, samples)
+        samples.sort(key=lambda sample: sample.prompt_index)
+        for sample_id, sample in enumerate(samples):
+            sample.sample_id = sample_id
+        return samples
 
     def try_decoys(self, phase: Phase, samples: Sequence[Sample]) -> None:
         """Warn if responses that cannot be right score as well as the best samples. Paid sources are not asked."""
@@ -115,13 +136,21 @@ class Collector:
         numbers = next_prompts(phase.config, samples)
         return dict(zip(numbers, self._prompts_at(phase, numbers), strict=True))
 
-    def sample(self, phase: Phase, prompts: Mapping[int, Prompt], first_id: int) -> list[Sample]:
-        """Sample k responses to each prompt from the current policy. Their IDs start at ``first_id``."""
+    def sample(
+        self, phase: Phase, prompts: Mapping[int, Prompt], first_id: int, *, responses: range | None = None
+    ) -> list[Sample]:
+        """Sample k responses to each prompt from the current policy. Their IDs start at ``first_id``.
+
+        Args:
+            responses: sample only the responses with these numbers.
+        """
         config = phase.config
         iteration = self.progress.iteration
         k = config.raft.samples_per_prompt
         params = config.sampling.for_training()
         draw = Draw(config.run.seed, "sampling", iteration, first_id, attempt=str(iteration))
+        if responses is not None:
+            k, draw = len(responses), replace(draw, numbers=random_numbers(config, [*prompts], responses))
 
         # Slow reward sources start on finished responses while the others are still being sampled. A judge that
         # compares the k responses to a prompt cannot start early if candidates will join them later.

@@ -22,6 +22,7 @@ from raft.data.reading import ReadingConfig
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS, ActingConfig
 from raft.onpolicy.algorithm_config import (
     LEARNING_RATE,
+    UNTIL_CORRECT,
     AlgorithmConfig,
     OnlineDpoConfig,
     ReplayConfig,
@@ -442,9 +443,11 @@ class AlignConfig(OnPolicyConfig):
         flags = self.algorithm
         first, second = map(flags.alone, flags.algorithm.split(","))
         rate = self.training.learning_rate if flags.switch_learning_rate is None else flags.switch_learning_rate
+        rounds = RoundsConfig("fixed") if self.rounds.sampling_strategy == UNTIL_CORRECT else self.rounds
         after = replace(
             self,
             algorithm=second,
+            rounds=rounds,
             raft=replace(self.raft, keep_per_prompt="1", deduplicate_responses=False),
             sampling=replace(self.sampling, temperature=flags.switch_temperature or self.sampling.temperature),
             training=replace(self.training, learning_rate=rate),

@@ -15,41 +15,46 @@ from raft.functional.diversity import diversity_report
 from raft.functional.statistics import describe_interval, describe_number, score_interval, wilson_interval
 from raft.functional.subsets import random_subset
 from raft.rewards.rewards import count_failures
-from raft.rollout.samples import POLICY, Sample
+from raft.rollout.samples import POLICY, Sample, first_tries
 
 MAX_CHARACTERS = 1_000_000
 """Metrics that read texts use a random subset of this size, which takes about a second."""
 
 
 def iteration_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
-    """Metrics of one iteration. Discarded samples have no reward, unless only their reward was too low."""
+    """Metrics of one iteration. Discarded samples have no reward, unless only their reward was too low.
+
+    Counts are of all samples of the policy, and means of its first tries.
+    """
     selected, by_source = [sample for sample in samples if sample.selected], candidate_metrics(samples)
     samples = [sample for sample in samples if sample.source == POLICY]
     valid = [sample for sample in samples if sample.reward is not None]
-    rewards = [reward for reward in _all_rewards(samples) if not math.isnan(reward)]
-    log_ratios = [sample.scores["log_ratio"] for sample in samples if "log_ratio" in sample.scores]
+    first = first_tries(samples)
+    rewards = [reward for reward in _all_rewards(first) if not math.isnan(reward)]
+    log_ratios = [sample.scores["log_ratio"] for sample in first if "log_ratio" in sample.scores]
     return {
         "reward/all_mean": mean_reward(samples),
         "reward/all_std": float(np.std(rewards)) if rewards else float("nan"),
         "reward/selected_mean": _mean([float(sample.reward or 0.0) for sample in selected]),
         "samples/num": len(samples),
+        **({"samples/num_retries": len(samples) - len(first)} if len(first) < len(samples) else {}),
         "samples/num_discarded": len(samples) - len(valid),
         "samples/num_selected": len(selected),
         "samples/num_prompts_skipped": len({s.prompt_index for s in samples} - {s.prompt_index for s in valid}),
-        **_accuracy("samples/", samples),
+        **_accuracy("samples/", first),
         **ranking_metrics(samples),
         **by_source,
-        **_response_metrics("response/", samples),
+        **_response_metrics("response/", first),
         **(_response_metrics("response/selected_", selected) if selected else {}),
         **({"kl/log_ratio_mean": _mean(log_ratios)} if log_ratios else {}),
-        **_diversity_metrics("diversity/", samples),
+        **_diversity_metrics("diversity/", first),
         **(_diversity_metrics("diversity/selected_", selected) if selected else {}),
     }
 
 
 def mean_reward(samples: Sequence[Sample]) -> float:
-    """Average the rewards of the policy's own samples."""
-    rewards = _all_rewards([sample for sample in samples if sample.source == POLICY])
+    """Average the rewards of the policy's first tries."""
+    rewards = _all_rewards(first_tries(samples))
     return _mean([reward for reward in rewards if not math.isnan(reward)])
 
 
@@ -59,13 +64,13 @@ def candidate_metrics(samples: Sequence[Sample]) -> dict[str, float]:
     for source in sources if len(sources) > 1 else ():
         its = [sample for sample in samples if sample.source == source]
         metrics[f"candidates/{source}_selected"] = sum(bool(sample.selected) for sample in its)
-        metrics[f"candidates/{source}_reward"] = _mean([r for r in _all_rewards(its) if not math.isnan(r)])
+        metrics[f"candidates/{source}_reward"] = _mean([r for r in _all_rewards(_no_retries(its)) if not math.isnan(r)])
     return metrics
 
 
 def episode_metrics(samples: Sequence[Sample], prefix: str = "episodes/") -> dict[str, float]:
     """Turns, calls and failed calls per episode, the share of episodes with a call, and that of calls that fail."""
-    episodes = [sample.episode for sample in samples if sample.episode]
+    episodes = [sample.episode for sample in _no_retries(samples) if sample.episode]
     if not episodes:
         return {}
     roles = [Counter(turn.role for turn in episode.turns) for episode in episodes]
@@ -83,6 +88,8 @@ def episode_metrics(samples: Sequence[Sample], prefix: str = "episodes/") -> dic
 
 def ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
     """Possible gain by ranking: see ``raft.functional.ranking``."""
+    best_of_n = ranking.best_of_n_mean(_all_rewards(samples), [sample.prompt_index for sample in samples])
+    samples = _no_retries(samples)
     rewards = _all_rewards(samples)
     prompts = [sample.prompt_index for sample in samples]
     lengths = [len(sample.response_tokens) for sample in samples]
@@ -90,7 +97,7 @@ def ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
     within, between = ranking.reward_stds(rewards, prompts)
     return {
         "ranking/random_mean": ranking.expected_random_reward(rewards, prompts),
-        "ranking/best_of_n_mean": ranking.best_of_n_mean(rewards, prompts),
+        "ranking/best_of_n_mean": best_of_n,
         "ranking/responses_differ_share": ranking.differ_share([sample.response for sample in samples], prompts),
         "ranking/rewards_differ_share": ranking.differ_share(*zip(*scored, strict=True)) if scored else math.nan,
         "ranking/within_prompt_std": within,
@@ -98,6 +105,10 @@ def ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
         "ranking/length_correlation": ranking.correlation(rewards, lengths),
         "ranking/length_correlation_within_prompt": ranking.correlation(rewards, lengths, prompts),
     }
+
+
+def _no_retries(samples: Sequence[Sample]) -> list[Sample]:
+    return [sample for sample in samples if not sample.is_retry]
 
 
 def _all_rewards(samples: Sequence[Sample]) -> list[float]:
@@ -174,13 +185,14 @@ def source_metrics(samples: Sequence[Sample], prefix: str = "") -> dict[str, flo
         ``judge/NAME_mean`` and ``judge/NAME_std``; ``reward_failed/REASON`` and ``reward_discarded/REASON``.
     """
     metrics: dict[str, float] = {}
-    groups = {"reward": [sample.scores for sample in samples], "judge": [sample.judges for sample in samples]}
+    first = _no_retries(samples)
+    groups = {"reward": [sample.scores for sample in first], "judge": [sample.judges for sample in first]}
     for group, rows in groups.items():
         for name in dict.fromkeys(name for row in rows for name in row if name != "log_ratio"):
             scores = [score for row in rows if math.isfinite(score := row.get(name, math.nan))]
             metrics[f"{prefix}{group}/{name}_mean"] = _mean(scores)
             metrics[f"{prefix}{group}/{name}_std"] = float(np.std(scores)) if scores else math.nan
-    logged = [sample.logs.get("metrics", {}) for sample in samples]
+    logged = [sample.logs.get("metrics", {}) for sample in first]
     for name in dict.fromkeys(name for row in logged for name in row):
         metrics[f"{prefix}logged/{name}"] = _mean([_mean(row[name]) for row in logged if name in row])
     failures = count_failures(sample.failures for sample in samples)

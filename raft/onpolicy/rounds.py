@@ -5,7 +5,7 @@
     adaptive  sample more responses to prompts that have no good one yet (Reinforce-Ada, arXiv 2510.04996)
 
 The first round has k responses to each of b prompts, as without rounds. Prompts are numbered as the iteration takes
-them.
+them. ``raft.onpolicy.until_correct`` has a third strategy, which starts with one response to each prompt.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from collections.abc import Sequence
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.functional.ranking import prompts_with_signal, reward_above
+from raft.onpolicy import until_correct
+from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig, RaftConfig
 from raft.rollout.samples import Sample, rewards_of
 
@@ -56,7 +58,7 @@ def check_keeps_duplicates(config: OnPolicyConfig, method: str) -> None:
 def max_samples(config: OnPolicyConfig) -> int:
     """Maximum number of responses in an iteration."""
     k, rounds = config.raft.samples_per_prompt, config.rounds
-    budget = k if rounds.sampling_strategy == "fixed" else max(k, rounds.max_samples_per_prompt or 4 * k)
+    budget = max(k, rounds.max_samples_per_prompt or 4 * k) if rounds.exceeds_b_times_k else k
     return config.raft.num_prompts * budget
 
 
@@ -76,7 +78,9 @@ def next_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[int]
     b, k, strategy = config.raft.num_prompts, config.raft.samples_per_prompt, config.rounds.sampling_strategy
     if not samples:
         return [*range(b)]
-    if strategy == "fixed":
+    if strategy == UNTIL_CORRECT and until_correct.next_responses(config, samples):
+        return sorted({*range(b)} - complete_prompts(config, samples))
+    if not config.rounds.exceeds_b_times_k:
         return []
     complete, budget = complete_prompts(config, samples), max_samples(config)
     if strategy == "dynamic":
@@ -89,11 +93,21 @@ def next_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[int]
 
 def complete_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:
     """Prompts with a response to train on; in adaptive sampling, one that reaches the target."""
+    if config.rounds.sampling_strategy == UNTIL_CORRECT:
+        return until_correct.solved_prompts(config, samples)
     target = -math.inf
     if config.rounds.sampling_strategy == "adaptive":  # only the first round is not biased towards hard prompts
         first = samples[: config.raft.num_prompts * config.raft.samples_per_prompt]
         target = reward_above(rewards_of(first), config.rounds.target_quantile)
     return {sample.prompt_index for sample in samples if sample.reward is not None and sample.reward >= target}
+
+
+def marking_retries(responses: list[Sample], earlier: Sequence[Sample]) -> list[Sample]:
+    """Mark the responses to prompts that an earlier round has failed at."""
+    tried = {sample.prompt_index for sample in earlier}
+    for sample in responses:
+        sample.is_retry = sample.prompt_index in tried
+    return responses
 
 
 def drop_prompts_without_signal(samples: Sequence[Sample], rewards: Sequence[float]) -> None:
@@ -126,6 +140,6 @@ def penalty(sample: Sample, config: RaftConfig) -> float:
 
 def round_metrics(config: OnPolicyConfig, samples: Sequence[Sample]) -> dict[str, float]:
     """Fraction of the iteration's prompts for which the budget did not suffice; nothing without rounds."""
-    if config.rounds.sampling_strategy == "fixed":
+    if config.rounds.sampling_strategy in ("auto", "fixed"):
         return {}
     return {"samples/incomplete_fraction": 1 - len(complete_prompts(config, samples)) / config.raft.num_prompts}

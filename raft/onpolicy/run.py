@@ -41,7 +41,7 @@ from raft.onpolicy.progress import ON_ITERATION, OnIteration, Progress
 from raft.onpolicy.released import Released, takes_loaded_parts
 from raft.onpolicy.reporter import Reporter, read_metrics_of, report_iteration, say
 from raft.onpolicy.training import Trainer
-from raft.rollout.samples import POLICY, Sample
+from raft.rollout.samples import Sample, first_tries
 from raft.runs.journal import compute_once
 from raft.runs.run_directory import RunDirectory
 
@@ -206,7 +206,7 @@ class OnPolicyRun(Released):
         """Measure the policy's entropy and its KL to the reference policy, on the responses that it has sampled."""
         if not self.config.measuring.kl_num_responses:
             return {}
-        policy_samples = [sample for sample in samples if sample.source == POLICY]
+        policy_samples = first_tries(samples)
         journal_name = f"measuring/{self.progress.iteration}"
         with self.progress.timed("measuring"), self.engine.generating(by_layer=True) as policy:
             return compute_once(journal_name, lambda: self.measures.of_iteration(policy, policy_samples))

@@ -22,6 +22,7 @@ from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.functional.engine_memory import gathers_whole
 from raft.internals.of_deepspeed import full_shape
+from raft.internals.of_torch import to_pack
 from raft.models.loading import DTYPES, check_context_length
 from raft.models.pretrained import MODEL_FLAG
 from raft.onpolicy.config import OnPolicyConfig
@@ -168,7 +169,11 @@ def resolve_merging(config: C, engine: Engine, num_guiding: int, room: Room | No
     elif backend.merge_for_sampling != "auto":
         return config
     merges = False
-    if can_merge and room and not (config.uses_ratios or config.lora.bits):
+    may_merge = can_merge and not (config.uses_ratios or config.lora.bits)
+    if may_merge and not room:  # the merged copy takes the place of the packed one
+        memory = device_memory(distributed.device(), distributed.world_size())
+        merges = distributed.broadcast(bool(to_pack(engine.module, memory)))
+    elif may_merge and room:
         num_rows = min(config.sampling.rollout_batch_size, _own_samples(config))
         merges = _weight_bytes(engine) + num_rows * _slot_bytes(config, engine, num_guiding) <= room.spare
     return with_settings(config, backend={"merge_for_sampling": str(merges).lower()})

@@ -69,7 +69,11 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
     num, num_discarded = metrics["samples/num"], metrics["samples/num_discarded"]
     mean, of_selected = metrics["reward/all_mean"], metrics["reward/selected_mean"]
     if has_checker := "samples/accuracy" in metrics:
-        yield f"{metrics['samples/accuracy']:.1%} of {num} correct"
+        accuracy, num_retries = metrics["samples/accuracy"], metrics.get("samples/num_retries", 0)
+        if num_retries:
+            yield f"{accuracy:.1%} of {num - num_retries} correct at the first try, {num_retries} more tries"
+        else:
+            yield f"{accuracy:.1%} of {num} correct"
     if not reward_is_verdict(samples) and not math.isnan(mean):
         yield f"mean reward {mean:.3f}" + ("" if math.isnan(of_selected) else f" (selected {of_selected:.3f})")
     if has_checker and selects and (selected := [sample for sample in samples if sample.selected]):

@@ -102,6 +102,7 @@ class Sample:
         failures: why the response is wrong, by the name of each checker that gives a reason.
         judged: the verdicts on criteria, by the name of the LLM judge: see ``raft.rewards.scores.Judged``.
         as_sent: the parts of an endpoint's message that the next request must repeat, as JSON text.
+        is_retry: whether it was sampled because earlier responses to its prompt failed: see :func:`first_tries`.
     """
 
     sample_id: int
@@ -125,6 +126,7 @@ class Sample:
     failures: dict[str, str] = field(default_factory=dict)
     judged: dict[str, Verdicts] = field(default_factory=dict)
     as_sent: str | None = None
+    is_retry: bool = False
 
     @property
     def reading(self) -> Reading:
@@ -226,6 +228,8 @@ class Sample:
         row |= verdict_as_json(self.correct, self.failures)
         if self.judged:
             row["judged"] = self.judged
+        if self.is_retry:
+            row["retry"] = True
         if self.source != POLICY:
             row["source"] = self.source
         if self.episode:
@@ -273,6 +277,7 @@ class Sample:
             correct={"correct": True, "wrong": False}.get(get("verdict", "")),
             failures={name: str(text) for name, text in get("failures", {}).items()},
             judged=stored.judged(),
+            is_retry=get("retry", False),
         )
 
 
@@ -294,6 +299,11 @@ def read_samples(path: Path, required: Collection[str] = ()) -> Iterator[Sample]
 def as_sample(value: Sample | Row) -> Sample:
     """Convert a row of samples.jsonl to a sample, since functions of 0.2.0 take either. A sample stays as it is."""
     return value if isinstance(value, Sample) else Sample.from_json(value)
+
+
+def first_tries(samples: Iterable[Sample]) -> list[Sample]:
+    """Return the samples that describe the policy without bias. Retries would give hard prompts more weight."""
+    return [sample for sample in samples if sample.source == POLICY and not sample.is_retry]
 
 
 def rewards_of(samples: Sequence[Sample]) -> list[float]:

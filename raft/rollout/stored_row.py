@@ -40,6 +40,7 @@ TYPES: dict[str, tuple[Any, str]] = {
     "low_reward": _REWARD,
     "discarded": _TEXT,
     "selected": (bool, "true or false"),
+    "retry": (bool, "true or false"),
 }
 """For each key, the types of its value and their name in errors."""
 

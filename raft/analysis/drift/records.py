@@ -51,7 +51,7 @@ class Records:
         stored = [(str(path), row) for row in written] or json_file.read_lines(path)
         without_tokens = ((where, row | {"response_tokens": [], "response_mask": []}) for where, row in stored)
         read = [Sample.from_json(row, where, keys) for where, row in without_tokens]
-        rows = [row for row, sample in enumerate(read) if sample.source == POLICY]
+        rows = [row for row, sample in enumerate(read) if sample.source == POLICY and not sample.is_retry]
         if not rows:
             raise UserError(f"{path}: found no responses.")
         # Whole prompts, because the responses to a prompt are compared with each other.

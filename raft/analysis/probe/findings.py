@@ -341,7 +341,8 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
 def _first_iteration(main: Trial, config: AlignConfig) -> tuple[Estimate | None, float | None]:
     """Predict the selected reward and the number of selected responses, with the selection of the run."""
     flags, sizes = config.raft, [len(places) for places in main.groups.values()]
-    is_plain = config.needs.selects and config.rounds.sampling_strategy == "fixed" and not config.pool.candidates
+    adds_samples = config.rounds.exceeds_b_times_k or config.rounds.max_samples_per_prompt
+    is_plain = config.needs.selects and not adds_samples and not config.pool.candidates
     if not is_plain or flags.deduplicate_responses or min(sizes) < flags.samples_per_prompt:
         return None, None
     rewards, generator = np.array(rewards_of(main.samples)), np.random.default_rng(0)

@@ -64,8 +64,8 @@ class BackendConfig:
     )
     merge_for_sampling: Literal["auto", "true", "false"] = argument(
         "auto",
-        "The built-in sampler reads a merged copy of a LoRA policy, with fewer kernels. auto: on GPUs with room, "
-        "for algorithms without probability ratios.",
+        "The built-in sampler reads a merged copy of a LoRA policy, with fewer kernels. auto: if there is room, "
+        "for algorithms without probability ratios; on a CPU only in fp32.",
         resolved_at_start=True,
         legacy_value="false",
         on_resume="free",

@@ -113,24 +113,25 @@ def rollout(
     first_id: int = 0,
     may_stream: bool = False,
     on_ended: Callable[[int, GeneratedResponse], None] | None = None,
+    numbers: tuple[int, ...] = (),
 ) -> list[GeneratedResponse]:
     """Sample ``num_samples`` responses to each prompt, distributed over all ranks.
 
     Args:
         backend: of the same kind on every rank; the caller has entered its ``sampling_from``.
         prompts: token IDs.
-        seed, iteration, purpose, attempt, first_id: see :class:`raft.rollout.samplers.interface.Draw`.
+        seed, iteration, purpose, attempt, first_id, numbers: see :class:`raft.rollout.samplers.interface.Draw`.
         may_stream: whether new responses start as others end, if there are more than one batch holds.
         on_ended: gets each response of this rank once, as soon as the backend has it, with its ID from 0.
 
     Returns:
         On every rank, all responses, ordered by sample ID.
     """
-    total, draw = len(prompts) * num_samples, Draw(seed, purpose, iteration, first_id, attempt)
+    total, draw = len(prompts) * num_samples, Draw(seed, purpose, iteration, first_id, attempt, numbers=numbers)
     streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams()))
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streams else rollout_batch_size)
     sharing = shared_chunks(chunks, prompts, sampling, draw, backend.identity)
-    with sharing as (units, on_tokens), _reporting(backend, first_id, on_ended) as report:
+    with sharing as (units, on_tokens), _reporting(backend, draw, total, on_ended) as report:
         if streams:
             mine = own_share(total, num_samples)
             texts = [prompts[chunks[number].prompt_indices[0]] for number in mine]
@@ -155,15 +156,14 @@ def rollout(
 
 @contextmanager
 def _reporting(
-    backend: Backend, first_id: int, on_ended: Callable[[int, GeneratedResponse], None] | None
+    backend: Backend, draw: Draw, total: int, on_ended: Callable[[int, GeneratedResponse], None] | None
 ) -> Iterator[Callable[[Sequence[int], GeneratedResponse], None]]:
     """Yield a function that reports a response by its random key, unless the backend has done so within its batch."""
-    reported = set[int]()
+    unreported = {draw.key(number)[-1]: number for number in range(total)}
 
     def report(key: Sequence[int], response: GeneratedResponse) -> None:
-        if on_ended and key[-1] not in reported:
-            reported.add(key[-1])
-            on_ended(key[-1] - first_id, response)
+        if on_ended and key[-1] in unreported:
+            on_ended(unreported.pop(key[-1]), response)
 
     with patched(backend, {"on_ended": report}) if on_ended else nullcontext():
         yield report

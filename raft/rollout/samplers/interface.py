@@ -30,6 +30,7 @@ class Draw:
         first_id: the ID of the first sample. Calls with different IDs get different random numbers.
         attempt: distinguishes calls that use the same random numbers, such as the evaluations of a run.
         on_ended: a sampler may call it with each sample of this rank as soon as that sample has ended.
+        numbers: seed the samples in place of their IDs, if there are any.
     """
 
     seed: int = 0
@@ -38,10 +39,12 @@ class Draw:
     first_id: int = 0
     attempt: str = ""
     on_ended: Callable[[Sample], None] | None = field(default=None, compare=False, kw_only=True)
+    numbers: tuple[int, ...] = field(default=(), kw_only=True)
 
     def key(self, number: int) -> Sequence[int]:
         """Return the seed of a sample's random numbers; ``number`` counts from 0 in this draw."""
-        return [self.seed, PURPOSES[self.purpose], self.iteration, self.first_id + number]
+        own = self.numbers[number] if self.numbers else self.first_id + number
+        return [self.seed, PURPOSES[self.purpose], self.iteration, own]
 
     @property
     def name(self) -> str:

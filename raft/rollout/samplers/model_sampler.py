@@ -110,6 +110,7 @@ class ModelSampler(Sampler):
                 purpose=draw.purpose,
                 attempt=draw.attempt,
                 first_id=draw.first_id,
+                numbers=draw.numbers,
                 may_stream=running.may_stream,
                 on_ended=report if draw.on_ended else None,
             )

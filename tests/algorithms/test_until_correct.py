@@ -1,0 +1,177 @@
+"""Sampling until correct trains the model that fixed sampling trains, from fewer responses."""
+
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+from benchmarks.same_run import differences
+from raft.cli import main as cli
+from raft.rollout.decoding.backend import NativeBackend
+from raft.runs.files import read_jsonl
+from tests.algorithms.test_policy_gradient import flags, rows_of, undrawn, weights  # noqa: F401
+from tests.conftest import run_raft
+from tests.interruptions import interrupted
+
+REWARDS = """
+def vowels(responses, prompt_id):
+    '''Every third prompt is never solved, and the others by a third of the responses.'''
+    return [int(name[1:]) % 3 > 0 and sum(text.encode()) % 3 == 0 for text, name in zip(responses, prompt_id)]
+
+vowels.correct_score = 1
+
+def length(responses):
+    return [len(text) for text in responses]
+"""
+B, K = 6, 8
+
+
+@pytest.fixture
+def command(talkative_model, prompts, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rewards.py").write_text(REWARDS)
+
+    def make(name, **others):
+        settings = {"raft_batch_size": B, "num_samples_per_prompt": K, "sampling_strategy": "until_correct"} | others
+        return flags(talkative_model, prompts, tmp_path / "rewards.py", tmp_path / name / "run", **settings)
+
+    return make
+
+
+def by_prompt(name, iteration=1):
+    """The samples of each prompt of an iteration; a prompt that comes twice in a row would count once."""
+    groups = defaultdict(list)
+    for row in read_jsonl(Path(name, f"run/iterations/{iteration:04d}/samples.jsonl")):
+        groups[row["prompt_id"]].append(row)
+    return groups
+
+
+def assert_same_weights(first, second, atol=0.0):
+    torch.testing.assert_close(weights(Path(first, "run")), weights(Path(second, "run")), atol=atol, rtol=0)
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        {},
+        {"inference_batch_size_per_device": 4, "use_lora": "true"},
+        {"algorithm": "raft++", "output_max_length_from": 2, "missing_eos_penalty": 0.5},
+        {"output_max_length": 3, "discard_unfinished": "true"},
+        {"max_turns": 2, "tools": "raft.examples.calculator:calc"},
+    ],
+    ids=["in a batch", "in slots", "with a penalty", "with a discard rule", "episodes"],
+)
+def test_the_model_is_that_of_fixed_sampling(command, others):
+    assert cli.main(command("fixed", **others, sampling_strategy="fixed")) == 0
+    assert cli.main(command("rounds", **others)) == 0
+    assert_same_weights("fixed", "rounds")
+    every, some = by_prompt("fixed"), by_prompt("rounds")
+    assert [*every] == [*some]
+    for name, rows in every.items():
+        best = [j for j, row in enumerate(rows) if row["reward"] == 1]
+        needed = next(count for count in (1, 3, 8) if count > min(best, default=K - 1))
+        assert [(row["response_tokens"], row["selected"]) for row in some[name]] == [
+            (row["response_tokens"], row["selected"]) for row in rows[:needed]
+        ]
+    assert 0 < sum(row["selected"] for rows in some.values() for row in rows)
+    assert sum(map(len, some.values())) < B * K
+
+
+def test_means_are_of_first_tries_and_counts_of_all_samples(command, capsys):
+    assert cli.main(command("rounds", num_raft_iteration=1, raft_batch_size=9)) == 0
+    groups, (metrics,) = by_prompt("rounds").values(), rows_of(Path("rounds/run"), "samples/num")
+    first, rows = [its[0] for its in groups], [row for its in groups for row in its]
+    assert [row.get("retry", False) for row in rows] == [row not in first for row in rows]
+    assert [row["sample_id"] for row in rows] == [*range(len(rows))]
+    accuracy = sum(row["verdict"] == "correct" for row in first) / 9
+    assert accuracy != sum(row["verdict"] == "correct" for row in rows) / len(rows)
+    for name in ("samples/accuracy", "reward/all_mean", "reward/vowels_mean", "ranking/random_mean"):
+        assert metrics[name] == pytest.approx(accuracy)
+    assert metrics["response/length_mean"] == pytest.approx(sum(len(row["response_tokens"]) for row in first) / 9)
+    solved = sum(row["selected"] for row in rows) / 9
+    assert metrics["ranking/best_of_n_mean"] == pytest.approx(solved) == 1 - metrics["samples/incomplete_fraction"]
+    assert (metrics["samples/num"], metrics["samples/num_retries"]) == (len(rows), len(rows) - 9)
+    printed = capsys.readouterr().out
+    assert f"{accuracy:.1%} of 9 correct at the first try, {len(rows) - 9} more tries" in printed
+    assert "equal rewards" not in printed
+
+
+def test_saved_responses_go_to_unsolved_prompts(command):
+    assert cli.main(command("rounds", num_raft_iteration=1)) == 0
+    assert cli.main(command("more", num_raft_iteration=1, max_samples_per_prompt=100)) == 0
+    before, after = by_prompt("rounds"), by_prompt("more")
+    unsolved = [name for name, rows in after.items() if not any(row["selected"] for row in rows)]
+    assert B * K - len(unsolved) < sum(map(len, after.values())) <= B * K
+    assert all(len(after[name]) > K for name in unsolved)
+    for name, rows in before.items():
+        assert [row["response"] for row in after[name][: len(rows)]] == [row["response"] for row in rows]
+    hardest = [row["response_tokens"] for row in after[unsolved[0]]]
+    assert hardest[K:] != hardest[: len(hardest) - K], "they have random numbers of their own"
+
+
+@pytest.mark.usefixtures("in_chunks")
+def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch):
+    generate, calls, stop_at = NativeBackend.generate, [], 0
+
+    def count(*arguments):
+        calls.append("generate")
+        if len(calls) == stop_at:
+            raise KeyboardInterrupt
+        return generate(*arguments)
+
+    monkeypatch.setattr(NativeBackend, "generate", count)
+    settings = {"inference_batch_size_per_device": 4, "per_device_train_batch_size": 2, "save_steps": 1}
+    assert cli.main(command("whole", **settings)) == 0
+    num_chunks, calls, stop_at = len(calls), [], 1 + 2 + 2  # the second chunk of the second round
+    assert cli.main(command("resumed", **settings)) == 130
+    with interrupted("step"):
+        assert cli.main([*command("resumed", **settings), "--resume"]) == 130
+    assert cli.main([*command("resumed", **settings), "--resume"]) == 0
+    assert len(calls) == num_chunks + 1
+    assert differences(Path("whole/run"), Path("resumed/run")) == []
+
+    run_raft(*command("ranks", **settings | {"per_device_train_batch_size": 1}), num_processes=2)
+    assert by_prompt("ranks") == by_prompt("whole")
+    assert_same_weights("ranks", "whole", atol=1e-3)
+
+
+def test_after_a_switch_every_prompt_has_all_responses(command):
+    assert cli.main(command("both", algorithm="raft,grpo", switch_when=1)) == 0
+    first, second = (row["samples/num"] for row in rows_of(Path("both/run"), "samples/num"))
+    assert first < second == B * K
+
+
+OBJECTIONS = [
+    ({"algorithm": "grpo"}, "got an algorithm that learns from all responses"),
+    ({"reward": "rewards.py:length"}, "got the reward length, expected only checkers"),
+    ({"keep_per_prompt": 2}, "got --keep_per_prompt 2, expected 1"),
+    ({"collection_strategy": "random"}, "got --collection_strategy random, expected local"),
+    ({"deduplicate_responses": "true"}, "got --deduplicate_responses true, expected false"),
+    ({"kl_coefficient": 0.1}, "got --kl_coefficient 0.1, expected 0"),
+    ({"reward_normalization": "batch"}, "got --reward_normalization batch, expected none"),
+]
+
+
+@pytest.mark.parametrize(("others", "message"), OBJECTIONS, ids=[next(iter(others)) for others, _ in OBJECTIONS])
+def test_it_is_refused_where_a_later_response_could_be_trained_on(command, others, message, capsys):
+    assert cli.main(command("refused", **others)) == 2
+    assert f"--sampling_strategy until_correct: {message}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("others", "chosen"),
+    [
+        ({}, "until_correct"),
+        ({"keep_per_prompt": 2}, "fixed"),
+        ({"raft_batch_size": 15}, "fixed"),
+        ({"output_max_length": 2}, "fixed"),
+    ],
+    ids=["by default", "several answers", "few responses", "long prompts"],
+)
+def test_it_is_chosen_where_it_saves_time(command, others, chosen):
+    settings = {"sampling_strategy": "auto", "raft_batch_size": 16, "num_raft_iteration": 1} | others
+    assert cli.main(command("auto", **settings)) == 0
+    assert yaml.safe_load(Path("auto/run/config.yaml").read_text())["rounds"]["sampling_strategy"] == chosen
+    assert bool(rows_of(Path("auto/run"), "samples/num_retries")) == (chosen == "until_correct")
