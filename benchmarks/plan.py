@@ -36,6 +36,8 @@ SFT = ("sft", "--dataset_path", "{data}/chats.jsonl", "--max_steps", "2")
 ALIGN = ("align", "--dataset_path", "{data}/prompts.jsonl", "--eval_dataset_path", "{data}/held_out.jsonl",
          "--num_raft_iteration", "2", "--eval_every_n_iterations", "0", "--kl_num_responses", "4",
          "--num_train_epochs", "1")  # fmt: skip
+DEFAULT_RUN = ("align", "--model_name_or_path", "{model}", "--dtype", "fp32", "--num_raft_iteration", "2",
+               "--save_every_n_iterations", "1", "--num_eval_prompts", "8")  # fmt: skip
 SETTINGS: dict[str, tuple[str, ...]] = {
     "sft-zero0": (*SFT, "--model_name_or_path", "{small}", "--dtype", "fp32", "--per_device_train_batch_size", "4",
                   "--max_length", "192"),
@@ -51,6 +53,8 @@ SETTINGS: dict[str, tuple[str, ...]] = {
                    "--reward_base_model", "{model}", "--use_lora", "--dtype", "fp32", "--reward_dtype", "fp32",
                    "--raft_batch_size", "2", "--num_samples_per_prompt", "2", "--output_min_length", "8",
                    "--output_max_length", "8", "--per_device_train_batch_size", "2"),
+    "align-default": DEFAULT_RUN,
+    "align-default-short-of-memory": (*DEFAULT_RUN, "--write_in_background", "false"),
     "sft-bf16-zero2": (*SFT, "--model_name_or_path", "{model}", "--dtype", "bf16", "--per_device_train_batch_size", "1",
                        "--max_length", "64", "--deepspeed", "scripts/deepspeed/zero2.json"),
     "sft-long": (*SFT, "--model_name_or_path", "{small}", "--dtype", "fp32", "--per_device_train_batch_size", "8",

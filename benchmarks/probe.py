@@ -36,7 +36,8 @@ FAILING = {
     "gsm8k": [
         *("--dataset_path={gsm8k}", "--reward=rule:math", "--output_max_length=160", "--num_raft_iteration=3"),
         *("--validation_split_percentage=20", "--num_eval_prompts=96", "--eval_temperature=0"),
-        *("--eval_every_n_iterations=0", "--save_every_n_iterations=0"),
+        *("--eval_every_n_iterations=0", "--save_every_n_iterations=0", "--raft_batch_size=16"),
+        *("--num_samples_per_prompt=8", "--num_train_epochs=2", "--per_device_train_batch_size=8"),
     ],
     "calculator_unaided": ["--config=raft:calculator", "--sampling_examples=none"],
     "coin": EXAMPLES["reviews"],

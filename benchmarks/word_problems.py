@@ -46,7 +46,8 @@ MAX_TOKENS = 16
 COMMON = (
     "--dtype fp32 --raft_batch_size 32 --num_samples_per_prompt 4 --num_train_epochs 1 --temperature 0.9 "
     "--learning_rate 5e-5 --discard_below 1 --discard_unfinished --eval_temperature 0 --eval_every_n_iterations 0 "
-    "--kl_num_responses 0 --drift_false_alarms 0 --save_every_n_iterations 0 --overwrite_output_dir"
+    "--kl_num_responses 0 --drift_false_alarms 0 --save_every_n_iterations 0 --overwrite_output_dir "
+    "--per_device_train_batch_size 8"
 )
 EXPRESSION = f"--reward benchmarks.word_problems:solves --output_max_length {MAX_TOKENS} --stop = --discard_regex [a-z]"
 GUIDED = f"{EXPRESSION} --sampling_examples DATA/examples.jsonl"

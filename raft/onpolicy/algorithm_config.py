@@ -12,6 +12,7 @@ from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
 from raft.core.preference_config import PreferenceLossConfig
 from raft.onpolicy.needs import needs_of
+from raft.rewards.references import has_checker
 
 LEARNING_RATE = 1e-5
 UNTIL_CORRECT = "until_correct"
@@ -123,6 +124,35 @@ def check_unchanged(flags: Any, algorithm: str, *, expected: str, but: tuple[str
             value in (flag.default, []) or flag.name in but,
             f"--{flag.name}: got {value} with --algorithm {algorithm}, expected {expected}.{HINTS.get(flag.name, '')}",
         )
+
+
+WITH_A_CHECKER = {
+    "raft_batch_size": 32,
+    "num_samples_per_prompt": 4,
+    "num_train_epochs": 1,
+    "per_device_train_batch_size": 4,
+    "kl_num_responses": 4,
+    "eval_every_n_iterations": 3,
+}
+"""The defaults of RAFT if a checker is among the rewards: benchmarks/equal_time.md has the measurements.
+
+One correct response is as good as another, so more prompts teach more than a larger k does.
+"""
+LORA_RATE_WITH_A_CHECKER = 5e-4
+
+
+def checker_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults that a checker changes; {} without one, and for other algorithms."""
+    if given.get("algorithm", "raft") != "raft" or not has_checker(given):
+        return {}
+    defaults: dict[str, Any] = dict(WITH_A_CHECKER)
+    if given.get("top_reward_percentage") is not None:
+        del defaults["num_samples_per_prompt"]
+    if "gradient_accumulation_steps" in given:  # its user has counted the rows of a step with the usual batch size
+        del defaults["per_device_train_batch_size"]
+    if given.get("use_lora"):
+        defaults["learning_rate"] = LORA_RATE_WITH_A_CHECKER
+    return defaults
 
 
 def defaults_of(given: Mapping[str, Any]) -> dict[str, Any]:

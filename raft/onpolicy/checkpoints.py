@@ -37,6 +37,13 @@ SAVED_PER_WEIGHT = 14  # bytes of a trained weight in a checkpoint: itself in bf
 MAX_MINUTES = 30
 
 
+def writes_in_background(flags: RaftConfig, num_trained: int, memory: int, *, on_gpu: bool) -> bool:
+    """Follow ``--write_in_background``. By default, choose it on GPUs, and on CPUs for a large model that fits."""
+    if flags.write_in_background is not None:
+        return flags.write_in_background
+    return on_gpu or LARGE_ON_CPU <= num_trained <= memory // BYTES_PER_WEIGHT
+
+
 def minutes_between_checkpoints(flags: RaftConfig, num_trained: int) -> float | None:
     """Return the age of the last checkpoint at which the next one is due; None if only iterations count.
 
@@ -98,15 +105,11 @@ class Checkpoints:
         return minutes_between_checkpoints(self.config.raft, self._num_trained)
 
     def _writes_in_background(self) -> bool:
-        """Follow ``--write_in_background``. By default, choose it on GPUs, and on CPUs for a large model that fits."""
-        wanted = self.config.raft.write_in_background
-        if wanted is not None:
-            return wanted
         device = distributed.device()
         num_weights = sum(full_shape(parameter).numel() for parameter in self.engines["policy"].trained)
-        max_weights = device_memory(device, distributed.world_size()) // BYTES_PER_WEIGHT
-        saves_time = device.type != "cpu" or LARGE_ON_CPU <= num_weights <= max_weights
-        return distributed.broadcast(saves_time)  # ranks may have different memory, but must agree
+        memory = device_memory(device, distributed.world_size())
+        chosen = writes_in_background(self.config.raft, num_weights, memory, on_gpu=device.type != "cpu")
+        return distributed.broadcast(chosen)  # ranks may have different memory, but must agree
 
     @contextmanager
     def _saving_when_stopped(self) -> Iterator[None]:

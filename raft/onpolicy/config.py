@@ -28,6 +28,7 @@ from raft.onpolicy.algorithm_config import (
     ReplayConfig,
     RoundsConfig,
     check_unchanged,
+    checker_defaults,
     defaults_of,
 )
 from raft.onpolicy.held_out_config import HeldOutConfig
@@ -56,7 +57,7 @@ class RaftConfig:
     raft_batch_size: int = argument(
         16,
         "b: of b*k responses sampled per iteration, b are kept and trained on. Algorithms that train on all of them "
-        "sample k for each of b prompts.",
+        "sample k for each of b prompts. Default of RAFT with a checker: 32.",
     )
     collection_strategy: Literal["top", "local", "random"] = argument(
         "local",
@@ -67,7 +68,9 @@ class RaftConfig:
         None, "Fraction of samples kept, 1/k: 0.125 keeps one in eight. Use this or --num_samples_per_prompt."
     )
     num_samples_per_prompt: int | None = argument(
-        None, "k, responses sampled per kept response; default 8, or derived from --top_reward_percentage."
+        None,
+        "k, responses sampled per kept response. Default: 8; 4 for RAFT with a checker; or derived from "
+        "--top_reward_percentage.",
     )
     deduplicate_responses: bool = argument(
         False,
@@ -285,7 +288,13 @@ class DriftConfig:
         require(0 <= level < 1, f"--drift_false_alarms: got {level}, expected a number in [0, 1).")
 
 
-ONLY_FOR_RAFT = {"discard_below", "discard_unfinished", "learning_rate"}
+ONLY_FOR_RAFT = {
+    "discard_below",
+    "discard_unfinished",
+    "learning_rate",
+    "num_train_epochs",
+    "per_device_train_batch_size",
+}
 """Settings of the default run that apply only to raft and raft++: other algorithms learn from wrong answers, too."""
 
 COMMON_FLAGS = (
@@ -405,7 +414,12 @@ class OnPolicyTrainingConfig(TrainingConfig):
 class AlignTrainingConfig(OnPolicyTrainingConfig):
     """Training"""
 
-    learning_rate: float = argument(LEARNING_RATE, "Peak learning rate of AdamW. Default with --use_lora: 5e-5.")
+    learning_rate: float = argument(
+        LEARNING_RATE, "Peak learning rate of AdamW. Default with --use_lora: 5e-5, and for RAFT with a checker 5e-4."
+    )
+    num_train_epochs: int = argument(
+        1, "Passes over the responses that an iteration trains on. Default of RAFT with a checker: 1."
+    )
 
 
 @dataclass(frozen=True)
@@ -471,7 +485,8 @@ class AlignConfig(OnPolicyConfig):
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
         """Defaults that depend on other flags."""
-        return OnPolicyConfig.defaults_for(given) | defaults_of(given)
+        defaults = OnPolicyConfig.defaults_for(given)
+        return defaults | defaults_of(given) | checker_defaults({**defaults, **given})
 
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "algorithm", "dpo")
     common: ClassVar[tuple[str, ...]] = COMMON_FLAGS

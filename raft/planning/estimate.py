@@ -54,6 +54,7 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
     held = {"libraries": machine.libraries}
     for role, engine in engines.items():
         held |= {f"{role}: weights": engine.weights, f"{role}: optimizer state": engine.optimizer}
+    held["checkpoint being written"] = parts.unwritten
     counted = []
     for part in parts.passes:
         live = count(part, models[part.role], on_gpu=machine.on_gpu)

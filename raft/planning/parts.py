@@ -137,11 +137,13 @@ class RunParts:
         models: all that are in memory together.
         passes: in the order of the run.
         disk: bytes that the run writes, by kind.
+        unwritten: bytes of the copy from which a thread writes a checkpoint, if that is in the planned memory.
     """
 
     models: Sequence[Model]
     passes: Sequence[Pass]
     disk: Mapping[str, int]
+    unwritten: int = 0
 
 
 def score(module: Any, batch: Any) -> LossSums:

@@ -42,6 +42,15 @@ def checks_results(values: Mapping[str, Any]) -> bool:
     return any(row.takes_results for _, row in _rules(values))
 
 
+def has_checker(values: Mapping[str, Any]) -> bool:
+    """Whether a source of the reward says which score is correct. This imports the functions among them."""
+    try:
+        specs = parse_specs([*map(with_callers_paths, texts_of(values.get("reward")))], "--reward")
+        return any(kind_of(spec).correct_score is not None for spec in specs)
+    except UserError:  # the command reports it, once it has checked the cheaper things
+        return False
+
+
 def named_columns(values: Mapping[str, Any], columns: Sequence[str]) -> list[str]:
     """Keep the columns that a reward function or a judge's prompt asks for by name. This imports the function."""
     named: list[str] = []

@@ -46,6 +46,7 @@ from raft.models.packed_attention import may_pack
 from raft.models.pretrained import is_adapter, load_tokenizer
 from raft.models.scoring import has_score_head
 from raft.onpolicy import earlier
+from raft.onpolicy.checkpoints import SAVED_PER_WEIGHT, writes_in_background
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import load_prompts
 from raft.onpolicy.phases import Plan
@@ -223,7 +224,10 @@ def _on_policy_parts(
     passes += _training(config, policy, length, -(-algorithm.num_rows // machine.num_processes), machine)
     trained = [model.module for model in (policy, *critics)]
     disk = on_policy_disk(config, *trained, num_held_out=num_held_out, num_rows=algorithm.num_rows)
-    return RunParts(models, passes, disk)
+    unwritten = 0
+    if not machine.on_gpu and writes_in_background(config.raft, policy.num_trained, machine.memory, on_gpu=False):
+        unwritten = SAVED_PER_WEIGHT * sum(model.num_trained for model in (policy, *critics))
+    return RunParts(models, passes, disk, unwritten)
 
 
 def prompts_of(config: OnPolicyConfig) -> tuple[Sequence[Prompt], Sequence[Prompt]]:

@@ -14,6 +14,8 @@ num_samples_per_prompt: 2
 output_max_length: 64
 temperature: 0.7
 learning_rate: 5.0e-5
+num_train_epochs: 2
+per_device_train_batch_size: 8
 eval_temperature: 0.0
 eval_every_n_iterations: 0
 save_every_n_iterations: 3

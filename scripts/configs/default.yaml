@@ -16,3 +16,5 @@ drift_false_alarms: 0.0 # no drift watch: no wording can make a wrong answer cor
 discard_below: 1.0 # train on correct answers only,
 discard_unfinished: true # and not on those that were cut off
 learning_rate: 3.0e-6
+num_train_epochs: 2
+per_device_train_batch_size: 8

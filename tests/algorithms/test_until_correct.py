@@ -75,7 +75,7 @@ def test_the_model_is_that_of_fixed_sampling(command, others):
         assert [(row["response_tokens"], row["selected"]) for row in some[name]] == [
             (row["response_tokens"], row["selected"]) for row in rows[:needed]
         ]
-    assert 0 < sum(row["selected"] for rows in some.values() for row in rows)
+    assert sum(row["selected"] for rows in some.values() for row in rows) > 0
     assert sum(map(len, some.values())) < B * K
 
 
