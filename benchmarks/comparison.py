@@ -252,7 +252,7 @@ def sampling_only(settings: Mapping[str, Any]) -> dict[str, Any]:
     k = 4 * settings["num_samples_per_prompt"]
     return {"dataset_path": path, "raft_batch_size": num_prompts, "num_samples_per_prompt": k, "num_raft_iteration": 1,
             "max_steps": 1, "num_eval_prompts": num_prompts if is_standardised(settings) else 1,
-            "eval_every_n_iterations": 0, "kl_num_responses": 0}  # fmt: skip
+            "eval_every_n_iterations": 0, "kl_num_responses": 0, "sampling_strategy": "fixed"}  # fmt: skip
 
 
 def is_standardised(settings: Mapping[str, Any]) -> bool:

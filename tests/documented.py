@@ -47,6 +47,7 @@ EXCLUDED = {
     "benchmarks/tricks.py": "a tiny model learns neither the tricks nor a correct response",
     "benchmarks/soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "raft watch": "a server that runs until it is stopped; tests/commands/test_watch.py",
+    "--gguf": "llama.cpp and vLLM, which are optional",
     "vllm serve": "vLLM, which is optional",
     "convert_hf_to_gguf": "llama.cpp; tests/other_programs/test_real_servers.py",
     "llama-quantize": "llama.cpp; tests/other_programs/test_real_servers.py",
@@ -92,7 +93,6 @@ TINY: dict[str, dict[str, object]] = {
     "counts.py": {},
     "sampler.py": {"num_prompts": 1, "num_tokens": 3, "turns": 1},
     "waiting.py": {"slots": 1, "num_tokens": 2, "sleep": 0},
-    "equal_time.py": {"methods": "RAFT", "seeds": 0, "rates": 1e-5, "minutes": 0.001, "num_questions": 2},
     "idle.py": {"seconds": 0, "raft_batch_size": 2, "output_max_length": 4},
     "summaries.py": {"seeds": 0, "num_texts": 1, "num_raft_iteration": 1, "raft_batch_size": 1, "num_eval_prompts": 1},
     "word_problems.py": {

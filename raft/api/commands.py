@@ -17,12 +17,14 @@ from typing import TYPE_CHECKING, Any
 from raft.api.run import Run
 from raft.cli.arguments import from_dict
 from raft.cli.commands import COMMANDS
-from raft.cli.inputs import check_inputs
+from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
 from raft.core.argument import to_dict
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.token_usage import showing_usage
 from raft.data.files.values import in_memory
+from raft.onpolicy.algorithm_config import WITH_A_CHECKER, checker_defaults
+from raft.onpolicy.config import AlignConfig
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.registered import register, registered
 
@@ -201,7 +203,12 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     config_class, _ = COMMANDS[name].load(())
     files = [str(config)] if isinstance(config, str | Path) else []
     settings = _changed(config) if config and not files else {}
-    config = from_dict(config_class, settings | {flag: _as_text(flag, value) for flag, value in flags.items()}, files)
+    settings |= {flag: _as_text(flag, value) for flag, value in flags.items()}
+    forget_functions()
+    if isinstance(config, AlignConfig) and checker_defaults(settings):  # its user may have chosen the usual values
+        shown = {flag: value for group in to_dict(config).values() for flag, value in group.items()}
+        settings = {flag: shown[flag] for flag in WITH_A_CHECKER} | settings
+    config = from_dict(config_class, settings, files)
     check_inputs(config)
     return config
 

@@ -52,7 +52,7 @@ class Run:
         """The samples as a data set of the library ``datasets``."""
         from datasets import Dataset
 
-        return Dataset.from_list(list(self.samples()))
+        return Dataset.from_list([{"retry": False} | row for row in self.samples()])  # the first row sets the columns
 
     def load(self, name: str = "final") -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
         """Load a model and its tokenizer with transformers; an adapter is merged into its base model.

@@ -14,11 +14,15 @@ from raft.core.errors import UserError
 from raft.core.inputs import HasInputs, Inputs
 
 
-def check_inputs(config: Any) -> None:
-    """Raise UserError, naming the flag, if an input does not exist or the run directory cannot be used."""
+def forget_functions() -> None:
+    """Import the user's files again, since they may have changed. Call this before parsing, which reads them."""
     from raft.rewards.functions.registered import load_function
 
-    load_function.cache_clear()  # files may have changed since an earlier run of this process
+    load_function.cache_clear()
+
+
+def check_inputs(config: Any) -> None:
+    """Raise UserError, naming the flag, if an input does not exist or the run directory cannot be used."""
     inputs = config.inputs() if isinstance(config, HasInputs) else Inputs()
     if inputs.run:
         refuse_separate_copies()

@@ -19,7 +19,7 @@ from raft import __version__
 from raft.cli.arguments import UnknownFlags, parse
 from raft.cli.commands import COMMANDS, Command, listed
 from raft.cli.help_page import help_page
-from raft.cli.inputs import check_inputs
+from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
 from raft.core.errors import AlreadyComplete, UserError, nearest, place
 from raft.core.terminal import escape_unprintable, visible, without_passwords
@@ -147,6 +147,7 @@ def _load_command(arguments: list[str], prog: str, *, owns_process: bool) -> tup
     """
     command = COMMANDS[arguments[0]]
     config_class, flags = command.load(arguments[1:])
+    forget_functions()
     config = parse(config_class, flags, prog=prog)
     check_inputs(config)
     if not owns_process:

@@ -12,7 +12,7 @@ from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
 from raft.core.preference_config import PreferenceLossConfig
 from raft.onpolicy.needs import needs_of
-from raft.rewards.references import has_checker
+from raft.rewards.references import has_only_checkers
 
 LEARNING_RATE = 1e-5
 UNTIL_CORRECT = "until_correct"
@@ -134,7 +134,7 @@ WITH_A_CHECKER = {
     "kl_num_responses": 4,
     "eval_every_n_iterations": 3,
 }
-"""The defaults of RAFT if a checker is among the rewards: benchmarks/equal_time.md has the measurements.
+"""The defaults of RAFT if all rewards are checkers: benchmarks/equal_time.md has the measurements.
 
 One correct response is as good as another, so more prompts teach more than a larger k does.
 """
@@ -142,8 +142,8 @@ LORA_RATE_WITH_A_CHECKER = 5e-4
 
 
 def checker_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults that a checker changes; {} without one, and for other algorithms."""
-    if given.get("algorithm", "raft") != "raft" or not has_checker(given):
+    """Return the defaults that checkers change; {} with other rewards, and for other algorithms."""
+    if given.get("algorithm", "raft") != "raft" or not has_only_checkers(given):
         return {}
     defaults: dict[str, Any] = dict(WITH_A_CHECKER)
     if given.get("top_reward_percentage") is not None:

@@ -23,7 +23,7 @@ from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.refusals import check_first_rewards
 from raft.onpolicy.reporter import say
-from raft.onpolicy.rounds import drop_candidates_without_gain, marking_retries, max_samples, next_prompts
+from raft.onpolicy.rounds import drop_candidates_without_gain, max_samples, next_prompts
 from raft.onpolicy.scoring import Scorer, apply_discard_rules, assign_rewards
 from raft.onpolicy.until_correct import next_responses, random_numbers
 from raft.rewards.functions.trl_arguments import scoring_at
@@ -84,7 +84,7 @@ class Collector:
             if scores_together:
                 candidates = self.ask_candidates(phase, responses)
             self.score(phase, [*responses, *candidates])
-            samples += marking_retries(responses, samples)
+            samples += responses
         if self.progress.iteration == 1:
             self.check_rewards(phase.config, samples)
             self.try_decoys(phase, samples)
@@ -103,7 +103,7 @@ class Collector:
             while prompts := self.take_prompts(phase, samples):
                 responses = self.sample(phase, prompts, len(samples), responses=next_responses(config, samples))
                 self.score(phase, responses)
-                samples += marking_retries(responses, samples)
+                samples += responses
         samples.sort(key=lambda sample: sample.prompt_index)
         for sample_id, sample in enumerate(samples):
             sample.sample_id = sample_id
@@ -156,11 +156,14 @@ class Collector:
         # compares the k responses to a prompt cannot start early if candidates will join them later.
         group_size = None if phase.candidates else k
         early_scoring = self.scorer.scoring_early("scoring", self._round_name(first_id), group_size)
+        is_retry = first_id > 0 and config.rounds.sampling_strategy != "dynamic"
         with self.progress.timed("sampling"), early_scoring as on_ended:
-            samples = self.sampler.sample(list(prompts.values()), k, params, replace(draw, on_ended=on_ended))
-            samples = renumbered(samples, list(prompts))
-        check_calls(samples, draw)  # stops the run if a tool is broken
-        return samples
+            if on_ended:
+                draw = replace(draw, on_ended=lambda sample: on_ended(replace(sample, is_retry=is_retry)))
+            samples = renumbered(self.sampler.sample(list(prompts.values()), k, params, draw), list(prompts))
+        if not is_retry:  # retries may be only of prompts on which a sound tool fails
+            check_calls(samples, draw)  # stops the run if a tool is broken
+        return [replace(sample, is_retry=is_retry) for sample in samples]
 
     def take_candidates(self, phase: Phase, policy_samples: Sequence[Sample]) -> list[Sample]:
         """Get the candidates for the prompts that the policy has answered, and score them."""
@@ -178,8 +181,11 @@ class Collector:
         numbers = sorted({sample.prompt_index for sample in policy_samples})
         prompts = self._prompts_at(phase, numbers)
         candidates: list[Sample] = []
+        num_own = len(policy_samples)
+        if config.rounds.sampling_strategy == UNTIL_CORRECT:  # so that they have the random numbers of fixed sampling
+            num_own = max_samples(config)
         for source in phase.candidates:
-            first_id = len(policy_samples) + len(candidates)
+            first_id = num_own + len(candidates)
             draw = Draw(config.run.seed, "sampling", self.progress.iteration, first_id)
             with self.progress.timed("sampling"):
                 responses = source.sample(prompts, config.sampling.for_training(), draw)

@@ -102,14 +102,6 @@ def complete_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[i
     return {sample.prompt_index for sample in samples if sample.reward is not None and sample.reward >= target}
 
 
-def marking_retries(responses: list[Sample], earlier: Sequence[Sample]) -> list[Sample]:
-    """Mark the responses to prompts that an earlier round has failed at."""
-    tried = {sample.prompt_index for sample in earlier}
-    for sample in responses:
-        sample.is_retry = sample.prompt_index in tried
-    return responses
-
-
 def drop_prompts_without_signal(samples: Sequence[Sample], rewards: Sequence[float]) -> None:
     """Discard all responses to a prompt if their rewards, without KL penalty, are equal."""
     with_signal = prompts_with_signal(rewards, [sample.prompt_index for sample in samples])

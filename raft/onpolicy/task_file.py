@@ -11,6 +11,7 @@ from raft.core.resources import held_out_of
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note
 from raft.data.other_columns import MAY_BE_ANSWERS, UNLESS_PROMPT
+from raft.onpolicy.algorithm_config import checker_defaults
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.rewards.references import answer_column, checks_results, named_columns, reference_columns, texts_of
@@ -59,8 +60,11 @@ def implied_settings(
         implied |= _answers_as_responses(values)
     if "eval_dataset_path" in ours:
         implied |= _held_out(values)
-    if "num_samples_per_prompt" in ours - own.keys() and (share := values.get("top_reward_percentage")):
-        implied["num_samples_per_prompt"] = _samples_for(share)
+    if "num_samples_per_prompt" in ours - own.keys():
+        if share := values.get("top_reward_percentage"):
+            implied["num_samples_per_prompt"] = _samples_for(share)
+        elif "num_samples_per_prompt" not in values and own.get("temperature") != 0:
+            implied |= {name: k for name, k in checker_defaults(values).items() if name == "num_samples_per_prompt"}
     return implied
 
 

@@ -12,13 +12,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from itertools import takewhile
-from math import ceil
+from math import ceil, isnan
 from statistics import fmean
 from typing import TypeVar
 
 from raft.core import distributed
 from raft.core.argument import with_settings
-from raft.core.errors import UserError
+from raft.core.config import require
+from raft.core.terminal import warn_once
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rewards.rewards import Rewards
@@ -32,14 +33,22 @@ MAX_PROMPT_RATIO = 2  # to --output_max_length; encoding longer prompts again co
 
 
 def resolve_strategy(config: C, rewards: Rewards, prompts: Sequence[Prompt]) -> C:
-    """Replace ``--sampling_strategy auto``. Raise UserError if ``until_correct`` could change the update."""
-    strategy = config.rounds.sampling_strategy
-    if strategy == UNTIL_CORRECT and (objection := _objection(config, rewards)):
-        raise UserError(f"--sampling_strategy {UNTIL_CORRECT}: {objection}. Use --sampling_strategy auto.")
-    if strategy != "auto":
-        return config
-    is_faster = not _objection(config, rewards) and _saves_time(config, prompts)
-    return with_settings(config, rounds={"sampling_strategy": UNTIL_CORRECT if is_faster else "fixed"})
+    """Replace ``--sampling_strategy auto``, and ``until_correct`` where it could change the update.
+
+    The second is not an error, because the config.yaml of a run has it, and users start other runs from that file.
+    """
+    strategy, objection = config.rounds.sampling_strategy, _objection(config, rewards)
+    if strategy == UNTIL_CORRECT:
+        budget, k = config.rounds.max_samples_per_prompt, config.raft.k
+        require(budget is None or not objection, f"--max_samples_per_prompt with {UNTIL_CORRECT}: {objection}.")
+        require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
+        if objection:
+            warn_once(f"sampling all responses, in spite of --sampling_strategy {UNTIL_CORRECT}: {objection}")
+            strategy = "fixed"
+    elif strategy == "auto":
+        is_the_same = not objection and _scores_each_alone(config, rewards)
+        strategy = UNTIL_CORRECT if is_the_same and _saves_time(config, prompts) else "fixed"
+    return with_settings(config, rounds={"sampling_strategy": strategy})
 
 
 def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
@@ -65,6 +74,13 @@ def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
     return None
 
 
+def _scores_each_alone(config: OnPolicyConfig, rewards: Rewards) -> bool:
+    """Whether no score depends on the other responses. A user's function may compare them, unless it says otherwise."""
+    functions = [spec for spec in config.reward.specs() if spec.kind == "function"]
+    of_users = {spec.name for spec in functions if not spec.target.startswith("raft.")}
+    return all(named.source.is_independent for named in rewards.sources if named.name in of_users)
+
+
 def _saves_time(config: OnPolicyConfig, prompts: Sequence[Prompt]) -> bool:
     """Whether the run is of the kind in which rounds were measured to be faster. A GPU was not measured."""
     raft = config.raft
@@ -80,7 +96,10 @@ def _saves_time(config: OnPolicyConfig, prompts: Sequence[Prompt]) -> bool:
 def solved_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:
     """Find the prompts with a response that no later one can beat."""
     is_cut_worse = config.raft.missing_eos_penalty > 0
-    correct = (sample for sample in samples if sample.correct and not sample.discarded)
+    correct = [sample for sample in samples if sample.correct and not sample.discarded]
+    scores = {(name, score) for sample in correct for name, score in sample.scores.items() if not isnan(score)}
+    if len(scores) > len({name for name, _ in scores}):  # a checker exceeds its correct score, so nothing is certain
+        return set()
     return {sample.prompt_index for sample in correct if not (is_cut_worse and sample.finish_reason == "length")}
 
 

@@ -156,7 +156,8 @@ def _causes(metrics: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         return
     # With one response per prompt (`top`), only the std over all prompts shows equal rewards.
     differing = values("ranking/rewards_differ_share") or [std > 0 for std in values("reward/all_std")]
-    if differing and fmean(differing) < MIN_DIFFERING:
+    has_retries = any(values("samples/num_retries"))  # then the std is that of the first tries only
+    if differing and not has_retries and fmean(differing) < MIN_DIFFERING:
         yield (
             f"Responses had equal rewards for {1 - fmean(differing):.0%} of the prompts: check the reward, or raise "
             "--temperature or --num_samples_per_prompt."

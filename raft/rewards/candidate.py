@@ -47,6 +47,7 @@ class Candidate:
             equals ``response``.
         group: separates two groups of responses to the same prompt, which a judge ranks separately.
         rival: a judge that compares responses gets this one as the opponent, instead of the rest of the group.
+        is_retry: whether it was sampled because earlier responses to its prompt failed.
     """
 
     messages: Sequence[Message]
@@ -60,6 +61,7 @@ class Candidate:
     as_sampled: str | None = None
     group: int = field(default=0, compare=False)
     rival: Candidate | None = field(default=None, compare=False)
+    is_retry: bool = field(default=False, compare=False)
 
     @classmethod
     def of_prompt(cls, prompt: HasPrompt) -> Candidate:
@@ -86,7 +88,7 @@ class Candidate:
 
     def key(self) -> dict[str, Any]:
         """Return all that determines a score, for the journal."""
-        skipped = {"as_sampled", "group", "rival"}
+        skipped = {"as_sampled", "group", "rival", "is_retry"}
         if not self.turns:
             skipped |= {"turns", "scores"}
         return {name: value for name, value in asdict(self).items() if name not in skipped}

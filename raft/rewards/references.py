@@ -42,11 +42,11 @@ def checks_results(values: Mapping[str, Any]) -> bool:
     return any(row.takes_results for _, row in _rules(values))
 
 
-def has_checker(values: Mapping[str, Any]) -> bool:
-    """Whether a source of the reward says which score is correct. This imports the functions among them."""
+def has_only_checkers(values: Mapping[str, Any]) -> bool:
+    """Whether every source of the reward says which score is correct. This imports the functions among them."""
     try:
         specs = parse_specs([*map(with_callers_paths, texts_of(values.get("reward")))], "--reward")
-        return any(kind_of(spec).correct_score is not None for spec in specs)
+        return bool(specs) and all(kind_of(spec).correct_score is not None for spec in specs)
     except UserError:  # the command reports it, once it has checked the cheaper things
         return False
 

@@ -190,6 +190,7 @@ class Sample:
             scores=episode.scores if episode else {},
             as_sampled=self.as_sampled,
             group=self.prompt_index,
+            is_retry=self.is_retry,
         )
         return translated_candidate(candidate)
 

@@ -22,6 +22,18 @@ def vowels(responses, prompt_id):
 
 vowels.correct_score = 1
 
+def alone(responses, prompt_id):
+    return vowels(responses, prompt_id)
+
+alone.correct_score, alone.independent = 1, True
+
+def raising(responses, prompt_id):
+    if any(int(name[1:]) % 2 for name in prompt_id):
+        raise ValueError("this row has no answer")
+    return [1] * len(responses)
+
+raising.correct_score = 1
+
 def length(responses):
     return [len(text) for text in responses]
 """
@@ -137,6 +149,11 @@ def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch):
     assert_same_weights("ranks", "whole", atol=1e-3)
 
 
+def test_retries_of_prompts_that_cannot_be_scored_do_not_stop_the_run(command):
+    assert cli.main(command("bad", reward="rewards.py:raising", raft_batch_size=9, num_raft_iteration=1)) == 0
+    assert {len(rows) for rows in by_prompt("bad").values()} == {1, K}
+
+
 def test_after_a_switch_every_prompt_has_all_responses(command):
     assert cli.main(command("both", algorithm="raft,grpo", switch_when=1)) == 0
     first, second = (row["samples/num"] for row in rows_of(Path("both/run"), "samples/num"))
@@ -155,9 +172,30 @@ OBJECTIONS = [
 
 
 @pytest.mark.parametrize(("others", "message"), OBJECTIONS, ids=[next(iter(others)) for others, _ in OBJECTIONS])
-def test_it_is_refused_where_a_later_response_could_be_trained_on(command, others, message, capsys):
-    assert cli.main(command("refused", **others)) == 2
-    assert f"--sampling_strategy until_correct: {message}" in capsys.readouterr().err
+def test_all_responses_are_sampled_if_a_later_one_could_be_trained_on(command, others, message, capsys):
+    assert cli.main(command("all", **others, num_raft_iteration=1)) == 0
+    assert f"in spite of --sampling_strategy until_correct: {message}" in capsys.readouterr().err
+    assert sum(map(len, by_prompt("all").values())) == B * K
+
+
+def test_a_budget_is_refused_if_it_can_have_no_effect(command, capsys):
+    assert cli.main(command("small", max_samples_per_prompt=7)) == 2
+    assert "--max_samples_per_prompt: got 7, expected at least k = 8" in capsys.readouterr().err
+    assert cli.main(command("other", max_samples_per_prompt=9, keep_per_prompt=2)) == 2
+    assert "--max_samples_per_prompt with until_correct: got --keep_per_prompt 2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("kind", ["scores above the correct one", "a teacher"])
+def test_the_same_responses_are_selected_with(command, kind, talkative_model):
+    others = {"candidates": talkative_model} if kind == "a teacher" else {"reward": "rewards.py:length,correct=1"}
+    for name in ("fixed", "until_correct"):
+        assert cli.main(command(name, **others, num_raft_iteration=1, sampling_strategy=name)) == 0
+    assert_same_weights("fixed", "until_correct")
+    taught = [
+        [row["response"] for rows in by_prompt(name).values() for row in rows if "source" in row]
+        for name in ("fixed", "until_correct")
+    ]
+    assert taught[0] == taught[1]
 
 
 @pytest.mark.parametrize(
@@ -165,13 +203,14 @@ def test_it_is_refused_where_a_later_response_could_be_trained_on(command, other
     [
         ({}, "until_correct"),
         ({"keep_per_prompt": 2}, "fixed"),
+        ({"reward": "rewards.py:vowels"}, "fixed"),
         ({"raft_batch_size": 15}, "fixed"),
         ({"output_max_length": 2}, "fixed"),
     ],
-    ids=["by default", "several answers", "few responses", "long prompts"],
+    ids=["by default", "several answers", "a function that may compare", "few responses", "long prompts"],
 )
 def test_it_is_chosen_where_it_saves_time(command, others, chosen):
-    settings = {"sampling_strategy": "auto", "raft_batch_size": 16, "num_raft_iteration": 1} | others
-    assert cli.main(command("auto", **settings)) == 0
+    settings = {"sampling_strategy": "auto", "reward": "rewards.py:alone", "raft_batch_size": 16} | others
+    assert cli.main(command("auto", **settings, num_raft_iteration=1)) == 0
     assert yaml.safe_load(Path("auto/run/config.yaml").read_text())["rounds"]["sampling_strategy"] == chosen
     assert bool(rows_of(Path("auto/run"), "samples/num_retries")) == (chosen == "until_correct")

@@ -131,7 +131,8 @@ class FunctionSource(RewardSource):
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Score one batch. If the function raises, retry each response alone, to exclude only those that fail.
 
-        Raises UserError if every response of a batch of 8 or more fails, or the result is invalid.
+        Raises UserError if every response of a batch of 8 or more fails, or the result is invalid. Retries do not
+        count, since they may be only of prompts that cannot be scored.
         """
         self._logs.clear()
         try:
@@ -140,7 +141,7 @@ class FunctionSource(RewardSource):
             raise
         except FAILURES as error:
             scores = [self._score_alone(candidate) for candidate in batch]
-            if len(batch) >= MIN_FAILED and all(map(_has_raised, scores)):
+            if sum(not candidate.is_retry for candidate in batch) >= MIN_FAILED and all(map(_has_raised, scores)):
                 raise UserError(f"{self.flag}: raised {describe(error)} for every response of a batch.") from error
             return scores
 

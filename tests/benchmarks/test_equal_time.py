@@ -1,0 +1,40 @@
+"""The race against the clock: which model counts at a mark, and the whole command with a tiny model."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import benchmarks.equal_time
+from benchmarks import timed_runs
+
+
+def test_a_mark_gets_the_last_model_before_it_and_saving_takes_no_time(monkeypatch, tmp_path):
+    now, saved = [0.0], []
+
+    def save(path):
+        saved.append(path.name)
+        now[0] += 1000
+
+    monkeypatch.setattr(timed_runs, "time", SimpleNamespace(process_time=lambda: now[0]))
+    clock, ended = timed_runs.Clock([1, 2], tmp_path), []
+    for step in range(1, 6):
+        now[0] += 27
+        ended.append(clock.is_over(SimpleNamespace(save_pretrained=save), steps=step))
+    assert ended == [False, False, False, False, True]
+    assert saved == ["0", "0", "1", "1"]
+    assert clock.reached == {0: {"minutes": 0.9, "steps": 2}, 1: {"minutes": 1.8, "steps": 4}}
+
+
+def test_a_whole_run_is_trained_counted_and_tested(talkative_model, monkeypatch, tmp_path, capsys):
+    (tmp_path / "banking77").mkdir()
+    for part in ("train", "test"):
+        rows = "".join(f"message {i},change_pin\n" for i in range(6))
+        (tmp_path / f"banking77/{part}.csv").write_text(f"text,category\n{rows}")
+    course = replace(timed_runs.COURSES["banking77"], model=talkative_model, num_rows=2, max_tokens=1)
+    monkeypatch.setitem(timed_runs.COURSES, "banking77", course)
+    folders = [f"--{name}={tmp_path}" for name in ("data", "runs_dir", "results_dir")]
+    benchmarks.equal_time.main([*folders, "--tasks=banking77", "--seeds=0", "--settings", "fixed sampling"])
+    ((run,),) = json.loads(Path(tmp_path, "settings-banking77.json").read_text())["runs"].values()
+    assert (run["right"], run["counts"][0]["tokens"]) == (["00"], 6 * 32 * 4)
+    assert "| 768 | 0 | 0.0% |" in capsys.readouterr().out

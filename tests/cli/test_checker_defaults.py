@@ -1,0 +1,68 @@
+"""RAFT has other defaults if all its rewards are checkers."""
+
+from pathlib import Path
+
+import pytest
+
+from raft.api.commands import _checked
+from raft.cli import main as cli
+from raft.cli.arguments import parse
+from raft.commands.steps.steps_config import SampleConfig
+from raft.onpolicy.config import AlignConfig, RaftConfig
+from raft.rewards.config import RewardConfig
+
+CHECKED, OTHER = (32, 4, 1, 4, 5e-4), (16, 8, 2, 8, 5e-5)
+REWARDS = """
+print("imported")
+
+def right(responses):
+    return [1] * len(responses)
+
+right.correct_score = 1
+
+def graded(responses):
+    return [0.5] * len(responses)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("checked.py").write_text(REWARDS)
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("--reward rule:math", CHECKED),
+        ("--reward checked.py:right rule:json", CHECKED),
+        ("--reward checked.py:graded,correct=1", CHECKED),
+        ("--reward checked.py:graded", OTHER),
+        ("--reward raft:helpful rule:json", OTHER),
+        ("--reward rule:math --algorithm grpo", OTHER),
+        ("--reward rule:math --top_reward_percentage 0.5 --gradient_accumulation_steps 2", (32, 2, 1, 8, 5e-4)),
+        ("--reward rule:math --raft_batch_size 5 --learning_rate 1e-6", (5, 4, 1, 4, 1e-6)),
+    ],
+)
+def test_defaults_follow_the_rewards(flags, expected):
+    config = parse(AlignConfig, ["--use_lora", *flags.split()], prog="raft align")
+    raft, training = config.raft, config.training
+    batches = (training.num_train_epochs, training.per_device_train_batch_size)
+    assert (raft.raft_batch_size, raft.k, *batches, training.learning_rate) == expected
+
+
+def test_raft_sample_takes_the_k_of_the_run():
+    Path("task.yaml").write_text("dataset_path: raft:sums\nreward: [rule:math]\n")
+    config = parse(SampleConfig, ["--config", "task.yaml", "--output_file", "out.jsonl"], prog="raft sample")
+    assert config.step.num_samples_per_prompt == 4
+
+
+def test_a_config_object_keeps_the_values_that_it_shows():
+    config = AlignConfig(raft=RaftConfig(raft_batch_size=16), reward=RewardConfig(reward=["rule:math"]))
+    assert _checked("align", config, {}).raft.raft_batch_size == 16
+    assert _checked("align", None, {"reward": "rule:math"}).raft.raft_batch_size == 32
+
+
+def test_the_file_of_a_reward_is_imported_once(capsys):
+    assert cli.main(["align", "--reward", "checked.py:right", "--dataset_path", "missing.jsonl"]) == 2
+    assert capsys.readouterr().out.count("imported") == 1
