@@ -178,9 +178,8 @@ class RoundsConfig:
         "auto",
         "fixed: k responses to each prompt. until_correct: up to k, and no more once a checker accepts one. dynamic: "
         "drop prompts whose responses all have the same reward, and sample others in their place. adaptive: sample k "
-        "more responses to a prompt until one is above target_quantile. auto: until_correct where it selects the same "
-        "responses in less time, else fixed.",
-        resolved_at_start=True,
+        "more responses to a prompt until one is above target_quantile. auto: until_correct in iterations "
+        "in which it selects the same responses in less time, else fixed.",
         legacy_value="fixed",
     )
     max_samples_per_prompt: int | None = argument(

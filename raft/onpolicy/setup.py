@@ -50,7 +50,7 @@ from raft.onpolicy.sampler_setup import (
 from raft.onpolicy.task_setup import Task, load_task
 from raft.onpolicy.task_setup import load_run_agent as load_run_agent
 from raft.onpolicy.task_setup import reading_for as reading_for
-from raft.onpolicy.until_correct import resolve_strategy
+from raft.onpolicy.until_correct import check_until_correct
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.loading import describe_default, load_judges, load_rewards
 from raft.rewards.rewards import Rewards
@@ -85,7 +85,7 @@ def load_run(
         if isinstance(algorithm, Configured):  # it may build engines of its own from these settings
             algorithm = algorithm.with_config(config)
         models = _load_models(config, algorithm, template, task)
-        config = resolve_strategy(config, models.rewards, task.prompts)
+        check_until_correct(config, models.rewards)
         texts = {"--perplexity_dataset_path": models.measures.texts, "--replay_dataset_path": task.replayed}
         check_texts(config, models.policy, texts)
         # Last, since vLLM takes the memory that is left. The settings are final from here on.

@@ -14,41 +14,32 @@ from collections.abc import Sequence
 from itertools import takewhile
 from math import ceil, isnan
 from statistics import fmean
-from typing import TypeVar
 
 from raft.core import distributed
-from raft.core.argument import with_settings
 from raft.core.config import require
-from raft.core.terminal import warn_once
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rewards.rewards import Rewards
-from raft.rollout.prompts import Prompt
-from raft.rollout.samples import Sample
+from raft.rollout.samples import Sample, first_tries
 
-C = TypeVar("C", bound=OnPolicyConfig)
 GROWTH = 3  # of a prompt's responses from round to round; every round encodes the prompt again, so there are few
-MIN_SAMPLES = 128  # per process and iteration; the rounds of fewer have batches too small to keep a CPU busy
-MAX_PROMPT_RATIO = 2  # to --output_max_length; encoding longer prompts again costs more than the rounds save
+PREFILL_COST = 0.6  # of a prompt's token on a CPU, relative to a sampled one
+MIN_ROWS = 16  # a decode step on a CPU costs as much as this many tokens, also if it has fewer
 
 
-def resolve_strategy(config: C, rewards: Rewards, prompts: Sequence[Prompt]) -> C:
-    """Replace ``--sampling_strategy auto``, and ``until_correct`` where it could change the update.
+def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
+    """Raise UserError if ``--sampling_strategy until_correct`` could change the update."""
+    if config.rounds.sampling_strategy != UNTIL_CORRECT:
+        return
+    objection, budget, k = _objection(config, rewards), config.rounds.max_samples_per_prompt, config.raft.k
+    require(not objection, f"--sampling_strategy {UNTIL_CORRECT}: {objection}. Use --sampling_strategy auto.")
+    require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
 
-    The second is not an error, because the config.yaml of a run has it, and users start other runs from that file.
-    """
-    strategy, objection = config.rounds.sampling_strategy, _objection(config, rewards)
-    if strategy == UNTIL_CORRECT:
-        budget, k = config.rounds.max_samples_per_prompt, config.raft.k
-        require(budget is None or not objection, f"--max_samples_per_prompt with {UNTIL_CORRECT}: {objection}.")
-        require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
-        if objection:
-            warn_once(f"sampling all responses, in spite of --sampling_strategy {UNTIL_CORRECT}: {objection}")
-            strategy = "fixed"
-    elif strategy == "auto":
-        is_the_same = not objection and _scores_each_alone(config, rewards)
-        strategy = UNTIL_CORRECT if is_the_same and _saves_time(config, prompts) else "fixed"
-    return with_settings(config, rounds={"sampling_strategy": strategy})
+
+def may_choose(config: OnPolicyConfig, rewards: Rewards) -> bool:
+    """Whether ``--sampling_strategy auto`` may sample until correct. The costs on a GPU have not been measured."""
+    is_open = config.rounds.sampling_strategy == "auto" and distributed.device().type == "cpu"
+    return is_open and not _objection(config, rewards) and _scores_each_alone(config, rewards)
 
 
 def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
@@ -81,26 +72,32 @@ def _scores_each_alone(config: OnPolicyConfig, rewards: Rewards) -> bool:
     return all(named.source.is_independent for named in rewards.sources if named.name in of_users)
 
 
-def _saves_time(config: OnPolicyConfig, prompts: Sequence[Prompt]) -> bool:
-    """Whether the run is of the kind in which rounds were measured to be faster. A GPU was not measured."""
-    raft = config.raft
-    if distributed.device().type != "cpu" or raft.k == 1:
-        return False
-    columns = zip(*(prompt.tokens for prompt in prompts), strict=False)
-    num_shared = len([*takewhile(lambda tokens: len({*tokens}) == 1, columns)])  # a round encodes these only once
-    own_length = fmean(len(prompt.tokens) for prompt in prompts) - num_shared
-    has_short_prompts = own_length <= MAX_PROMPT_RATIO * config.sampling.output_max_length
-    return has_short_prompts and raft.num_prompts * raft.k >= MIN_SAMPLES * distributed.world_size()
+def saves_time(config: OnPolicyConfig, samples: Sequence[Sample]) -> bool:
+    """Estimate from an iteration's samples whether the next one is faster in rounds. The unit is a sampled token."""
+    first = first_tries(samples)
+    accuracy, lengths = len(_unbeatable(config, first)) / len(first), [len(one.response_tokens) for one in first]
+    saved = accuracy * (config.raft.k - 1) * fmean(lengths)
+
+    prompts = [sample.prompt.context for sample in first]
+    num_shared = len([*takewhile(lambda tokens: len({*tokens}) == 1, zip(*prompts, strict=False))])
+    encoding_again = (1 - accuracy) * PREFILL_COST * (fmean(map(len, prompts)) - num_shared)
+    waiting_for_the_longest = MIN_ROWS * max(lengths) / config.raft.num_prompts
+    return saved > encoding_again + waiting_for_the_longest
 
 
 def solved_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:
-    """Find the prompts with a response that no later one can beat."""
-    is_cut_worse = config.raft.missing_eos_penalty > 0
+    """Find the prompts that need no further response."""
+    return {sample.prompt_index for sample in _unbeatable(config, samples)}
+
+
+def _unbeatable(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[Sample]:
+    """Find the responses that no later one can beat."""
     correct = [sample for sample in samples if sample.correct and not sample.discarded]
     scores = {(name, score) for sample in correct for name, score in sample.scores.items() if not isnan(score)}
     if len(scores) > len({name for name, _ in scores}):  # a checker exceeds its correct score, so nothing is certain
-        return set()
-    return {sample.prompt_index for sample in correct if not (is_cut_worse and sample.finish_reason == "length")}
+        return []
+    is_cut_worse = config.raft.missing_eos_penalty > 0
+    return [sample for sample in correct if not (is_cut_worse and sample.finish_reason == "length")]
 
 
 def next_responses(config: OnPolicyConfig, samples: Sequence[Sample]) -> range:
@@ -110,9 +107,11 @@ def next_responses(config: OnPolicyConfig, samples: Sequence[Sample]) -> range:
     """
     b, k = config.raft.num_prompts, config.raft.k
     done = max(Counter(sample.prompt_index for sample in samples).values(), default=0)
+    if done == 0:
+        return range(1)
     if done < k:
         end = k
-        while end > 1 and ceil(end / GROWTH) > done:
+        while ceil(end / GROWTH) > done + 1:  # a round of one more response would save too little
             end = ceil(end / GROWTH)
         return range(done, end)
     num_unsolved = b - len(solved_prompts(config, samples))

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import yaml
 
 from benchmarks.same_run import differences
 from raft.cli import main as cli
@@ -22,8 +21,8 @@ def vowels(responses, prompt_id):
 
 vowels.correct_score = 1
 
-def alone(responses, prompt_id):
-    return vowels(responses, prompt_id)
+def alone(responses):
+    return [sum(text.encode()) % 4 > 0 for text in responses]
 
 alone.correct_score, alone.independent = 1, True
 
@@ -172,17 +171,14 @@ OBJECTIONS = [
 
 
 @pytest.mark.parametrize(("others", "message"), OBJECTIONS, ids=[next(iter(others)) for others, _ in OBJECTIONS])
-def test_all_responses_are_sampled_if_a_later_one_could_be_trained_on(command, others, message, capsys):
-    assert cli.main(command("all", **others, num_raft_iteration=1)) == 0
-    assert f"in spite of --sampling_strategy until_correct: {message}" in capsys.readouterr().err
-    assert sum(map(len, by_prompt("all").values())) == B * K
+def test_it_is_refused_if_a_later_response_could_be_trained_on(command, others, message, capsys):
+    assert cli.main(command("refused", **others)) == 2
+    assert f"--sampling_strategy until_correct: {message}" in capsys.readouterr().err
 
 
-def test_a_budget_is_refused_if_it_can_have_no_effect(command, capsys):
+def test_a_budget_below_k_is_refused(command, capsys):
     assert cli.main(command("small", max_samples_per_prompt=7)) == 2
     assert "--max_samples_per_prompt: got 7, expected at least k = 8" in capsys.readouterr().err
-    assert cli.main(command("other", max_samples_per_prompt=9, keep_per_prompt=2)) == 2
-    assert "--max_samples_per_prompt with until_correct: got --keep_per_prompt 2" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("kind", ["scores above the correct one", "a teacher"])
@@ -198,19 +194,31 @@ def test_the_same_responses_are_selected_with(command, kind, talkative_model):
     assert taught[0] == taught[1]
 
 
+AUTO = {"sampling_strategy": "auto", "reward": "rewards.py:alone", "raft_batch_size": 48}
+
+
 @pytest.mark.parametrize(
-    ("others", "chosen"),
+    ("others", "is_chosen"),
     [
-        ({}, "until_correct"),
-        ({"keep_per_prompt": 2}, "fixed"),
-        ({"reward": "rewards.py:vowels"}, "fixed"),
-        ({"raft_batch_size": 15}, "fixed"),
-        ({"output_max_length": 2}, "fixed"),
+        ({}, True),
+        ({"keep_per_prompt": 2}, False),
+        ({"reward": "rewards.py:vowels"}, False),
+        ({"raft_batch_size": 4}, False),
+        ({"discard_shorter_than": 1000}, False),
     ],
-    ids=["by default", "several answers", "a function that may compare", "few responses", "long prompts"],
+    ids=["by default", "several answers", "a function that may compare", "few prompts", "nothing is solved"],
 )
-def test_it_is_chosen_where_it_saves_time(command, others, chosen):
-    settings = {"sampling_strategy": "auto", "reward": "rewards.py:alone", "raft_batch_size": 16} | others
-    assert cli.main(command("auto", **settings, num_raft_iteration=1)) == 0
-    assert yaml.safe_load(Path("auto/run/config.yaml").read_text())["rounds"]["sampling_strategy"] == chosen
-    assert bool(rows_of(Path("auto/run"), "samples/num_retries")) == (chosen == "until_correct")
+def test_later_iterations_choose_it_where_it_saves_time(command, others, is_chosen):
+    assert cli.main(command("auto", **AUTO | others)) == 0
+    first, second = (row["samples/num"] for row in rows_of(Path("auto/run"), "samples/num"))
+    assert (second < first) == is_chosen
+
+
+def test_a_resumed_iteration_keeps_its_choice(command):
+    assert cli.main(command("whole", **AUTO, save_steps=1)) == 0
+    num_steps = len(rows_of(Path("whole/run"), "step"))
+    for step in (1, num_steps):  # in each of the two iterations
+        with interrupted("step", step):
+            assert cli.main(command(f"at {step}", **AUTO, save_steps=1)) == 130
+        assert cli.main([*command(f"at {step}", **AUTO, save_steps=1), "--resume"]) == 0
+        assert differences(Path("whole/run"), Path(f"at {step}/run")) == []
