@@ -91,6 +91,7 @@ TINY: dict[str, dict[str, object]] = {
     "sentiment.py": {"model": "my-model", "settings": ["RAFT 6e-5, replay", "PPO 1e-3"], "seeds": 0, "num_prompts": 2,
                      "num_raft_iteration": 1, "raft_batch_size": 2},
     "counts.py": {},
+    "sums.py": {"num_questions": 1},
     "rounds.py": {"model_name_or_path": "my-model", "num_raft_iteration": 1, "raft_batch_size": 1,
                   "num_eval_prompts": 1},
     "sampler.py": {"num_prompts": 1, "num_tokens": 3, "turns": 1},

@@ -79,7 +79,7 @@ def run(line):
 
 def test_figures_of_a_checker_by_hand(capsys):
     write_rows([0, 0.25, 0.25, 1], count=16)
-    result = probe()
+    result = probe(raft_batch_size=16, num_samples_per_prompt=8)
     found = result["settings"]["main"]
     solved = {point["k"]: point["solved"]["mean"] for point in found["curve"]}
     assert solved == pytest.approx({1: 0.375, 2: 0.25 + (1 - 15 / 28) / 2, 4: 0.25 + (1 - 15 / 70) / 2, 8: 0.75})
@@ -138,10 +138,10 @@ def test_figures_of_a_checker_by_hand(capsys):
         ),
         ({"rates": [0], "said": "right"}, {"candidates": "column:said"}, "unclear", "depends on --candidates"),
         ({"rates": [0.02]}, {"num_samples_per_prompt": 64}, "unclear", "whether that is luck"),
-        ({"rates": [0, 1]}, {"collection_strategy": "top"}, "helps", "select about 16"),
+        ({"rates": [0, 1]}, {"collection_strategy": "top"}, "helps", "select about 32"),
         ({"rates": [0.8]}, {"algorithm": "grpo"}, "helps", "--num_samples_per_prompt 8"),
         ({"rates": [0.8]}, {}, "helps", "--num_samples_per_prompt 2"),
-        ({"rates": [0, 0, 0.5]}, {"num_samples_per_prompt": 2}, "helps", "--num_samples_per_prompt 8"),
+        ({"rates": [0, 0, 0.5]}, {"num_samples_per_prompt": 2, "raft_batch_size": 16}, "helps", "per_prompt 8"),
         ({"rates": [1] * 15 + [0.5]}, {"probe_prompts": "all"}, "too_easy", "--skip_solved"),
         ({"reward_model": {"ground_truth": "12"}}, {}, "helps", "expected: 12"),
         ({}, {"reward": "own.py:noise", "discard_below": 2.1}, "slow_start", "lower --discard_below"),
@@ -352,10 +352,9 @@ def test_responses_in_the_data_lead_to_sft_with_the_same_config(capsys):
     assert result["known_responses"] == {"column": "category", "passing": 1, "num_prompts": 40, "is_bare": False}
     assert (result["verdict"]["kind"], result["raft_alone"]["verdict"]["step"] != "sft") == ("sft", True)
     assert "Always answering 'fee' would score 75%." in screen
-    assert screen.endswith(
-        "raft sft --config run_probe/align.yaml --columns response=category --learning_rate 0.0002\n"
-    )
+    assert screen.endswith("raft sft --config run_probe/align.yaml --columns response=category\n")
     run(result["command"])
+    assert load_yaml(Path("run/config.yaml"))["training"]["learning_rate"] == 5e-4
     assert "is read as plain text" not in capsys.readouterr().err
     assert json.loads(Path("run/summary.json").read_text())["num_train_rows"] == 40
     assert load_yaml(Path("run/config.yaml"))["reading"]["system"] == "Sort"
