@@ -180,6 +180,7 @@ class RoundsConfig:
         "drop prompts whose responses all have the same reward, and sample others in their place. adaptive: sample k "
         "more responses to a prompt until one is above target_quantile. auto: until_correct in iterations "
         "in which it selects the same responses in less time, else fixed.",
+        resolved_at_start=True,  # a run from before this flag continues with its legacy value
         legacy_value="fixed",
     )
     max_samples_per_prompt: int | None = argument(

@@ -94,7 +94,8 @@ class Collector:
         if phase.config.rounds.sampling_strategy == UNTIL_CORRECT:
             samples = self._collect_until_correct(phase)
         while prompts := self.take_prompts(phase, samples):
-            responses = self.sample(phase, prompts, first_id=len(samples))
+            is_retry = bool(samples) and phase.config.rounds.sampling_strategy == "adaptive"
+            responses = self.sample(phase, prompts, first_id=len(samples), is_retry=is_retry)
             if scores_together:
                 candidates = self.ask_candidates(phase, responses)
             self.score(phase, [*responses, *candidates])
@@ -115,7 +116,8 @@ class Collector:
                 with self.progress.timed("sampling"):  # the weights are prepared once for all rounds
                     stack.enter_context(self.sampler.running(width, max_samples(config)))
             while prompts := self.take_prompts(phase, samples):
-                responses = self.sample(phase, prompts, len(samples), responses=next_responses(config, samples))
+                numbers = next_responses(config, samples)
+                responses = self.sample(phase, prompts, len(samples), responses=numbers, is_retry=bool(samples))
                 self.score(phase, responses)
                 samples += responses
         samples.sort(key=lambda sample: sample.prompt_index)
@@ -151,12 +153,19 @@ class Collector:
         return dict(zip(numbers, self._prompts_at(phase, numbers), strict=True))
 
     def sample(
-        self, phase: Phase, prompts: Mapping[int, Prompt], first_id: int, *, responses: range | None = None
+        self,
+        phase: Phase,
+        prompts: Mapping[int, Prompt],
+        first_id: int,
+        *,
+        responses: range | None = None,
+        is_retry: bool = False,
     ) -> list[Sample]:
         """Sample k responses to each prompt from the current policy. Their IDs start at ``first_id``.
 
         Args:
             responses: sample only the responses with these numbers.
+            is_retry: whether earlier responses to these prompts have failed.
         """
         config = phase.config
         iteration = self.progress.iteration
@@ -170,7 +179,6 @@ class Collector:
         # compares the k responses to a prompt cannot start early if candidates will join them later.
         group_size = None if phase.candidates else k
         early_scoring = self.scorer.scoring_early("scoring", self._round_name(first_id), group_size)
-        is_retry = first_id > 0 and config.rounds.sampling_strategy != "dynamic"
         with self.progress.timed("sampling"), early_scoring as on_ended:
             if on_ended:
                 draw = replace(draw, on_ended=lambda sample: on_ended(replace(sample, is_retry=is_retry)))

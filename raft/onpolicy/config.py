@@ -485,8 +485,12 @@ class AlignConfig(OnPolicyConfig):
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
         """Defaults that depend on other flags."""
-        defaults = OnPolicyConfig.defaults_for(given)
-        return defaults | defaults_of(given) | checker_defaults({**defaults, **given})
+        return OnPolicyConfig.defaults_for(given) | defaults_of(given) | AlignConfig.checker_defaults_for(given)
+
+    @staticmethod
+    def checker_defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Those of them that checkers change, also if the data implies the checker."""
+        return checker_defaults({**OnPolicyConfig.defaults_for(given), **given})
 
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "algorithm", "dpo")
     common: ClassVar[tuple[str, ...]] = COMMON_FLAGS

@@ -11,7 +11,6 @@ from raft.core.resources import held_out_of
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note
 from raft.data.other_columns import MAY_BE_ANSWERS, UNLESS_PROMPT
-from raft.onpolicy.algorithm_config import checker_defaults
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.rewards.references import answer_column, checks_results, named_columns, reference_columns, texts_of
@@ -64,7 +63,8 @@ def implied_settings(
         if share := values.get("top_reward_percentage"):
             implied["num_samples_per_prompt"] = _samples_for(share)
         elif "num_samples_per_prompt" not in values and own.get("temperature") != 0:
-            implied |= {name: k for name, k in checker_defaults(values).items() if name == "num_samples_per_prompt"}
+            defaults = AlignConfig.checker_defaults_for(values)
+            implied |= {name: k for name, k in defaults.items() if name == "num_samples_per_prompt"}
     return implied
 
 

@@ -60,6 +60,10 @@ def test_raft_sample_takes_the_k_of_the_run():
 def test_a_config_object_keeps_the_values_that_it_shows():
     config = AlignConfig(raft=RaftConfig(raft_batch_size=16), reward=RewardConfig(reward=["rule:math"]))
     assert _checked("align", config, {}).raft.raft_batch_size == 16
+    assert _checked("align", config, {"use_lora": True}).training.learning_rate == 5e-5
+    Path("run").mkdir()
+    Path("run/config.yaml").write_text("raft: {raft_batch_size: 4}")
+    assert _checked("align", config, {"output_dir": "run", "resume": True}).raft.raft_batch_size == 4
     assert _checked("align", None, {"reward": "rule:math"}).raft.raft_batch_size == 32
 
 
