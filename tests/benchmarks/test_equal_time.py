@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import benchmarks.equal_time
-from benchmarks import timed_runs
+from benchmarks import learning, timed_runs
 
 
 def test_a_mark_gets_the_last_model_before_it_and_saving_takes_no_time(monkeypatch, tmp_path):
@@ -27,6 +27,9 @@ def test_a_mark_gets_the_last_model_before_it_and_saving_takes_no_time(monkeypat
 
 
 def test_a_whole_run_is_trained_counted_and_tested(talkative_model, monkeypatch, tmp_path, capsys):
+    for module in (learning, timed_runs):  # a fork of a process that has used torch's threads would hang
+        monkeypatch.setattr(module, "in_own_process", lambda function, *arguments: function(*arguments))
+    monkeypatch.setattr(timed_runs.torch, "set_num_threads", lambda count: None)
     (tmp_path / "banking77").mkdir()
     for part in ("train", "test"):
         rows = "".join(f"message {i},change_pin\n" for i in range(6))
