@@ -88,6 +88,7 @@ nav:
       - benchmarks/published.md
       - benchmarks/examples.md
       - benchmarks/algorithms.md
+      - benchmarks/equal_time.md
       - benchmarks/sentiment.md
       - benchmarks/methods.md
       - benchmarks/speed.md
