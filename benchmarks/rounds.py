@@ -2,11 +2,12 @@
 
     python benchmarks/rounds.py --config raft:sql_from_rows
 
-The flags go to `raft align`. Seconds are the CPU time of sampling and scoring.
+Other flags go to `raft align`. Seconds are the CPU time of sampling and scoring.
 """
 
 from __future__ import annotations
 
+import argparse
 import sys
 import time
 from collections.abc import Sequence
@@ -32,8 +33,12 @@ def first_correct(samples: Sequence[Sample]) -> dict[int, list[int]]:
     return {one.prompt_index: one.response_tokens for one in reversed(samples) if one.correct and not one.discarded}
 
 
-def main(flags: Sequence[str]) -> None:
+def main(arguments: Sequence[str] | None = None) -> None:
     """Train, and print a row for each iteration."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--config", required=True, help="of a task whose rewards are checkers")
+    options, flags = parser.parse_known_args(arguments)
+    flags += [f"--config={options.config}"]
     collect, screen = Collector.collect, sys.stdout
 
     def timed(collector: Collector, phase: Phase) -> tuple[list[Sample], str]:
@@ -63,4 +68,4 @@ def main(flags: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()
