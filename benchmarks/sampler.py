@@ -166,8 +166,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--lora", action="store_true", help="also sample from an adapter, merged and not")
     parser.add_argument("--dtype", choices=DTYPES, default="fp32")
     parser.add_argument("--num_tokens", type=int, nargs="+", default=[48])
-    for name, default in (("num_prompts", 16), ("turns", 3)):
-        parser.add_argument(f"--{name}", type=int, default=default)
+    parser.add_argument("--num_prompts", type=int, default=16)
+    parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args(arguments)
     tokenizer = AutoTokenizer.from_pretrained(options.model)
     model = AutoModelForCausalLM.from_pretrained(options.model, dtype=DTYPES[options.dtype]).eval()
