@@ -1,8 +1,9 @@
-"""What sampling until correct saves: each iteration of a run is also sampled with ``fixed``, from the same policy.
+"""What shared rows and sampling until correct save: each iteration of a run is sampled in three ways.
 
     python benchmarks/rounds.py --config raft:sql_from_rows
 
-Other flags go to `raft align`. Seconds are the CPU time of sampling and scoring.
+The ways are: every response in a row of its own, equal beginnings in one row, and that in rounds. Other flags go
+to `raft align`. Seconds are the CPU time of sampling and scoring.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 from unittest.mock import patch
 
 if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as a script
@@ -24,6 +26,7 @@ from raft.onpolicy.algorithm_config import RoundsConfig
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.phases import Phase
 from raft.onpolicy.until_correct import saves_time
+from raft.rollout.decoding import generate
 from raft.rollout.samples import Sample
 from raft.runs.journal import use_journal
 
@@ -42,27 +45,32 @@ def main(arguments: Sequence[str] | None = None) -> None:
     collect, screen = Collector.collect, sys.stdout
 
     def timed(collector: Collector, phase: Phase) -> tuple[list[Sample], str]:
-        start = time.process_time()
-        samples = collect(collector, phase)
-        num_tokens = sum(len(sample.response_tokens) for sample in samples)
-        return samples, f"{num_tokens} | {time.process_time() - start:.1f}"
+        shapes: list[Any] = []
+        embeddings = collector.engine.module.get_input_embeddings()
+        with embeddings.register_forward_pre_hook(lambda module, inputs: shapes.append(inputs[0].shape)):
+            start = time.process_time()
+            samples = collect(collector, phase)
+        num_decoded = sum(num_rows for num_rows, width in shapes if width == 1)
+        return samples, f"{num_decoded} | {time.process_time() - start:.1f}"
 
-    def both_ways(collector: Collector, phase: Phase) -> list[Sample]:
+    def three_ways(collector: Collector, phase: Phase) -> list[Sample]:
+        fixed = replace(phase, config=replace(phase.config, rounds=RoundsConfig("fixed")))
         with use_journal(None):
-            every, of_every = timed(
-                collector, replace(phase, config=replace(phase.config, rounds=RoundsConfig("fixed")))
-            )
+            with patch.object(generate, "BranchingDecoder", lambda decoder, rows: decoder):
+                apart, of_apart = timed(collector, fixed)
+            every, of_every = timed(collector, fixed)
         some, of_some = timed(collector, phase)
-        accuracy = sum(bool(sample.correct) for sample in every) / len(every)
-        verdict = "until correct" if saves_time(phase.config, every) else "fixed"
-        is_same = "yes" if first_correct(every) == first_correct(some) else "no"
-        row = f"| {collector.progress.iteration} | {accuracy:.0%} | {of_every} | {of_some} | {is_same} | {verdict} |"
-        print(row, file=screen, flush=True)
+        accuracy = f"{sum(bool(sample.correct) for sample in every) / len(every):.0%}"
+        verdict = "rounds" if saves_time(phase.config, every) else "fixed"
+        is_same = "yes" if first_correct(apart) == first_correct(every) == first_correct(some) else "no"
+        cells = (collector.progress.iteration, accuracy, of_apart, of_every, of_some, is_same, verdict)
+        print("|", " | ".join(map(str, cells)), "|", file=screen, flush=True)
         return some
 
-    print("| iteration | correct | fixed: tokens | s | until correct: tokens | s | same selection | estimate |")
-    print("|---" * 8 + "|")
-    with TemporaryDirectory() as folder, patch.object(Collector, "collect", both_ways):
+    ways = " | ".join(f"{name}: decoded tokens | s" for name in ("separate rows", "shared rows", "in rounds"))
+    print(f"| iteration | correct | {ways} | same selection | estimate |")
+    print("|---" * 10 + "|")
+    with TemporaryDirectory() as folder, patch.object(Collector, "collect", three_ways):
         printed = run_raft("align", f"--output_dir={folder}/run", "--sampling_strategy=until_correct", *flags)
     print(*(line for line in printed.splitlines() if "held-out accuracy" in line), sep="\n")
 

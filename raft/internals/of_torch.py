@@ -21,7 +21,7 @@ from raft.core import distributed
 from raft.core.memory import device_memory, release_free_memory
 from raft.internals.patching import patched
 
-MIN_ROWS = 8  # with fewer input rows, reading the weights takes most of the time, whether they are packed or not
+MIN_ROWS = 4  # with fewer input rows, reading the weights takes most of the time, whether they are packed or not
 MIN_TOKENS = 2048  # with fewer tokens in large batches, packing takes more time than it saves
 MIN_WEIGHTS = 2**16  # with a smaller matrix, the overhead of the call takes more time than the product
 USUAL_ROWS = 128  # oneDNN chooses the layout that is best for this number of input rows

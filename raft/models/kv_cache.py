@@ -27,7 +27,7 @@ class PreallocatedLayer(DynamicLayer):
 
     def __init__(self, keys: torch.Tensor, values: torch.Tensor, rows: torch.Tensor, capacity: int) -> None:
         super().__init__()
-        self.length = keys.shape[-2]
+        self.length, self._num_rows = keys.shape[-2], len(rows)
         self._buffers = []
         for tensor in (keys, values):
             _, heads, length, size = tensor.shape
@@ -44,7 +44,7 @@ class PreallocatedLayer(DynamicLayer):
         """Write new positions and return all positions written so far."""
         end = self.length + key_states.shape[-2]
         for buffer, states in zip(self._buffers, (key_states, value_states), strict=True):
-            buffer[:, :, self.length : end] = states
+            buffer[: self._num_rows, :, self.length : end] = states
         self.length = end
         return self._expose()
 
@@ -53,17 +53,19 @@ class PreallocatedLayer(DynamicLayer):
         return self.length
 
     def batch_select_indices(self, indices: torch.Tensor) -> None:
-        """Keep only these rows; in place, since new buffers would cost a copy of their unused capacity too."""
+        """Continue with these rows, which may repeat. Only the rows that change their place are copied."""
         if len(indices) > len(self._buffers[0]):
             self._buffers = [buffer[indices] for buffer in self._buffers]
         else:
+            (moved,) = (indices != torch.arange(len(indices), device=indices.device)).nonzero(as_tuple=True)
             for buffer in self._buffers:
-                buffer[: len(indices), :, : self.length] = buffer[:, :, : self.length].index_select(0, indices)
-            self._buffers = [buffer[: len(indices)] for buffer in self._buffers]
+                filled = buffer[:, :, : self.length]
+                filled.index_copy_(0, moved, filled.index_select(0, indices[moved]))
+        self._num_rows = len(indices)
         self._expose()
 
     def _expose(self) -> tuple[torch.Tensor, torch.Tensor]:
-        keys, values = (buffer[:, :, : self.length] for buffer in self._buffers)
+        keys, values = (buffer[: self._num_rows, :, : self.length] for buffer in self._buffers)
         self.keys, self.values = keys, values
         return keys, values
 

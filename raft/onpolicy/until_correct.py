@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from math import ceil, isnan
 from statistics import fmean
+from typing import Any
 
 from raft.core import distributed
 from raft.core.config import require
@@ -76,13 +77,28 @@ def saves_time(config: OnPolicyConfig, samples: Sequence[Sample]) -> bool:
     """Estimate from an iteration's samples whether the next one is faster in rounds. The unit is a sampled token."""
     first = first_tries(samples)
     accuracy, lengths = len(_unbeatable(config, first)) / len(first), [len(one.response_tokens) for one in first]
-    saved = accuracy * (config.raft.k - 1) * fmean(lengths)
+    saved = accuracy * (config.raft.k - 1) * fmean(lengths) * _decoded_share(samples)
 
     prompts = [sample.prompt.context for sample in first]
     num_shared = len([*takewhile(lambda tokens: len({*tokens}) == 1, zip(*prompts, strict=False))])
     encoding_again = (1 - accuracy) * PREFILL_COST * (fmean(map(len, prompts)) - num_shared)
     waiting_for_the_longest = MIN_ROWS * max(lengths) / config.raft.num_prompts
     return saved > encoding_again + waiting_for_the_longest
+
+
+def _decoded_share(samples: Sequence[Sample]) -> float:
+    """Return the fraction of the later responses' tokens that come after they differ from all earlier ones.
+
+    The tokens before that cost nothing, because equal beginnings share a row (``raft.rollout.decoding.branches``).
+    """
+    trees: dict[int, dict[int, Any]] = {}
+    num_new = num_tokens = 0
+    for sample in samples:
+        is_later, node = sample.prompt_index in trees, trees.setdefault(sample.prompt_index, {})
+        for token in sample.response_tokens:
+            num_new, num_tokens = num_new + (is_later and token not in node), num_tokens + is_later
+            node = node.setdefault(token, {})
+    return num_new / num_tokens if num_tokens else 1.0
 
 
 def solved_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:

@@ -202,6 +202,7 @@ def test_k_responses_share_the_prefill_and_equal_separate_calls(
     talkative: Loaded, decoder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model, tokenizer = talkative
+    monkeypatch.setattr(sampler, "BranchingDecoder", lambda decoder, rows: decoder)
     for kind in (EagerDecoder, SharedPromptDecoder, CudaGraphDecoder):
         monkeypatch.setattr(kind, "compacts_below", 0.0)
     prompts, numbers = encode(tokenizer), uniforms(12, 20)
@@ -225,6 +226,7 @@ def test_removing_finished_rows_does_not_change_the_others(
     talkative: Loaded, decoder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prompts, rows, numbers = encode(talkative[1]), [i % 4 for i in range(24)], uniforms(24, 24, seed=1)
+    monkeypatch.setattr(sampler, "BranchingDecoder", lambda decoder, rows: decoder)
     results, widths = {}, {}
     for share in (0.0, 0.5, 7 / 8, 1.0):  # never, ..., immediately
         for kind in (EagerDecoder, SharedPromptDecoder, CudaGraphDecoder):

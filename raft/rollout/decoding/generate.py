@@ -20,6 +20,7 @@ from raft.data.chat.tokenizing import vocabulary_size
 from raft.data.chat.turns import end_tokens
 from raft.functional.sampling import draw_tokens
 from raft.models.kv_cache import has_kv_cache
+from raft.rollout.decoding.branches import BranchingDecoder
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.recurrent import decoder_kind
 from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
@@ -139,9 +140,10 @@ def _start(
     logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id)
     if can_graph(model, cache):
         return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
-    if len(rows) > len(prompts) and can_share_prompts(model):
-        return logits[rows], SharedPromptDecoder(model, cache, rows, mask, sampling.max_tokens)
-    return logits[rows], EagerDecoder(model, cache, rows, mask, sampling.max_tokens)
+    if len(rows) <= len(prompts) or rows.device.type != "cpu":
+        return logits[rows], EagerDecoder(model, cache, rows, mask, sampling.max_tokens)
+    kind = SharedPromptDecoder if can_share_prompts(model) else EagerDecoder
+    return logits[rows], BranchingDecoder(kind(model, cache, rows, mask, sampling.max_tokens), rows)
 
 
 def _response(row: Sequence[int], ends: Sequence[int], stopped: bool) -> GeneratedResponse:

@@ -70,7 +70,6 @@ class SharedPromptDecoder:
             self._mask, owner = self._mask[used], renumbered
         self._owner, self._seat = owner, (owner[:, None] == owner).tril(-1).sum(1)
         self._num_seats = int(self._seat.max()) + 1
-        self._is_full = torch.equal(owner, torch.arange(len(self._mask)).repeat_interleave(self._num_seats))
 
     def _attend(
         self,
@@ -93,16 +92,13 @@ class SharedPromptDecoder:
 
     def _by_prompt(self, rows: torch.Tensor) -> torch.Tensor:
         """(R, H, G, X) -> (P, H, S * G, X), with zeros in the empty seats."""
-        if self._is_full:
-            return rows.unflatten(0, (-1, self._num_seats)).transpose(1, 2).flatten(2, 3)
         seats = rows.new_zeros(len(self._mask), rows.shape[1], self._num_seats, *rows.shape[2:])
         seats[self._owner, :, self._seat] = rows
         return seats.flatten(2, 3)
 
     def _by_row(self, seats: torch.Tensor) -> torch.Tensor:
         """(P, H, S * G, X) -> (R, H, G, X)."""
-        seats = seats.unflatten(2, (self._num_seats, -1))
-        return seats.transpose(1, 2).flatten(0, 1) if self._is_full else seats[self._owner, :, self._seat]
+        return seats.unflatten(2, (self._num_seats, -1))[self._owner, :, self._seat]
 
 
 def can_share_prompts(model: Any) -> bool:

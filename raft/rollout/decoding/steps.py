@@ -44,7 +44,7 @@ class Decoder(Protocol):
         ...
 
     def keep(self, rows: torch.Tensor) -> None:
-        """Continue with only these rows, in this order."""
+        """Continue with only these rows, in this order. A decoder for a CPU also takes a row several times."""
         ...
 
 
