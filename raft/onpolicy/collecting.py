@@ -9,8 +9,8 @@ the same prompts and get the same rewards, so an algorithm can train on them too
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
 from raft.engine.engine import Engine
@@ -89,17 +89,21 @@ class Collector:
     def _collect_in_rounds(self, phase: Phase) -> list[Sample]:
         # A judge that ranks the responses to a prompt against each other must see the candidates in the same call.
         scores_together = bool(phase.candidates) and self.scorer.rewards.compares
-        samples: list[Sample] = []
-        candidates: list[Sample] = []
-        if phase.config.rounds.sampling_strategy == UNTIL_CORRECT:
-            samples = self._collect_until_correct(phase)
-        while prompts := self.take_prompts(phase, samples):
-            is_retry = bool(samples) and phase.config.rounds.sampling_strategy == "adaptive"
-            responses = self.sample(phase, prompts, first_id=len(samples), is_retry=is_retry)
-            if scores_together:
-                candidates = self.ask_candidates(phase, responses)
-            self.score(phase, [*responses, *candidates])
-            samples += responses
+        config, samples, candidates = phase.config, list[Sample](), list[Sample]()
+        stops_early = config.rounds.sampling_strategy == UNTIL_CORRECT
+        with self._sampler_kept_ready(config) if stops_early else nullcontext():
+            while prompts := self.take_prompts(phase, samples):
+                numbers = next_responses(config, samples) if stops_early else None
+                is_retry = bool(samples) and config.rounds.sampling_strategy != "dynamic"  # that takes new prompts
+                responses = self.sample(phase, prompts, len(samples), responses=numbers, is_retry=is_retry)
+                if scores_together:
+                    candidates = self.ask_candidates(phase, responses)
+                self.score(phase, [*responses, *candidates])
+                samples += responses
+        if stops_early:  # training sees the order of fixed sampling
+            samples.sort(key=lambda sample: sample.prompt_index)
+            for sample_id, sample in enumerate(samples):
+                sample.sample_id = sample_id
         if self.progress.iteration == 1:
             self.check_rewards(phase.config, samples)
             self.try_decoys(phase, samples)
@@ -107,23 +111,15 @@ class Collector:
             candidates = self.take_candidates(phase, samples)
         return samples + candidates
 
-    def _collect_until_correct(self, phase: Phase) -> list[Sample]:
-        """Return the samples of all rounds, ordered by prompt, so that training sees the order of fixed sampling."""
-        config, samples = phase.config, list[Sample]()
+    @contextmanager
+    def _sampler_kept_ready(self, config: OnPolicyConfig) -> Iterator[None]:
+        """Prepare the policy's weights for sampling once for all rounds."""
         with ExitStack() as stack:
             if not config.held_out.judge_samples:  # a judge may need the device, or the policy's base model
                 width = config.sampling.prompt_max_length + config.sampling.output_max_length
-                with self.progress.timed("sampling"):  # the weights are prepared once for all rounds
+                with self.progress.timed("sampling"):
                     stack.enter_context(self.sampler.running(width, max_samples(config)))
-            while prompts := self.take_prompts(phase, samples):
-                numbers = next_responses(config, samples)
-                responses = self.sample(phase, prompts, len(samples), responses=numbers, is_retry=bool(samples))
-                self.score(phase, responses)
-                samples += responses
-        samples.sort(key=lambda sample: sample.prompt_index)
-        for sample_id, sample in enumerate(samples):
-            sample.sample_id = sample_id
-        return samples
+            yield
 
     def try_decoys(self, phase: Phase, samples: Sequence[Sample]) -> None:
         """Warn if responses that cannot be right score as well as the best samples. Paid sources are not asked."""
