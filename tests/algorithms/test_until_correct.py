@@ -26,6 +26,11 @@ def alone(responses):
 
 alone.correct_score, alone.independent = 1, True
 
+def always(responses):
+    return [1] * len(responses)
+
+always.correct_score, always.independent = 1, True
+
 def raising(responses, prompt_id):
     if any(int(name[1:]) % 2 for name in prompt_id):
         raise ValueError("this row has no answer")
@@ -205,8 +210,18 @@ AUTO = {"sampling_strategy": "auto", "reward": "rewards.py:alone", "raft_batch_s
         ({"reward": "rewards.py:vowels"}, False),
         ({"raft_batch_size": 4}, False),
         ({"discard_shorter_than": 1000}, False),
+        ({"top_k": 1, "reward": "rewards.py:always"}, False),
+        ({"reward": "rewards.py:always"}, True),
     ],
-    ids=["by default", "several answers", "a function that may compare", "few prompts", "nothing is solved"],
+    ids=[
+        "by default",
+        "several answers",
+        "a function that may compare",
+        "few prompts",
+        "nothing is solved",
+        "equal responses share a row",
+        "different responses",
+    ],
 )
 def test_later_iterations_choose_it_where_it_saves_time(command, others, is_chosen):
     assert cli.main(command("auto", **AUTO | others)) == 0
