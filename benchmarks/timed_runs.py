@@ -20,7 +20,7 @@ from transformers import AutoModelForCausalLM, TrainerCallback
 from benchmarks.common import Work, in_own_process, load_tokenizer, run_raft, silence
 from benchmarks.learning import MODEL, answers, conversation
 from benchmarks.peers import grpo_config
-from benchmarks.published import LABELS, Rows, rows_of
+from benchmarks.published import LABELS, TASKS, Rows, rows_of
 from raft.rewards.candidate import Candidate
 from raft.rewards.config import RewardConfig
 from raft.rewards.loading import load_rewards
@@ -34,6 +34,7 @@ _EARLIER = (
     "--kl_num_responses 8 --sampling_strategy fixed"
 )
 _LORA = f"{_SIX} --use_lora"
+FULL_RATES = ("3e-6", "1e-5", "2e-5", "3e-5", "5e-5")
 SETTINGS = {
     "LoRA, defaults": _LORA,
     "LoRA, defaults of a run without a checker": f"{_LORA} {_EARLIER} --learning_rate 5e-5",
@@ -43,14 +44,15 @@ SETTINGS = {
     "saved responses spent on unsolved prompts": (
         f"{_LORA} --sampling_strategy until_correct --max_samples_per_prompt 32"
     ),
-    "full fine-tuning at 1e-5": f"{_SIX} --learning_rate 1e-5",
-    "full fine-tuning at 5e-5": f"{_SIX} --learning_rate 5e-5",
+    **{f"full fine-tuning at {rate}": f"{_SIX} --learning_rate {rate}" for rate in FULL_RATES},
+    **{f"LoRA at {rate}": f"{_LORA} --learning_rate {rate}" for rate in ("1e-4", "1e-3")},
     "LoRA, 12 iterations": f"{_LORA} --num_raft_iteration 12",
 }
 """The flags of whole runs, by name."""
 NUM_SAMPLES = 4  # per prompt
 ENDLESS = 10_000  # steps or iterations: the clock ends a run
-WARM_UP_ROWS = 2  # per label
+FILES = {name: task.files for name, task in TASKS.items()} | {"sums": ("raft:sums", "raft:held_out_sums")}
+NAMES = {"text": "prompt", "question": "prompt", "category": "answer", "query": "answer"}  # of the columns
 
 
 @dataclass(frozen=True)
@@ -61,6 +63,7 @@ class Course:
         minutes: enough for 20 steps of TRL on a 2 GHz Xeon.
         search_minutes: for each of TRL's learning rates. RAFT gets half, here too.
         trl_prompts: per step of TRL.
+        warm_up_rows: for SFT before the race; of each label, if the task has labels.
         num_rows: to validate, and to test.
         folder: has the rows of each part, once :func:`prepare` has written them.
     """
@@ -72,6 +75,7 @@ class Course:
     minutes: float
     search_minutes: float
     trl_prompts: int
+    warm_up_rows: int = 0
     num_rows: int = 96
     model: str = MODEL
     folder: Path = Path()
@@ -88,29 +92,38 @@ class Course:
 
 COURSES = {
     "banking77": Course(
-        "banking77", "Name the category.", "rule:exact", max_tokens=12, minutes=9, search_minutes=3, trl_prompts=4
+        "banking77", "Name the category.", "rule:exact",
+        max_tokens=12, minutes=9, search_minutes=3, trl_prompts=4, warm_up_rows=2,
+    ),
+    "geoquery": Course(
+        "geoquery", "Write an SQL query.", "rule:sql,database={data}/geoquery/geography.sqlite",
+        max_tokens=96, minutes=18, search_minutes=6, trl_prompts=2, warm_up_rows=48,
+    ),
+    "svamp": Course(
+        "svamp", "Solve the problem in a few short steps.", "rule:math",
+        max_tokens=96, minutes=18, search_minutes=6, trl_prompts=2,
+    ),
+    "sums": Course(
+        "sums", "", "raft.rewards.arithmetic:correct", max_tokens=24, minutes=12, search_minutes=4, trl_prompts=4
     ),
     "ifeval": Course(
         "ifeval", "Be brief.", "rule:instructions", max_tokens=64, minutes=16, search_minutes=6, trl_prompts=2
     ),
-}
+}  # fmt: skip
 
 
 def prepare(course: Course, data: Path, folder: Path) -> Course:
-    """Write the rows of each part. For Banking77, also teach the model the labels' names from a few examples."""
-    course, count = replace(course, folder=folder), course.num_rows
-    if course.name == "ifeval":
-        train = rows_of(data, "raft:instructions")
-        test = [row for row in rows_of(data, "ifeval/test.jsonl") if len(row["instruction_id_list"]) == 1]
-    else:
-        train, test = (
-            [{"prompt": row["text"], "answer": row["category"]} for row in rows_of(data, f"banking77/{part}.csv")]
-            for part in ("train", "test")
-        )
+    """Write the rows of each part, and teach the model the form of the responses from a few examples, if it needs to."""
+    course, count = replace(course, folder=folder, reward=course.reward.format(data=data.resolve())), course.num_rows
+    train, test = (
+        [{NAMES.get(column, column): value for column, value in row.items()} for row in rows_of(data, name)]
+        for name in FILES[course.name]
+    )
+    test = [row for row in test if len(row.get("instruction_id_list", ())) <= 1]
     folder.mkdir(parents=True, exist_ok=True)
     for part, rows in {"validation": train[:count], "train": train[count:], "test": test[:count]}.items():
         write_jsonl(folder / f"{part}.jsonl", rows)
-    if course.name == "ifeval":
+    if not course.warm_up_rows:
         return course
     if not (folder / "warm_up/final").is_dir():
         in_own_process(_warm_up, course)
@@ -119,7 +132,8 @@ def prepare(course: Course, data: Path, folder: Path) -> Course:
 
 def _warm_up(course: Course) -> None:
     train = course.rows("train")
-    rows = [row for label in LABELS for row in [one for one in train if one["answer"] == label][:WARM_UP_ROWS]]
+    groups = [[row for row in train if row["answer"] == label] for label in LABELS if course.name == "banking77"]
+    rows = [row for group in groups or [train] for row in group[: course.warm_up_rows]]
     chats = [{"messages": conversation(course.system, row["prompt"], row["answer"])} for row in rows]
     write_jsonl(file := course.folder / "warm_up.jsonl", chats)
     flags = "--dtype fp32 --learning_rate 1e-4 --num_train_epochs 3 --per_device_train_batch_size 4"
@@ -179,7 +193,7 @@ def train_here(course: Course, flags: Sequence[str], seed: int, clock: Clock) ->
     texts = {"model_name_or_path": course.model, "system": course.system, "output_dir": clock.folder / "run"}
     texts |= {"dataset_path": course.folder / "train.jsonl", "eval_dataset_path": course.folder / "validation.jsonl"}
     with patch.object(OnPolicyRun, "iterations", timed):
-        run_raft("align", *settings.split(), *(f"--{name}={text}" for name, text in texts.items()), *flags)
+        run_raft("align", *settings.split(), *(f"--{name}={text}" for name, text in texts.items() if text), *flags)
 
 
 @contextmanager
