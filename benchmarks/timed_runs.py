@@ -113,7 +113,7 @@ COURSES = {
 
 
 def prepare(course: Course, data: Path, folder: Path) -> Course:
-    """Write the rows of each part, and teach the model the form of the responses from a few examples, if it needs to."""
+    """Write the rows of each part, and warm the model up on a few of them if the task needs that."""
     course, count = replace(course, folder=folder, reward=course.reward.format(data=data.resolve())), course.num_rows
     train, test = (
         [{NAMES.get(column, column): value for column, value in row.items()} for row in rows_of(data, name)]
@@ -186,12 +186,13 @@ def train_here(course: Course, flags: Sequence[str], seed: int, clock: Clock) ->
                 return
 
     settings = (
-        f"--dtype fp32 --seed {seed} --output_max_length {course.max_tokens} --reward {course.reward} "
+        f"--dtype fp32 --seed {seed} --output_max_length {course.max_tokens} "
         f"--lr_scheduler_type constant --num_raft_iteration {ENDLESS} --num_eval_prompts 1 --eval_every_n_iterations 0 "
         "--save_every_n_iterations 0 --write_in_background false"
     )
     texts = {"model_name_or_path": course.model, "system": course.system, "output_dir": clock.folder / "run"}
     texts |= {"dataset_path": course.folder / "train.jsonl", "eval_dataset_path": course.folder / "validation.jsonl"}
+    texts["reward"] = course.reward
     with patch.object(OnPolicyRun, "iterations", timed):
         run_raft("align", *settings.split(), *(f"--{name}={text}" for name, text in texts.items() if text), *flags)
 

@@ -53,14 +53,13 @@ class PreallocatedLayer(DynamicLayer):
         return self.length
 
     def batch_select_indices(self, indices: torch.Tensor) -> None:
-        """Continue with these rows, which may repeat. Only the rows that change their place are copied."""
-        if len(indices) > len(self._buffers[0]):
-            self._buffers = [buffer[indices] for buffer in self._buffers]
-        else:
-            (moved,) = (indices != torch.arange(len(indices), device=indices.device)).nonzero(as_tuple=True)
-            for buffer in self._buffers:
-                filled = buffer[:, :, : self.length]
-                filled.index_copy_(0, moved, filled.index_select(0, indices[moved]))
+        """Continue with these rows, in place. They may repeat, up to the number of rows at the start."""
+        places = torch.arange(len(indices), device=indices.device)
+        if indices.is_cpu:  # copy only the rows that move; to find them, a GPU would have to be waited for
+            places = places[indices != places]
+        for buffer in self._buffers:
+            filled = buffer[:, :, : self.length]
+            filled[places] = filled.index_select(0, indices[places])
         self._num_rows = len(indices)
         self._expose()
 

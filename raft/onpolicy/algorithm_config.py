@@ -178,8 +178,8 @@ class RoundsConfig:
         "auto",
         "fixed: k responses to each prompt. until_correct: up to k, and no more once a checker accepts one. dynamic: "
         "drop prompts whose responses all have the same reward, and sample others in their place. adaptive: sample k "
-        "more responses to a prompt until one is above target_quantile. auto: until_correct in iterations "
-        "in which it selects the same responses in less time, else fixed.",
+        "more responses to a prompt until one is above target_quantile. auto: until_correct where "
+        "it selects the same responses and is estimated to take less time, else fixed.",
         resolved_at_start=True,  # a run from before this flag continues with its legacy value
         legacy_value="fixed",
     )

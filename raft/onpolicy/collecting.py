@@ -25,7 +25,7 @@ from raft.onpolicy.refusals import check_first_rewards
 from raft.onpolicy.reporter import say
 from raft.onpolicy.rounds import drop_candidates_without_gain, max_samples, next_prompts
 from raft.onpolicy.scoring import Scorer, apply_discard_rules, assign_rewards
-from raft.onpolicy.until_correct import may_choose, next_responses, random_numbers, saves_time
+from raft.onpolicy.until_correct import KEPT_FOR, may_choose, next_responses, random_numbers, saves_time
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt, draw_prompts
@@ -65,15 +65,12 @@ class Collector:
         """Return the policy's samples of this iteration, followed by the candidates, all with their rewards."""
         if not may_choose(phase.config, self.scorer.rewards):
             return self._collect(phase)
-        # Each iteration decides for the next. It keeps its own entry, because a resumed run may repeat it.
         iteration = self.progress.iteration
-        chosen = [number for number in self.progress.memory.get(UNTIL_CORRECT, ()) if number == iteration]
-        if chosen:
-            phase = replace(phase, config=replace(phase.config, rounds=RoundsConfig("until_correct")))
+        if iteration in self.progress.memory.get(UNTIL_CORRECT, ()):
+            return self._collect(replace(phase, config=replace(phase.config, rounds=RoundsConfig("until_correct"))))
         samples = self._collect(phase)
-        if saves_time(phase.config, samples):
-            chosen.append(iteration + 1)
-        self.progress.memory[UNTIL_CORRECT] = chosen
+        num_in_rounds = KEPT_FOR if saves_time(phase.config, samples) else 0
+        self.progress.memory[UNTIL_CORRECT] = [iteration + 1 + ahead for ahead in range(num_in_rounds)]
         return samples
 
     def _collect(self, phase: Phase) -> list[Sample]:

@@ -11,10 +11,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import takewhile
+from itertools import groupby, pairwise, takewhile
 from math import ceil, isnan
 from statistics import fmean
-from typing import Any
 
 from raft.core import distributed
 from raft.core.config import require
@@ -24,6 +23,7 @@ from raft.rewards.rewards import Rewards
 from raft.rollout.samples import Sample, first_tries
 
 GROWTH = 3  # of a prompt's responses from round to round; every round encodes the prompt again, so there are few
+KEPT_FOR = 4  # iterations in rounds; they do not show what they save, so one with fixed sampling then decides again
 PREFILL_COST = 0.6  # of a prompt's token on a CPU, relative to a sampled one
 MIN_ROWS = 16  # a decode step on a CPU costs as much as this many tokens, also if it has fewer
 
@@ -51,6 +51,8 @@ def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
     others = [named.name for named in rewards.sources if named.name not in rewards.checkers]
     if others:
         return f"got the reward {others[0]}, expected only checkers, such as rule:math or a function with ,correct=1"
+    if rewards.compares:
+        return "got a reward that ranks responses against each other, expected one that scores each alone"
     if rewards.combination.deciding:
         return "got a gate that reads scores, expected the same rewards for all responses to a prompt"
     found_and_expected = {
@@ -74,31 +76,34 @@ def _scores_each_alone(config: OnPolicyConfig, rewards: Rewards) -> bool:
 
 
 def saves_time(config: OnPolicyConfig, samples: Sequence[Sample]) -> bool:
-    """Estimate from an iteration's samples whether the next one is faster in rounds. The unit is a sampled token."""
-    first = first_tries(samples)
-    accuracy, lengths = len(_unbeatable(config, first)) / len(first), [len(one.response_tokens) for one in first]
-    saved = accuracy * (config.raft.k - 1) * fmean(lengths) * _decoded_share(samples)
+    """Estimate from an iteration with fixed sampling whether rounds are faster. Costs are in tokens per prompt."""
+    own, num_prompts = first_tries(samples), config.raft.num_prompts
+    groups = [[*group] for _, group in groupby(own, key=lambda sample: sample.prompt_index)]
+    solved = solved_prompts(config, [group[0] for group in groups])
+    saved = sum(_later_tokens(config, group) for group in groups if group[0].prompt_index in solved) / num_prompts
 
-    prompts = [sample.prompt.context for sample in first]
-    num_shared = len([*takewhile(lambda tokens: len({*tokens}) == 1, zip(*prompts, strict=False))])
-    encoding_again = (1 - accuracy) * PREFILL_COST * (fmean(map(len, prompts)) - num_shared)
-    waiting_for_the_longest = MIN_ROWS * max(lengths) / config.raft.num_prompts
+    prompts = [group[0].prompt.context for group in groups]
+    encoding_again = (1 - len(solved) / num_prompts) * PREFILL_COST * (fmean(map(len, prompts)) - _num_common(prompts))
+    waiting_for_the_longest = MIN_ROWS * max(len(sample.response_tokens) for sample in own) / num_prompts
     return saved > encoding_again + waiting_for_the_longest
 
 
-def _decoded_share(samples: Sequence[Sample]) -> float:
-    """Return the fraction of the later responses' tokens that come after they differ from all earlier ones.
+def _later_tokens(config: OnPolicyConfig, group: Sequence[Sample]) -> int:
+    """Count the tokens that are decoded only for the responses to a prompt after its first one.
 
-    The tokens before that cost nothing, because equal beginnings share a row (``raft.rollout.decoding.branches``).
+    In a single batch of the built-in sampler, equal beginnings share a row: see ``raft.rollout.decoding.branches``.
     """
-    trees: dict[int, dict[int, Any]] = {}
-    num_new = num_tokens = 0
-    for sample in samples:
-        is_later, node = sample.prompt_index in trees, trees.setdefault(sample.prompt_index, {})
-        for token in sample.response_tokens:
-            num_new, num_tokens = num_new + (is_later and token not in node), num_tokens + is_later
-            node = node.setdefault(token, {})
-    return num_new / num_tokens if num_tokens else 1.0
+    responses = sorted(sample.response_tokens for sample in group)
+    count = sum(map(len, responses)) - len(group[0].response_tokens)
+    is_one_batch = config.raft.num_prompts * config.raft.k <= config.sampling.rollout_batch_size
+    if is_one_batch and config.backend.rollout_backend != "vllm" and not group[0].episode:
+        count -= sum(map(_num_common, pairwise(responses)))
+    return count
+
+
+def _num_common(texts: Sequence[Sequence[int]]) -> int:
+    """Count the tokens with which all texts begin."""
+    return len([*takewhile(lambda tokens: len({*tokens}) == 1, zip(*texts, strict=False))])
 
 
 def solved_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:

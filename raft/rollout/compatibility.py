@@ -43,7 +43,8 @@ def rope_warning(config: Any, longest: int, *, name: str, flags: str) -> str | N
     """Warn if rotary positions will depend on the longest sequence of a batch; else None.
 
     Beyond its original context, a model with dynamic or LongRoPE scaling rotates every row of a batch by a factor of
-    the longest one. A response then depends on the other responses in its batch.
+    the longest one. A response then depends on the other responses in its batch. Also, the KV cache keeps the
+    rotations from before that length, which no longer fit the new ones.
 
     Args:
         longest: maximum tokens of prompt and response, limited by ``flags``.
@@ -60,5 +61,6 @@ def rope_warning(config: Any, longest: int, *, name: str, flags: str) -> str | N
         return None
     return (
         f"warning: sequences can reach {longest} tokens. Beyond {context}, the rotary positions of {name} depend on "
-        f"the longest sequence of a batch, and so do its responses; lower {flags} to avoid this"
+        f"the longest sequence of a batch, and so do its responses. A response that crosses that length can turn into "
+        f"nonsense; lower {flags} to avoid this"
     )

@@ -1,6 +1,7 @@
 """Sampling until correct trains the model that fixed sampling trains, from fewer responses."""
 
 from collections import defaultdict
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import torch
 
 from benchmarks.same_run import differences
 from raft.cli import main as cli
+from raft.onpolicy.collecting import Collector
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.algorithms.test_policy_gradient import flags, rows_of, undrawn, weights  # noqa: F401
@@ -210,8 +212,9 @@ AUTO = {"sampling_strategy": "auto", "reward": "rewards.py:alone", "raft_batch_s
         ({"reward": "rewards.py:vowels"}, False),
         ({"raft_batch_size": 4}, False),
         ({"discard_shorter_than": 1000}, False),
-        ({"top_k": 1, "reward": "rewards.py:always"}, False),
+        ({"top_k": 1, "reward": "rewards.py:always", "inference_batch_size_per_device": 384}, False),
         ({"reward": "rewards.py:always"}, True),
+        ({"top_k": 1, "reward": "rewards.py:always", "inference_batch_size_per_device": 128}, True),
     ],
     ids=[
         "by default",
@@ -221,12 +224,26 @@ AUTO = {"sampling_strategy": "auto", "reward": "rewards.py:alone", "raft_batch_s
         "nothing is solved",
         "equal responses share a row",
         "different responses",
+        "equal responses in slots",
     ],
 )
 def test_later_iterations_choose_it_where_it_saves_time(command, others, is_chosen):
     assert cli.main(command("auto", **AUTO | others)) == 0
     first, second = (row["samples/num"] for row in rows_of(Path("auto/run"), "samples/num"))
     assert (second < first) == is_chosen
+
+
+def test_rounds_end_once_the_responses_have_become_equal(command, monkeypatch):
+    sample = Collector.sample
+
+    def sharpening(collector, phase, *arguments, **options):
+        sampling = replace(phase.config.sampling, top_k=int(collector.progress.iteration > 1))
+        return sample(collector, replace(phase, config=replace(phase.config, sampling=sampling)), *arguments, **options)
+
+    monkeypatch.setattr(Collector, "sample", sharpening)
+    settings = {"reward": "rewards.py:always", "raft_batch_size": 8, "num_raft_iteration": 7}
+    assert cli.main(command("auto", **AUTO | settings)) == 0
+    assert [row["samples/num"] for row in rows_of(Path("auto/run"), "samples/num")] == [64, 8, 8, 8, 8, 64, 64]
 
 
 def test_a_resumed_iteration_keeps_its_choice(command):

@@ -1,10 +1,13 @@
 """Responses that are equal so far are decoded in one row, and are those of transformers' own forward pass."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.rollout.decoding import generate as sampler
+from raft.rollout.decoding.branches import BranchingDecoder
 from raft.rollout.parameters import SamplingParams
 
 PROMPTS = [[5, 6, 7, 8, 9, 10, 11], [5, 6, 20], [30], [40, 41, 42, 43]]
@@ -51,3 +54,14 @@ def test_each_different_beginning_is_decoded_once(tiny_model, cache, seed, monke
     sizes = [num_rows for num_rows, width in shapes if width == 1]
     assert sum(sizes) == len({*fed}) < 0.8 * len(fed)
     assert sizes[0] < max(sizes) > sizes[-1]
+
+
+def test_a_branch_takes_the_row_of_an_ended_response_and_the_others_stay():
+    moves = []
+    inner = SimpleNamespace(keep=lambda rows: moves.append(rows.tolist()), step=lambda tokens: tokens[:, None])
+    decoder = BranchingDecoder(inner, torch.tensor([0, 1, 2, 2]))
+    assert decoder.step(torch.tensor([5, 6, 7, 7])).tolist() == [[5], [6], [7], [7]]
+    decoder.keep(torch.tensor([1, 2, 3]))
+    assert decoder.step(torch.tensor([1, 2, 3])).tolist() == [[1], [2], [3]]
+    decoder.step(torch.tensor([4, 4, 4]))
+    assert moves == [[0, 1, 2], [2, 1, 2]]
