@@ -131,6 +131,7 @@ WITH_A_CHECKER = {
     "num_samples_per_prompt": 4,
     "num_train_epochs": 1,
     "per_device_train_batch_size": 4,
+    "learning_rate": 2e-5,
     "kl_num_responses": 4,
     "eval_every_n_iterations": 3,
 }

@@ -415,7 +415,9 @@ class AlignTrainingConfig(OnPolicyTrainingConfig):
     """Training"""
 
     learning_rate: float = argument(
-        LEARNING_RATE, "Peak learning rate of AdamW. Default with --use_lora: 5e-5, and for RAFT with a checker 5e-4."
+        LEARNING_RATE,
+        "Peak learning rate of AdamW. Default with --use_lora: 5e-5. Default of RAFT with a checker: 2e-5, and 5e-4 "
+        "with --use_lora.",
     )
     num_train_epochs: int = argument(
         1, "Passes over the responses that an iteration trains on. Default of RAFT with a checker: 1."

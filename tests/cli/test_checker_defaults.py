@@ -51,6 +51,13 @@ def test_defaults_follow_the_rewards(flags, expected):
     assert (raft.raft_batch_size, raft.k, *batches, training.learning_rate) == expected
 
 
+@pytest.mark.parametrize(
+    ("flags", "rate"), [("--reward rule:math", 2e-5), ("--reward checked.py:graded", 1e-5), ("", 3e-6)]
+)
+def test_rates_of_full_fine_tuning(flags, rate):
+    assert parse(AlignConfig, flags.split(), prog="raft align").training.learning_rate == rate
+
+
 def test_raft_sample_takes_the_k_of_the_run():
     Path("task.yaml").write_text("dataset_path: raft:sums\nreward: [rule:math]\n")
     config = parse(SampleConfig, ["--config", "task.yaml", "--output_file", "out.jsonl"], prog="raft sample")
