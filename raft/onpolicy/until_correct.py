@@ -38,8 +38,9 @@ def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
 
 
 def may_choose(config: OnPolicyConfig, rewards: Rewards) -> bool:
-    """Whether ``--sampling_strategy auto`` may sample until correct. The costs on a GPU have not been measured."""
-    is_open = config.rounds.sampling_strategy == "auto" and distributed.device().type == "cpu"
+    """Whether ``--sampling_strategy auto`` may sample until correct. Only one CPU process has been measured."""
+    is_measured = distributed.device().type == "cpu" and distributed.world_size() == 1
+    is_open = config.rounds.sampling_strategy == "auto" and is_measured
     return is_open and not _objection(config, rewards) and _scores_each_alone(config, rewards)
 
 
@@ -92,6 +93,7 @@ def _later_tokens(config: OnPolicyConfig, group: Sequence[Sample]) -> int:
     """Count the tokens that are decoded only for the responses to a prompt after its first one.
 
     In a single batch of the built-in sampler, equal beginnings share a row: see ``raft.rollout.decoding.branches``.
+    This is the usual case. The count is too low for recurrent models, and too high for several chunks.
     """
     responses = sorted(sample.response_tokens for sample in group)
     count = sum(map(len, responses)) - len(group[0].response_tokens)

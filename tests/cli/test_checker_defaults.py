@@ -8,6 +8,8 @@ from raft.api.commands import _checked
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.commands.steps.steps_config import SampleConfig
+from raft.commands.task.probe import write_settings
+from raft.commands.task.probe_config import ProbeConfig
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.rewards.config import RewardConfig
 
@@ -77,3 +79,12 @@ def test_a_config_object_keeps_the_values_that_it_shows():
 def test_the_file_of_a_reward_is_imported_once(capsys):
     assert cli.main(["align", "--reward", "checked.py:right", "--dataset_path", "missing.jsonl"]) == 2
     assert capsys.readouterr().out.count("imported") == 1
+
+
+@pytest.mark.parametrize(
+    ("added", "rate"), [("", 2e-5), ("--use_lora", 5e-4), ("--algorithm online-dpo", 5e-7), ("--algorithm grpo", 1e-5)]
+)
+def test_the_settings_that_a_probe_writes_follow_further_flags(added, rate):
+    probed = parse(ProbeConfig, ["--dataset_path", "raft:sums", "--reward", "rule:math"], prog="raft probe")
+    write_settings(Path("align.yaml"), probed)
+    assert parse(AlignConfig, ["--config", "align.yaml", *added.split()], prog="").training.learning_rate == rate

@@ -119,6 +119,9 @@ def _settings(config: ProbeConfig) -> dict[str, Any]:
     if names_model(model := config.model.model_name_or_path):
         values["model_name_or_path"] = model_in(model)
     changed = {flag: value for flag, value in values.items() if value != defaults[flag] or flag == "dataset_path"}
+    for flag, value in AlignConfig.checker_defaults_for(changed).items():
+        if flag != "num_samples_per_prompt" and changed.get(flag) == value:
+            del changed[flag]  # so that it follows a flag such as --use_lora, which the user may add
     implied = AlignConfig.defaults_for(changed)
     return changed | {flag: values[flag] for flag, value in implied.items() if value != values[flag]}
 
