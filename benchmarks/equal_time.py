@@ -1,4 +1,4 @@
-"""Held-out accuracy over minutes on two public tasks: RAFT against TRL's GRPOTrainer, and RAFT's settings.
+"""Held-out accuracy over minutes on public tasks: RAFT against TRL's GRPOTrainer, and RAFT's settings.
 
     .venv-benchmarks/bin/python benchmarks/equal_time.py --data DIRECTORY
 
@@ -20,7 +20,7 @@ if (root := str(Path(__file__).resolve().parents[1])) not in sys.path:  # run as
 
 from benchmarks.iteration import cpu_model, version
 from benchmarks.learning import SEARCH_SEED, bits, difference, once, print_table
-from benchmarks.timed_runs import COURSES, RAFT, SETTINGS, TRL, Course, prepare, race, solved
+from benchmarks.timed_runs import COURSES, RAFT, SETTINGS, TRL, Course, baselines, prepare, race, solved
 from raft.reports import canvas
 from raft.runs.files import write_json
 
@@ -41,6 +41,8 @@ def against_trl(course: Course, options: argparse.Namespace) -> dict[str, Any]:
     folder = course.folder / "results"
     results: dict[str, Any] = {"trl": version("trl"), "search": {}, "runs": {}}
     results["before"] = once(folder / "before.json", solved, course, course.model, "test")
+    if course.warm_up_rows:  # the data has whole responses
+        results["baselines"] = once(folder / "baselines.json", baselines, course)
     for method in options.methods:
         tried = results["search"][method] = search(course, method, options.rates, folder)
         rate = max(tried, key=lambda run: "".join(run["right"]).count("1"))["rate"]
@@ -64,6 +66,8 @@ def print_race(results: dict[str, Any]) -> None:
             cells = (f"{minutes:.1f}", f"{steps:.0f}", by_seed, f"{right.mean():.1%}", difference(right, goal))
             lines.append((method, found[0]["rate"], *cells))
     print(f"before training: {bits([results['before']]).mean():.1%}")
+    for name, solved_rows in results.get("baselines", {}).items():
+        print(f"{name}: {bits([solved_rows]).mean():.1%}")
     print_table(
         ("", "learning rate", "minutes", "steps", "by seed", "mean", "points above the first method's end"), *lines
     )
@@ -116,7 +120,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run, draw, and print the tables."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)
-    parser.add_argument("--tasks", nargs="+", choices=COURSES, default=[*COURSES])
+    parser.add_argument("--tasks", nargs="+", choices=COURSES, default=["banking77", "ifeval"])
     parser.add_argument("--methods", nargs="+", choices=(TRL, RAFT), default=[TRL, RAFT])
     parser.add_argument(
         "--settings", nargs="*", choices=SETTINGS, help="compare these, or all, in place of the methods"

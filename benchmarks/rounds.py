@@ -46,8 +46,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     def timed(collector: Collector, phase: Phase) -> tuple[list[Sample], str]:
         shapes: list[Any] = []
-        embeddings = collector.engine.module.get_input_embeddings()
-        with embeddings.register_forward_pre_hook(lambda module, inputs: shapes.append(inputs[0].shape)):
+        policy: Any = collector.engine.module
+        with policy.get_input_embeddings().register_forward_pre_hook(
+            lambda module, inputs: shapes.append(inputs[0].shape)
+        ):
             start = time.process_time()
             samples = collect(collector, phase)
         num_decoded = sum(num_rows for num_rows, width in shapes if width == 1)

@@ -15,12 +15,13 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
+import yaml
 from transformers import AutoModelForCausalLM, TrainerCallback
 
 from benchmarks.common import Work, in_own_process, load_tokenizer, run_raft, silence
 from benchmarks.learning import MODEL, answers, conversation
 from benchmarks.peers import grpo_config
-from benchmarks.published import LABELS, TASKS, Rows, rows_of
+from benchmarks.published import CONFIGS, LABELS, TASKS, Rows, rows_of
 from raft.rewards.candidate import Candidate
 from raft.rewards.config import RewardConfig
 from raft.rewards.loading import load_rewards
@@ -60,7 +61,7 @@ class Course:
     """A task, and the time that TRL gets for it.
 
     Attributes:
-        minutes: enough for 20 steps of TRL on a 2 GHz Xeon.
+        minutes: enough for 20 steps of TRL on a 2 GHz Xeon; an estimate for tasks without a recorded race.
         search_minutes: for each of TRL's learning rates. RAFT gets half, here too.
         trl_prompts: per step of TRL.
         warm_up_rows: for SFT before the race; of each label, if the task has labels.
@@ -134,11 +135,38 @@ def _warm_up(course: Course) -> None:
     train = course.rows("train")
     groups = [[row for row in train if row["answer"] == label] for label in LABELS if course.name == "banking77"]
     rows = [row for group in groups or [train] for row in group[: course.warm_up_rows]]
+    _fine_tune(course, rows, "warm_up", "--learning_rate 1e-4 --num_train_epochs 3")
+
+
+def _fine_tune(course: Course, rows: Rows, name: str, flags: str) -> None:
     chats = [{"messages": conversation(course.system, row["prompt"], row["answer"])} for row in rows]
-    write_jsonl(file := course.folder / "warm_up.jsonl", chats)
-    flags = "--dtype fp32 --learning_rate 1e-4 --num_train_epochs 3 --per_device_train_batch_size 4"
-    paths = [f"--dataset_path={file}", f"--eval_dataset_path={file}", f"--output_dir={course.folder}/warm_up"]
+    write_jsonl(file := course.folder / f"{name}.jsonl", chats)
+    flags += " --dtype fp32 --per_device_train_batch_size 4"
+    paths = [
+        f"--dataset_path={file}",
+        f"--eval_dataset_path={course.folder}/warm_up.jsonl",
+        f"--output_dir={course.folder / name}",
+    ]
     run_raft("sft", f"--model_name_or_path={course.model}", "--overwrite_output_dir", *flags.split(), *paths)
+
+
+def baselines(course: Course) -> dict[str, str]:
+    """Test the warmed-up model with its best system message, and after one pass of SFT over labelled rows."""
+    task = TASKS[course.name]
+    system = yaml.safe_load((CONFIGS / f"{task.config}.yaml").read_text(encoding="utf-8"))["system"]
+    chats = [row["messages"][-2:] for row in read_jsonl(course.folder / "warm_up.jsonl")]
+    examples = "\n\n".join(f"{user['content']}\n{answer['content']}" for user, answer in chats)
+    prompted = [
+        replace(course, system=text) for text in (course.system, system, f"{system}\n\nExamples:\n\n{examples}")
+    ]
+    best = max(prompted, key=lambda one: solved(one, course.model, "validation").count("1"))
+    _fine_tune(
+        course, course.rows("train")[: task.sizes[0]], "sft", "--use_lora --learning_rate 5e-4 --num_train_epochs 1"
+    )
+    return {
+        "best prompt": solved(best, course.model, "test"),
+        "SFT": solved(course, course.folder / "sft/final", "test"),
+    }
 
 
 class Clock(TrainerCallback):
