@@ -41,3 +41,21 @@ def test_a_whole_run_is_trained_counted_and_tested(talkative_model, monkeypatch,
     ((run,),) = json.loads(Path(tmp_path, "settings-banking77.json").read_text())["runs"].values()
     assert (run["right"], run["counts"][0]["tokens"]) == (["00"], 6 * 32 * 4)
     assert "| 768 | 0 | 0.0% |" in capsys.readouterr().out
+
+
+def test_the_best_prompt_is_chosen_on_validation_rows(talkative_model, monkeypatch, tmp_path):
+    monkeypatch.setattr(timed_runs, "in_own_process", lambda function, *arguments: function(*arguments))
+    (tmp_path / "banking77").mkdir()
+    for part in ("train", "test"):
+        rows = "".join(f"message {i},change_pin\n" for i in range(6))
+        (tmp_path / f"banking77/{part}.csv").write_text(f"text,category\n{rows}")
+    course = replace(timed_runs.COURSES["banking77"], model=talkative_model, num_rows=2)
+    course = timed_runs.prepare(course, tmp_path, tmp_path / "course")
+
+    def solved(course, saved, part):
+        if Path(saved, "adapter_config.json").is_file():
+            return f"the adapter on {part}"
+        return "11" if ("Examples:" in course.system) == (part == "validation") else "00"
+
+    monkeypatch.setattr(timed_runs, "solved", solved)
+    assert timed_runs.baselines(course) == {"best prompt": "00", "SFT": "the adapter on test"}
