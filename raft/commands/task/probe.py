@@ -119,9 +119,10 @@ def _settings(config: ProbeConfig) -> dict[str, Any]:
     if names_model(model := config.model.model_name_or_path):
         values["model_name_or_path"] = model_in(model)
     changed = {flag: value for flag, value in values.items() if value != defaults[flag] or flag == "dataset_path"}
-    for flag, value in AlignConfig.checker_defaults_for(changed).items():
-        if flag != "num_samples_per_prompt" and changed.get(flag) == value:
-            del changed[flag]  # so that it follows a flag such as --use_lora, which the user may add
+    # The default rate must follow a --use_lora that the user adds. That of LoRA stays, since raft sft needs it too.
+    is_default = values["learning_rate"] == AlignConfig.checker_defaults_for(changed).get("learning_rate")
+    if is_default and not config.lora.use_lora:
+        changed.pop("learning_rate", None)
     implied = AlignConfig.defaults_for(changed)
     return changed | {flag: values[flag] for flag, value in implied.items() if value != values[flag]}
 
