@@ -2,7 +2,7 @@
 
 The better a model knows a task, the more its responses to a prompt agree. They have the same logits until their random
 numbers choose different tokens, and only then does the row branch. The responses are those of separate rows, up to
-rounding. A GPU would lose time here, because the host needs the tokens of every step.
+rounding. It is not used on GPUs, because the host would have to wait for the tokens of every step.
 """
 
 from __future__ import annotations
