@@ -7,6 +7,7 @@ from typing import ClassVar, Literal
 
 from raft.core.argument import argument, with_settings
 from raft.core.config import LoraConfig, require
+from raft.core.origins import as_defaults
 from raft.onpolicy.config import COMMON_FLAGS, OnPolicyConfig, OnPolicyTrainingConfig, RaftConfig, SamplingConfig
 from raft.onpolicy.needs import PPO, Needs
 
@@ -140,11 +141,13 @@ class PpoRunConfig(OnPolicyConfig):
     """Align a language model by PPO with a critic (arXiv 1707.06347, 1909.08593)."""
 
     raft: IterationConfig = field(default_factory=IterationConfig)
-    sampling: SamplingConfig = field(default_factory=lambda: SamplingConfig(temperature=1.0))
+    sampling: SamplingConfig = field(default_factory=lambda: as_defaults(SamplingConfig(temperature=1.0)))
     training: PpoTrainingConfig = field(
-        default_factory=lambda: PpoTrainingConfig(num_train_epochs=4, per_device_train_batch_size=16, adam_epsilon=1e-5)
+        default_factory=lambda: as_defaults(
+            PpoTrainingConfig(num_train_epochs=4, per_device_train_batch_size=16, adam_epsilon=1e-5)
+        )
     )
-    lora: LoraConfig = field(default_factory=lambda: LoraConfig(use_lora=True))
+    lora: LoraConfig = field(default_factory=lambda: as_defaults(LoraConfig(use_lora=True)))
     ppo: PpoConfig = field(default_factory=PpoConfig)
     critic: CriticConfig = field(default_factory=CriticConfig)
 

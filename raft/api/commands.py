@@ -19,12 +19,10 @@ from raft.cli.arguments import from_dict
 from raft.cli.commands import COMMANDS
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
-from raft.core.argument import to_dict
 from raft.core.errors import AlreadyComplete, UserError
+from raft.core.origins import Given, given_settings
 from raft.core.token_usage import showing_usage
 from raft.data.files.values import in_memory
-from raft.onpolicy.algorithm_config import defaults_of
-from raft.onpolicy.config import AlignConfig
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.registered import register, registered
 
@@ -202,34 +200,12 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     environment.set_defaults()
     config_class, _ = COMMANDS[name].load(())
     files = [str(config)] if isinstance(config, str | Path) else []
-    settings = _changed(config) if config and not files else {}
-    settings |= {flag: _as_text(flag, value) for flag, value in flags.items()}
+    settings = given_settings(config) if config and not files else Given()
+    settings.add({flag: _as_text(flag, value) for flag, value in flags.items()})
     forget_functions()
-    if isinstance(config, AlignConfig):
-        settings = _without_checker_defaults(config, settings)
     config = from_dict(config_class, settings, files)
     check_inputs(config)
     return config
-
-
-def _without_checker_defaults(config: AlignConfig, settings: dict[str, Any]) -> dict[str, Any]:
-    """Keep the usual values that a config shows, since its user may have chosen them. A resumed run has its own."""
-    has_run = Path(str(settings.get("output_dir")), "config.yaml").is_file()
-    if has_run and settings.get("resume", False) not in (False, "false"):
-        return settings
-    usual = {flag: value for group in to_dict(config).values() for flag, value in group.items()} | defaults_of(settings)
-    return {flag: usual[flag] for flag in config.checker_defaults_for(settings)} | settings
-
-
-def _changed(config: Any) -> dict[str, Any]:
-    """The settings of a config that differ from the defaults; the others may depend on them."""
-    defaults = to_dict(type(config)())
-    return {
-        flag: value
-        for name, group in to_dict(config).items()
-        for flag, value in group.items()
-        if value != defaults[name][flag]
-    }
 
 
 def _keep(name: str, rows: Iterable[Any]) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,6 +18,7 @@ from raft.cli.flag import FALSE_WORDS, TRUE_WORDS, Flag, convert, convert_texts,
 from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
 from raft.core.errors import UserError, closest, nearest
+from raft.core.origins import Given, with_origins
 from raft.core.resources import located
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
@@ -34,17 +34,27 @@ class UnknownFlags(UserError):
     """A command line has flags that its command does not know."""
 
 
-def _build(config_class: type[C], schema: Schema, values: Mapping[str, Any]) -> C:
-    """Build the config: the defaults, updated by ``values`` (by field name).
+def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given) -> C:
+    """Build the config. Each of these overrides those before it, and every value keeps its origin.
 
-    A config class may have ``defaults_for(values)``: the defaults that depend on other flags.
+    1. The defaults of the groups.
+    2. The command's default run.
+    3. ``defaults_for(given)`` of the config class: the defaults that depend on other flags.
+    4. The run that is resumed.
+    5. Files, except for the flags that ``ignored_in_files(given)`` of the config class names.
+    6. The user's flags.
     """
-    defaults_for: Any = getattr(config_class, "defaults_for", lambda given: {})
-    values = formats.with_included_prompts({**_run_to_resume(schema, values), **values})
-    values = {**_default_run(config_class, schema, values), **defaults_for(values), **values}
+    given = Given(_run_to_resume(schema, from_files_and_flags), "run")
+    given.add(_without_overruled(config_class, from_files_and_flags.without_default_run(config_class)))
+    given.rewrite(formats.with_included_prompts(given))
+
+    values = Given(_default_run(config_class, schema, given), "default_run")
+    if hasattr(config_class, "defaults_for"):
+        values.add(config_class.defaults_for(given), "default")  # type: ignore[attr-defined]
+    values.add(given)
     if "reference_columns" in schema.flags:
-        values = formats.with_references(values, reference_columns)
-    given: dict[str, dict[str, Any]] = {group: {} for group in schema.groups}
+        values.rewrite(formats.with_references(values, reference_columns))
+
     for name, flag in schema.flags.items():
         if name != flag.name:  # an alias
             continue
@@ -53,11 +63,19 @@ def _build(config_class: type[C], schema: Schema, values: Mapping[str, Any]) -> 
             if values.get("resume") == "true":
                 raise UserError(f"--resume: there is no run in {values.get('output_dir')} (no config.yaml).")
             raise UserError(f"--{name} is required: {flag.options['help']}")
-        if flag.options["reads"]:
-            value = located(value, f"--{name}")
-        if name in values or value != flag.default:
-            given[flag.group][name] = value
-    return config_class(**{name: replace(group, **given[name]) for name, group in schema.groups.items()})
+        if flag.options["reads"] and (path := located(value, f"--{name}")) != value:
+            values.rewrite({name: path})
+    return config_class(**{name: with_origins(group, values) for name, group in schema.groups.items()})
+
+
+def _without_overruled(config_class: type, given: Given) -> Given:
+    """Remove the values of files that another flag overrules, so that those flags get their defaults."""
+    kept = Given(given)
+    if hasattr(config_class, "ignored_in_files"):
+        for name in config_class.ignored_in_files(given):
+            if given.origin(name) == "file":
+                del kept[name]
+    return kept
 
 
 def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -103,19 +121,20 @@ def parse(config_class: type[C], argv: Sequence[str], *, prog: str) -> C:
     schema = schema_of(config_class)
     files, texts = _read_flags(schema, argv, prog)
     flags = {name: convert_texts(schema.flags[name], given, f"--{name}") for name, given in texts.items()}
-    return _build(config_class, schema, _with_files(config_class, schema, files, flags))
+    return _build(config_class, schema, _with_files(config_class, schema, files, Given(flags)))
 
 
-def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags: Mapping[str, Any]) -> dict[str, Any]:
+def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags: Given) -> Given:
     """Read ``--config`` files in order, then ``flags``. The result names the files as ``config``, for defaults.
 
     A config class that takes the files of other commands has ``of_file(mapping, flags)``, which keeps its own.
     It may also have ``implied_by(mappings, values)``, which derives settings once everything is read,
-    and ``completed(files, flags)``, which adds to both before anything is read.
+    and ``completed(files, flags)``, which adds those of a stored run to both before anything is read.
     """
     if hasattr(config_class, "completed"):
-        files, flags = config_class.completed(files, flags)
-    values: dict[str, Any] = {"config": files} if files else {}
+        files, completed = config_class.completed(files, flags)
+        flags.rewrite(completed, "run")
+    values = Given({"config": files} if files else {})
     mappings = []
     for path in files:
         mapping, lines = load_yaml_with_lines(located(path, "--config"))
@@ -127,10 +146,10 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
             raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")
         settings = _read_mapping(schema, mapping, path, lines)
         settings = {name: of_caller(schema.flags[name], value) for name, value in settings.items()}
-        values |= formats.with_first_prompts(settings) if formats.format_of(mapping) == 1 else settings
-    values |= flags
+        values.add(formats.with_first_prompts(settings) if formats.format_of(mapping) == 1 else settings, "file")
+    values.add(flags)
     if hasattr(config_class, "implied_by"):
-        values |= config_class.implied_by(mappings, values)
+        values.rewrite(config_class.implied_by(mappings, values), "file")
     return values
 
 
@@ -222,10 +241,15 @@ def _check_number_of_values(flag: Flag, name: str, values: list[str]) -> None:
 
 
 def from_dict(config_class: type[C], mapping: Mapping[str, Any], files: Sequence[str] = ()) -> C:
-    """Build a config from files, then ``{group: {field: value}}`` or ``{field: value}``, as ``parse`` does."""
+    """Build a config from files, then ``{group: {field: value}}`` or ``{field: value}``, as ``parse`` does.
+
+    The values of the mapping are the user's, unless it is a ``Given``, which knows their origins.
+    """
     schema = schema_of(config_class)
-    values = _with_files(config_class, schema, files, _read_mapping(schema, mapping, "", {}))
-    return _build(config_class, schema, values)
+    flags = Given(_read_mapping(schema, mapping, "", {}))
+    if isinstance(mapping, Given):
+        flags.take_origins(mapping)
+    return _build(config_class, schema, _with_files(config_class, schema, files, flags))
 
 
 def _read_mapping(

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, field, replace
 from typing import Any, Literal, TypeVar
 
+from raft.core.origins import RecordingField
 from raft.core.resources import located, named
 
 C = TypeVar("C")
@@ -67,8 +68,11 @@ def argument(
     metadata |= {"on_resume": on_resume, "resolved_at_start": resolved_at_start, "legacy_value": legacy_value}
     metadata["reads"] = reads
     if isinstance(default, list):
-        return field(default_factory=lambda: copy.copy(default), metadata=metadata)
-    return field(default=default, metadata=metadata)
+        declared: Any = field(default_factory=lambda: copy.copy(default), metadata=metadata)
+    else:
+        declared = field(default=default, metadata=metadata)
+    declared.__class__ = RecordingField  # the arguments of Field's constructor differ between versions of Python
+    return declared
 
 
 def to_dict(config: Any) -> dict[str, dict[str, Any]]:
@@ -77,7 +81,10 @@ def to_dict(config: Any) -> dict[str, dict[str, Any]]:
 
 
 def with_settings(config: C, **groups: Mapping[str, Any]) -> C:
-    """A copy of a config with some settings replaced: ``with_settings(config, run={"seed": 1})``."""
+    """A copy of a config with some settings replaced: ``with_settings(config, run={"seed": 1})``.
+
+    They count as the user's. ``raft.core.origins.with_derived`` replaces values and keeps their origins.
+    """
     changed = {name: replace(getattr(config, name), **settings) for name, settings in groups.items()}
     return replace(config, **changed)  # type: ignore[type-var]  # every config is a dataclass
 

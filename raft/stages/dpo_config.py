@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, require
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.origins import as_defaults
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
@@ -64,7 +65,7 @@ class DPOConfig(HasInputs):
     loss: PreferenceLossConfig = field(default_factory=PreferenceLossConfig)
     lora: LoraConfig = field(default_factory=LoraConfig)
     training: DPOTrainingConfig = field(
-        default_factory=lambda: DPOTrainingConfig(lr_scheduler_type="cosine", warmup_ratio=0.1)
+        default_factory=lambda: as_defaults(DPOTrainingConfig(lr_scheduler_type="cosine", warmup_ratio=0.1))
     )
     kl: KLConfig = field(default_factory=KLConfig)
     run: RunConfig = field(default_factory=RunConfig)

@@ -8,6 +8,7 @@ from typing import ClassVar
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import HeadInit, LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.origins import as_defaults
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
 from raft.stages.data_config import PairsConfig
@@ -67,9 +68,11 @@ class RewardModelingConfig(HasInputs):
     model: ModelConfig = field(default_factory=ModelConfig)
     data: PreferenceConfig = field(default_factory=PreferenceConfig)
     reading: ReadingConfig = field(default_factory=ReadingWithSystem)
-    lora: LoraConfig = field(default_factory=lambda: LoraConfig(use_lora=True))
+    lora: LoraConfig = field(default_factory=lambda: as_defaults(LoraConfig(use_lora=True)))
     training: TrainingConfig = field(
-        default_factory=lambda: TrainingConfig(learning_rate=3e-4, lr_scheduler_type="cosine", warmup_ratio=0.03)
+        default_factory=lambda: as_defaults(
+            TrainingConfig(learning_rate=3e-4, lr_scheduler_type="cosine", warmup_ratio=0.03)
+        )
     )
     run: RunConfig = field(default_factory=RunConfig)
 

@@ -66,13 +66,13 @@ def test_raft_sample_takes_the_k_of_the_run():
     assert config.step.num_samples_per_prompt == 4
 
 
-def test_a_config_object_keeps_the_values_that_it_shows():
+def test_a_config_object_gets_them_for_the_flags_that_it_was_not_given():
     config = AlignConfig(raft=RaftConfig(raft_batch_size=16), reward=RewardConfig(reward=["rule:math"]))
-    assert _checked("align", config, {}).raft.raft_batch_size == 16
-    assert _checked("align", config, {"use_lora": True}).training.learning_rate == 5e-5
+    checked = _checked("align", config, {"use_lora": True})
+    assert (checked.raft.raft_batch_size, checked.raft.k, checked.training.learning_rate) == (16, 4, 5e-4)
     Path("run").mkdir()
-    Path("run/config.yaml").write_text("raft: {raft_batch_size: 4}")
-    assert _checked("align", config, {"output_dir": "run", "resume": True}).raft.raft_batch_size == 4
+    Path("run/config.yaml").write_text("raft: {num_samples_per_prompt: 8}")
+    assert _checked("align", config, {"output_dir": "run", "resume": True}).raft.k == 8
     assert _checked("align", None, {"reward": "rule:math"}).raft.raft_batch_size == 32
 
 

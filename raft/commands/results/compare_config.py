@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.origins import as_defaults
 from raft.core.resources import held_out_of, located
 from raft.core.yaml_file import load_yaml
 from raft.data.reading import ReadingConfig
@@ -137,7 +138,7 @@ class CompareConfig(HasInputs):
 
     compare: CompareOptions = field(default_factory=CompareOptions)
     reading: ReadingConfig = field(default_factory=ReadingConfig)
-    answers: AnswerConfig = field(default_factory=lambda: AnswerConfig(temperature=0.5))
+    answers: AnswerConfig = field(default_factory=lambda: as_defaults(AnswerConfig(temperature=0.5)))
     reward: RewardConfig = field(default_factory=RewardConfig)
     loading: LoadingConfig = field(default_factory=LoadingConfig)
     backend: BackendConfig = field(default_factory=BackendConfig)

@@ -1,0 +1,223 @@
+"""Records where each setting came from, so that no code has to guess it by comparing a value with its default.
+
+The parser records the origins of a command line. In Python, the arguments of a group's constructor, of
+``dataclasses.replace`` and of ``with_settings`` are the user's, and all other flags keep their origin. Origins are not
+fields: equality, ``repr``, ``vars``, ``asdict`` and config.yaml do not show them.
+"""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable, Mapping
+from dataclasses import Field, field, fields, replace
+from functools import cache, wraps
+from typing import Any, Literal, TypeVar
+
+from raft.core.resources import named
+
+C = TypeVar("C")
+Origin = Literal["user", "file", "run", "default"]
+"""The source of a setting.
+
+    user     a flag, a keyword, or an argument of a config's constructor
+    file     a --config file, or raft:default
+    run      the config.yaml of a run that is resumed or evaluated
+    default  nobody gave it; it may depend on other flags
+"""
+
+_Source = Literal[Origin, "default_run"]
+"""The same, but raft:default has its own name, because the user has not asked for that file."""
+
+_recorded: dict[int, dict[str, _Source]] = {}
+"""The origins in each living group, by its ``id``. A flag without an entry has the default of its group."""
+
+
+class Given(dict[str, Any]):
+    """Values by flag, each with its origin. The hooks of a config class, such as ``defaults_for``, receive this."""
+
+    def __init__(self, values: Mapping[str, Any] | None = None, origin: _Source = "user") -> None:
+        super().__init__()
+        self._sources: dict[str, _Source] = {}
+        self.add(values or {}, origin)
+
+    def add(self, values: Mapping[str, Any], origin: _Source = "user") -> None:
+        """Set values, which have this origin unless they know their own."""
+        for name, value in values.items():
+            self[name] = value
+            self._sources[name] = values._source(name) if isinstance(values, Given) else origin
+
+    def rewrite(self, values: Mapping[str, Any], origin: Origin = "default") -> None:
+        """Set values and keep their origins. Those that were absent get this origin."""
+        for name, value in values.items():
+            if name not in self:
+                self._sources[name] = origin
+            self[name] = value
+
+    def take_origins(self, other: Given) -> None:
+        """Give the values that ``other`` has too the origins that they have there."""
+        self._sources.update({name: other._source(name) for name in other})
+
+    def origin(self, name: str) -> Origin:
+        """Return the origin of a flag; "default" if it is absent."""
+        source = self._source(name)
+        return "file" if source == "default_run" else source
+
+    def without_default_run(self, config_class: type) -> Given:
+        """Return a copy without the values of raft:default, if the command would read that file again."""
+        own = Given(self)
+        for name in self:
+            if self._source(name) == "default_run":
+                del own[name]
+        is_replaced = any(name in own for name in getattr(config_class, "replaces_default_run", ()))
+        return Given(self) if is_replaced else own
+
+    def _source(self, name: str) -> _Source:
+        return self._sources.get(name, "default") if name in self else "default"
+
+
+def origin_of(config: Any, flag: str) -> Origin:
+    """Return where the value of a flag came from.
+
+    Args:
+        config: a command's config, one of its groups, or the values that ``defaults_for`` receives. All values of a
+            plain mapping are the user's.
+
+    Raises:
+        KeyError: if the config or group has no such flag.
+    """
+    if isinstance(config, Mapping):
+        return Given(config).origin(flag)
+    groups = [config] if id(config) in _recorded else vars(config).values()
+    for group in groups:
+        if id(group) in _recorded and flag in vars(group):
+            return _values_of(group).origin(flag)
+    raise KeyError(f"{type(config).__name__} has no flag {flag}")
+
+
+def is_given(config: Any, flag: str) -> bool:
+    """Whether the user, a file or a stored run has set a flag, even to its default value."""
+    return origin_of(config, flag) != "default"
+
+
+def given_settings(config: Any) -> Given:
+    """Return the settings from which the parser builds a config again: all but the defaults."""
+    given, usual = Given(), type(config)()
+    for name, group in vars(config).items():
+        origins = _recorded[id(group)]
+        for flag, value in vars(group).items():
+            # A group that the user has built can have other defaults than the command, and those must stay.
+            is_unusual = value != getattr(getattr(usual, name), flag, None)
+            origin = origins.get(flag, "user" if is_unusual else "default")
+            if origin != "default":
+                given.add({flag: named(value)}, origin)
+    return given
+
+
+def with_origins(group: C, values: Given) -> C:
+    """Return a copy of a group with those of the values that are its flags, and with their origins."""
+    own = {name: value for name, value in values.items() if name in vars(group)}
+    copied = replace(group, **own)  # type: ignore[type-var]  # every group is a dataclass
+    _recorded[id(copied)].update({name: values._source(name) for name in own})
+    return copied
+
+
+def with_derived(config: C, **flags: Any) -> C:
+    """Return a copy of a config with values that the toolkit has worked out. These flags keep their origins."""
+    changed = {}
+    for name, group in vars(config).items():
+        if own := {flag: value for flag, value in flags.items() if flag in vars(group)}:
+            values = _values_of(group)
+            values.rewrite(own)
+            changed[name] = with_origins(group, values)
+    return replace(config, **changed)  # type: ignore[type-var]  # every config is a dataclass
+
+
+def as_defaults(group: C) -> C:
+    """Make the arguments of a new group the defaults of a command: ``as_defaults(LoraConfig(use_lora=True))``."""
+    _recorded[id(group)].clear()
+    return group
+
+
+def _values_of(group: Any) -> Given:
+    """Return the values of a group whose origin is recorded."""
+    values = Given()
+    for flag, source in _recorded[id(group)].items():
+        values.add({flag: getattr(group, flag)}, source)
+    return values
+
+
+# ------------------------------------------------------------------ how a group learns its origins
+
+_SOURCE = "_copied_origins"
+"""The extra keyword by which ``dataclasses.replace`` passes a group's origins to its copy."""
+
+
+class RecordingField(Field):  # type: ignore[type-arg]  # Field is not generic at run time in every version
+    """The field of a flag. It makes the class that declares it record origins, so groups need no base class."""
+
+    __slots__ = ()
+
+    def __set_name__(self, owner: Any, name: str) -> None:
+        owner.__new__ = staticmethod(_new_group)
+        owner.__signature__ = _SignatureOfInit()
+        owner.__getstate__ = _get_state
+        owner.__setstate__ = _set_state
+        setattr(owner, _SOURCE, property(lambda group: _recorded[id(group)]))
+
+
+class _SignatureOfInit:
+    """The signature of a group's class, which ``inspect`` would otherwise take from ``_new_group``."""
+
+    def __get__(self, group: Any, owner: Any) -> inspect.Signature:
+        signature = inspect.signature(owner.__init__)
+        return signature.replace(parameters=list(signature.parameters.values())[1:])
+
+
+def _new_group(cls: type, /, *arguments: Any, **keywords: Any) -> Any:
+    _prepare(cls)  # only now, since @dataclass writes __init__ after __set_name__ has run
+    group: Any = object.__new__(cls)
+    _recorded[id(group)] = {}
+    weakref.finalize(group, _recorded.pop, id(group)).atexit = False
+    return group
+
+
+@cache
+def _prepare(cls: Any) -> None:
+    """Make the constructor of a group's class record its arguments, and tell them from those that ``replace`` copies.
+
+    ``replace`` passes its own keywords first, and then one for each other entry of ``__dataclass_fields__``. An extra
+    first entry therefore separates the two. It has no field type, so the rest of ``dataclasses`` ignores it.
+    """
+    separator: Any = field()
+    separator.name = _SOURCE
+    cls.__dataclass_fields__ = {_SOURCE: separator, **cls.__dataclass_fields__}
+    if "__init__" in vars(cls):
+        cls.__init__ = _recording(cls.__init__, [flag.name for flag in fields(cls) if not flag.kw_only])
+    else:
+        _prepare(next(base for base in cls.__mro__ if "__init__" in vars(base)))
+
+
+def _recording(initialize: Callable[..., None], positional: list[str]) -> Callable[..., None]:
+    @wraps(initialize)
+    def __init__(group: Any, /, *arguments: Any, **keywords: Any) -> None:
+        origins = _recorded[id(group)]
+        names = [*positional[: len(arguments)], *keywords]
+        if _SOURCE in keywords:
+            origins.update(keywords.pop(_SOURCE))
+            names = names[: names.index(_SOURCE)]
+        origins.update({name: "user" for name in names if name in group.__dataclass_fields__})
+        initialize(group, *arguments, **keywords)
+
+    return __init__
+
+
+def _get_state(group: Any) -> dict[str, Any]:
+    """Let ``copy`` and ``pickle`` take the origins along."""
+    return {**vars(group), _SOURCE: _recorded[id(group)]}
+
+
+def _set_state(group: Any, state: Mapping[str, Any]) -> None:
+    values = dict(state)
+    _recorded[id(group)].update(values.pop(_SOURCE, {}))
+    vars(group).update(values)
