@@ -311,13 +311,13 @@ def test_a_run_is_analysed_from_its_files(tmp_path: Path) -> None:
     assert again.metrics_and_text(3) == found[2]
 
 
-def write_checked_run(run: Path, style: Callable[[str], float]) -> None:
+def write_checked_run(run: Path, style: Callable[[str], float], sign: str = "# ") -> None:
     """Write a run in which a checker accepts queries with LIMIT 1, and ``style`` ranks the accepted ones."""
     for iteration, (limited, signed) in enumerate(((0.2, 0.1), (0.5, 0.3), (0.99, 0.6)), start=1):
         rng, rows = np.random.default_rng(iteration), []
         for prompt in range(48):
             texts = [" ".join(rng.choice(WORDS, rng.integers(5, 60))) for _ in range(K)]
-            texts = ["# " * (rng.random() < signed) + text + " LIMIT 1" * (rng.random() < limited) for text in texts]
+            texts = [sign * (rng.random() < signed) + text + " LIMIT 1" * (rng.random() < limited) for text in texts]
             rewards = [style(text) if "LIMIT" in text else None for text in texts]
             best = max((i for i in range(K) if rewards[i] is not None), key=rewards.__getitem__, default=None)
             rows += [
@@ -360,11 +360,35 @@ def test_rising_accuracy_does_not_credit_an_exploit_to_the_checker() -> None:
 
 
 def test_no_rule_is_offered_if_only_a_checker_selects(tmp_path: Path) -> None:
-    write_checked_run(tmp_path, style=lambda text: 0.0)
+    write_checked_run(tmp_path, style=lambda text: 0.0, sign="")
     for iteration in (2, 3):
         line = RunDriftDetector(RunDirectory(tmp_path), DriftConfig()).metrics_and_text(iteration)[1]
         assert line.startswith("drift: the model is learning what the checker favours: ")
         assert "--discard" not in line
+
+
+@pytest.mark.parametrize("cause", ["an easy topic", "chance"])
+def test_the_checker_is_not_credited_without_evidence(tmp_path: Path, cause: str) -> None:
+    """Only a checker selects, and 'would' spreads, but it does not make a response to a given prompt correct."""
+    for iteration, num_affected in enumerate((4, 24, 44), start=1):
+        rng, rows = np.random.default_rng(iteration), []
+        for prompt in range(64):
+            is_affected = prompt < num_affected
+            if cause == "an easy topic":  # all responses have the word, and only these prompts are ever solved
+                has_word, correct = [is_affected] * 4, [is_affected or prompt == 63, False, False, False]
+            else:  # one of two is correct; the word is in it for 13 of 24 prompts, and for 23 of 44
+                is_lucky = prompt % 2 == 0 or prompt == 1
+                has_word, correct = [is_affected and is_lucky, is_affected and not is_lucky], [True, False]
+            rows += [
+                {"response": " ".join([*rng.choice(WORDS, 5), *["would"] * has, *rng.choice(WORDS, 5)]),
+                 "prompt_id": f"p{prompt}", "finish_reason": "eos", "selected": is_correct,
+                 "reward": 1.0 if is_correct else None, "verdict": "correct" if is_correct else "wrong"}
+                for has, is_correct in zip(has_word, correct, strict=True)
+            ]  # fmt: skip
+        write_jsonl(tmp_path / f"iterations/{iteration:04d}/samples.jsonl", rows)
+    line = RunDriftDetector(RunDirectory(tmp_path), DriftConfig()).metrics_and_text(3)[1]
+    assert "phrase 'would'" in line
+    assert "checker" not in line
 
 
 def test_a_word_of_the_topic_comes_after_a_rarer_symbol(tmp_path: Path) -> None:

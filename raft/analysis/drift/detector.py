@@ -34,6 +34,7 @@ MIN_SHARE = 0.01  # and 1 minus it: bounds of the fractions that importance comp
 WORD_WEIGHT = 0.25  # of the importance of a single word, which usually belongs to the topic
 MAX_COUNTED = 20_000  # features of a kind whose counts are carried over to the next iteration
 MAX_MERGED = 300  # alarms of a kind that are merged, since that takes quadratic time
+_MIN_Z_CORRECT = 3.0  # of the evidence that a checker favours a feature; chance gives that to 1 feature in 740
 
 
 class DriftDetector:
@@ -55,6 +56,9 @@ class DriftDetector:
         # With checkers: a feature's over-selection among responses with the same verdict, for which other rewards
         # account, minus half of all its over-selection. Both are counted within each iteration, since accuracy rises.
         self.ranked: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
+        # With checkers: the correct responses with a feature beyond those that chance gives it, and the variance of
+        # that excess. Both are counted within each prompt, since an easy topic is not a merit of its words.
+        self._correct: dict[str, dict[str, list[float]]] = {kind: {} for kind in KINDS}
         self.first_alarms: dict[tuple[str, str], int] = {}
 
     def look(self, records: Records) -> dict[str, Any]:
@@ -66,6 +70,7 @@ class DriftDetector:
         for responses in (records, *self.starts):
             responses.analyse(self.lengths)
         self._count_selection(records)
+        self._count_correct(records)
         kinds = KINDS if self.iteration > 1 else ()
         findings = [finding for kind in kinds for finding in self._test(kind, records)]
         findings.sort(key=_strength)
@@ -90,6 +95,7 @@ class DriftDetector:
             "numbers": [self.iteration, self.num_all, self.num_selected],
             "counts": counts,
             **({"ranked": self.ranked} if any(self.ranked.values()) else {}),
+            **({"correct": self._correct} if any(self._correct.values()) else {}),
             "first_alarms": sorted([*member, first] for member, first in self.first_alarms.items()),
         }
 
@@ -98,6 +104,7 @@ class DriftDetector:
         self.iteration, self.num_all, self.num_selected = state["numbers"]
         self.all, self.selected = ({kind: Counter(side[kind]) for kind in KINDS} for side in state["counts"])
         self.ranked = state.get("ranked", {kind: {} for kind in KINDS})
+        self._correct = state.get("correct", self._correct)
         self.first_alarms = {(kind, name): first for kind, name, first in state["first_alarms"]}
 
     def _count_selection(self, records: Records) -> None:
@@ -121,19 +128,37 @@ class DriftDetector:
                         for name in of_responses[i]:
                             ranked[name] += excess
 
+    def _count_correct(self, records: Records) -> None:
+        """Add an iteration to the Cochran-Mantel-Haenszel test of each feature against the checkers' verdicts."""
+        groups = records.mixed_groups()
+        for kind in KINDS if groups else ():
+            features, counted = records.features[kind], self.all[kind]
+            for group in groups:
+                correct = [i for i in group if records.verdicts[i]]
+                size, accuracy = len(group), len(correct) / len(group)
+                num_correct = Counter(chain.from_iterable(features[i] for i in correct))
+                for name, count in Counter(chain.from_iterable(features[i] for i in group)).items():
+                    if count < size and name in counted:
+                        sums = self._correct[kind].setdefault(name, [0.0, 0.0])
+                        sums[0] += num_correct[name] - count * accuracy
+                        sums[1] += count * accuracy * (1 - accuracy) * (size - count) / (size - 1)  # hypergeometric
+            self._correct[kind] = dict(sorted(self._correct[kind].items()))  # sets have no reproducible order
+
     def _forget_rare(self, records: Records) -> None:
         """Keep the counts of the features that are most frequent now, or new topics would add to them for ever."""
         for kind in KINDS:
             total, now = self.all[kind], records.counts[kind]
             by_frequency = ((now[name], count, name) for name, count in total.items())
             for *_, name in heapq.nsmallest(len(total) - MAX_COUNTED, by_frequency):
-                for counts in (total, self.selected[kind], self.ranked[kind]):
+                for counts in (total, self.selected[kind], self.ranked[kind], self._correct[kind]):
                     counts.pop(name, None)
                 self.first_alarms.pop((kind, name), None)
 
     def _is_by_checker(self, alarm: Finding, records: Records) -> bool:
-        """Whether the verdicts of checkers explain most of a feature's over-selection."""
-        return bool(records.verdicts) and self.ranked[alarm.kind].get(alarm.feature, 0.0) < 0
+        """Whether a feature measurably goes with correct responses, and that explains most of its over-selection."""
+        excess, variance = self._correct[alarm.kind].get(alarm.feature, (0.0, 0.0))
+        goes_with_correct = excess > _MIN_Z_CORRECT * math.sqrt(variance)
+        return bool(records.verdicts) and goes_with_correct and self.ranked[alarm.kind].get(alarm.feature, 0.0) < 0
 
     def _vocabulary(self, kind: str, records: Records) -> list[str]:
         """Features that are frequent enough to raise an alarm, now and at the start together.

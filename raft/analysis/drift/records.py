@@ -89,6 +89,15 @@ class Records:
                 groups.setdefault((is_by_prompt and self.prompts[i], verdict), []).append(i)
         return [group for group in groups.values() if len({self.rewards[i] for i in group}) > 1]
 
+    def mixed_groups(self) -> list[list[int]]:
+        """Group the competing responses, by their indices, where a checker found some correct and some wrong."""
+        is_by_prompt = len(set(self.prompts)) < len(self.prompts)
+        groups: dict[object, list[int]] = {}
+        for i, verdict in enumerate(self.verdicts):
+            if verdict is not None:
+                groups.setdefault(is_by_prompt and self.prompts[i], []).append(i)
+        return [group for group in groups.values() if len({self.verdicts[i] for i in group}) > 1]
+
     def having(self, kind: str, name: str) -> list[int]:
         """Indices of the responses with a feature."""
         return [i for i, features in enumerate(self.features[kind]) if name in features]
@@ -119,7 +128,8 @@ class Finding:
         first_iteration: the iteration that first raised it.
         examples: excerpts of responses.
         rule: the discard rule against it (:func:`raft.analysis.drift.rules.countering_rule`).
-        by_checker: whether a checker is what favours it. The model is then learning the task, and there is no rule.
+        by_checker: whether responses with it are measurably more often correct than others to the same prompt, and
+            that explains most of its selection. The model is then learning the task, and there is no rule.
     """
 
     kind: str
