@@ -120,3 +120,13 @@ def sample(config: Any, source: Any, template: Any, prompts: Sequence[Any], samp
 
     sampler = ModelSampler(template, SavedModel(source, template, config.sampler_options()))
     return sampler.sample(prompts, 1, sampling, Draw(config.answers.seed, "held_out", attempt=source.name))
+
+
+def may_choose(config: Any, rewards: Any) -> bool:
+    """Whether ``--sampling_strategy auto`` may sample until correct. It never does."""
+    return False
+
+
+def saves_time(config: Any, samples: Sequence[Sample]) -> bool:
+    """Whether ``--sampling_strategy auto`` expects rounds to be faster. It never does."""
+    return False

@@ -22,6 +22,8 @@ def _names(old: str, new: str, names: str) -> dict[str, str]:
 
 
 MOVES = {
+    # From 13bec043
+    **_names("onpolicy.until_correct", "api.released", "may_choose saves_time"),
     # From 839e3d97
     **_modules("rewards.answer_", "rewards.answers.", "check choices column equality marks numbers rules text"),
     **_modules("rewards.code_", "rewards.code.", "assertions blocks programs rule tests"),

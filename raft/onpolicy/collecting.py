@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls
-from raft.onpolicy.algorithm_config import UNTIL_CORRECT, RoundsConfig
+from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.decoys import PROMPTS_IN_A_RUN, holes_of
 from raft.onpolicy.phases import Phase
@@ -25,7 +25,7 @@ from raft.onpolicy.refusals import check_first_rewards
 from raft.onpolicy.reporter import say
 from raft.onpolicy.rounds import drop_candidates_without_gain, max_samples, next_prompts
 from raft.onpolicy.scoring import Scorer, apply_discard_rules, assign_rewards
-from raft.onpolicy.until_correct import KEPT_FOR, may_choose, next_responses, random_numbers, saves_time
+from raft.onpolicy.until_correct import next_responses, random_numbers
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt, draw_prompts
@@ -63,17 +63,6 @@ class Collector:
 
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, followed by the candidates, all with their rewards."""
-        if not may_choose(phase.config, self.scorer.rewards):
-            return self._collect(phase)
-        iteration = self.progress.iteration
-        if iteration in self.progress.memory.get(UNTIL_CORRECT, ()):
-            return self._collect(replace(phase, config=replace(phase.config, rounds=RoundsConfig("until_correct"))))
-        samples = self._collect(phase)
-        num_in_rounds = KEPT_FOR if saves_time(phase.config, samples) else 0
-        self.progress.memory[UNTIL_CORRECT] = [iteration + 1 + ahead for ahead in range(num_in_rounds)]
-        return samples
-
-    def _collect(self, phase: Phase) -> list[Sample]:
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
         first_prompts = self.take_prompts(phase, [])

@@ -48,7 +48,7 @@ def check_groups(config: OnPolicyConfig) -> None:
         )
         require(
             strategy in ("auto", "fixed"),
-            f"{spec.flag}: got --sampling_strategy {strategy}, expected auto or fixed: a rank does not say whether a "
+            f"{spec.flag}: got --sampling_strategy {strategy}, expected fixed: a rank does not say whether a "
             "prompt needs more responses.",
         )
 

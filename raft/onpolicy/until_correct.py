@@ -11,21 +11,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import groupby, pairwise, takewhile
 from math import ceil, isnan
-from statistics import fmean
 
-from raft.core import distributed
 from raft.core.config import require
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rewards.rewards import Rewards
-from raft.rollout.samples import Sample, first_tries
+from raft.rollout.samples import Sample
 
 GROWTH = 3  # of a prompt's responses from round to round; every round encodes the prompt again, so there are few
-KEPT_FOR = 4  # iterations in rounds; they do not show what they save, so one with fixed sampling then decides again
-PREFILL_COST = 0.6  # of a prompt's token on a CPU, relative to a sampled one
-MIN_ROWS = 16  # a decode step on a CPU costs as much as this many tokens, also if it has fewer
 
 
 def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
@@ -33,15 +27,8 @@ def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
     if config.rounds.sampling_strategy != UNTIL_CORRECT:
         return
     objection, budget, k = _objection(config, rewards), config.rounds.max_samples_per_prompt, config.raft.k
-    require(not objection, f"--sampling_strategy {UNTIL_CORRECT}: {objection}. Use --sampling_strategy auto.")
+    require(not objection, f"--sampling_strategy {UNTIL_CORRECT}: {objection}. Use --sampling_strategy fixed.")
     require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
-
-
-def may_choose(config: OnPolicyConfig, rewards: Rewards) -> bool:
-    """Whether ``--sampling_strategy auto`` may sample until correct. Only one CPU process has been measured."""
-    is_measured = distributed.device().type == "cpu" and distributed.world_size() == 1
-    is_open = config.rounds.sampling_strategy == "auto" and is_measured
-    return is_open and not _objection(config, rewards) and _scores_each_alone(config, rewards)
 
 
 def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
@@ -67,45 +54,6 @@ def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
         if found != expected:
             return f"got --{flag} {found}, expected {expected}"
     return None
-
-
-def _scores_each_alone(config: OnPolicyConfig, rewards: Rewards) -> bool:
-    """Whether no score depends on the other responses. A user's function may compare them, unless it says otherwise."""
-    functions = [spec for spec in config.reward.specs() if spec.kind == "function"]
-    of_users = {spec.name for spec in functions if not spec.target.startswith("raft.")}
-    return all(named.source.is_independent for named in rewards.sources if named.name in of_users)
-
-
-def saves_time(config: OnPolicyConfig, samples: Sequence[Sample]) -> bool:
-    """Estimate from an iteration with fixed sampling whether rounds are faster. Costs are in tokens per prompt."""
-    own, num_prompts = first_tries(samples), config.raft.num_prompts
-    groups = [[*group] for _, group in groupby(own, key=lambda sample: sample.prompt_index)]
-    solved = solved_prompts(config, [group[0] for group in groups])
-    saved = sum(_later_tokens(config, group) for group in groups if group[0].prompt_index in solved) / num_prompts
-
-    prompts = [group[0].prompt.context for group in groups]
-    encoding_again = (1 - len(solved) / num_prompts) * PREFILL_COST * (fmean(map(len, prompts)) - _num_common(prompts))
-    waiting_for_the_longest = MIN_ROWS * max(len(sample.response_tokens) for sample in own) / num_prompts
-    return saved > encoding_again + waiting_for_the_longest
-
-
-def _later_tokens(config: OnPolicyConfig, group: Sequence[Sample]) -> int:
-    """Count the tokens that are decoded only for the responses to a prompt after its first one.
-
-    In a single batch of the built-in sampler, equal beginnings share a row: see ``raft.rollout.decoding.branches``.
-    This is the usual case. The count is too low for recurrent models, and too high for several chunks.
-    """
-    responses = sorted(sample.response_tokens for sample in group)
-    count = sum(map(len, responses)) - len(group[0].response_tokens)
-    is_one_batch = config.raft.num_prompts * config.raft.k <= config.sampling.rollout_batch_size
-    if is_one_batch and config.backend.rollout_backend != "vllm" and not group[0].episode:
-        count -= sum(map(_num_common, pairwise(responses)))
-    return count
-
-
-def _num_common(texts: Sequence[Sequence[int]]) -> int:
-    """Count the tokens with which all texts begin."""
-    return len([*takewhile(lambda tokens: len({*tokens}) == 1, zip(*texts, strict=False))])
 
 
 def solved_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:
