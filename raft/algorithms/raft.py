@@ -7,8 +7,9 @@ b is ``--raft_batch_size``. ``--collection_strategy`` decides which responses co
     top     sample one response to each of b*k prompts, and keep the best b of them all
     random  sample as for local, but keep a random response; this is a control for experiments
 
-This code deviates from the paper in two ways. The optimizer and the learning-rate schedule continue from one iteration
-to the next, and held-out responses have a temperature of their own.
+This code deviates from the paper in three ways. The optimizer and the learning-rate schedule continue from one
+iteration to the next. Held-out responses have a temperature of their own. Without ``--learning_rate``, the run finds
+its own rate: see ``raft.onpolicy.step_size``.
 
     raft align --collection_strategy local --num_samples_per_prompt 8
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -29,11 +31,13 @@ from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
 from raft.functional import selection
+from raft.functional.step_size import selection_kl
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import max_samples
 from raft.onpolicy.run import OnPolicyRun
-from raft.rollout.samples import Sample, read_samples, rewards_of
+from raft.onpolicy.step_size import Evidence
+from raft.rollout.samples import POLICY, Sample, read_samples, rewards_of
 
 
 @dataclass(frozen=True)
@@ -55,7 +59,8 @@ class Raft(Configured):
     def update(self, run: OnPolicyRun, samples: Sequence[Sample]) -> dict[str, Any]:
         """Keep the best samples (lines 6 and 7 of Algorithm 1), and fine-tune on them (line 8)."""
         generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
-        selected = run.keep(samples, select(self.config.raft, samples, generator))
+        indices = select(self.config.raft, samples, generator)
+        selected = run.keep(samples, indices)
         rows = [sample.token_row() for sample in selected]
 
         pool_metrics = {}
@@ -67,7 +72,8 @@ class Raft(Configured):
         resumes_training = run.progress.steps_taken > 0  # then the restart has already happened
         if self.initial and rows and not resumes_training:
             run.engine.restart(self.initial)
-        return run.train(rows, next_token_loss) | pool_metrics
+        evidence = _evidence(self.config.raft, samples, indices, rows)
+        return run.train(rows, next_token_loss, evidence=evidence) | pool_metrics
 
     @property
     def num_rows(self) -> int:
@@ -110,6 +116,28 @@ def select(config: RaftConfig, samples: Sequence[Sample], generator: np.random.G
         texts=keys,
         per_prompt=config.num_kept,
     )
+
+
+def _evidence(
+    config: RaftConfig, samples: Sequence[Sample], indices: Sequence[int], rows: Sequence[TokenRow]
+) -> Evidence | None:
+    """Describe how far the selection justifies moving the policy. ``rows`` may also have those of a pool."""
+    if not rows:
+        return None
+    groups = [0 if config.collection_strategy == "top" else sample.prompt_index for sample in samples]
+    selected = [samples[i] for i in indices]
+    of_others = [sample for sample in selected if sample.source != POLICY or sample.prompt.guided]
+    fraction_of_others = _num_tokens(of_others) / max(1, _num_tokens(selected))
+    length = fmean(row.num_targets for row in rows)
+    return Evidence(
+        selection_kl=selection_kl(rewards_of(samples), groups, indices),
+        own_tokens=length * (1 - fraction_of_others),
+        other_tokens=length * fraction_of_others,
+    )
+
+
+def _num_tokens(samples: Sequence[Sample]) -> int:
+    return sum(sum(sample.loss_mask) for sample in samples)
 
 
 def max_kept(config: AlignConfig) -> int:

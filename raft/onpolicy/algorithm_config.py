@@ -139,7 +139,7 @@ WITH_A_CHECKER = {
 
 One correct response is as good as another, so more prompts teach more than a larger k does.
 """
-LORA_RATE_WITH_A_CHECKER = 5e-4
+LORA_RATE_WITH_A_CHECKER = 1e-4  # with --target_step 0
 
 
 def checker_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -176,11 +176,10 @@ class RoundsConfig:
     """Sampling rounds"""
 
     sampling_strategy: Literal["auto", "fixed", "until_correct", "dynamic", "adaptive"] = argument(
-        "auto",
+        "fixed",
         "fixed: k responses to each prompt. until_correct: up to k, and no more once a checker accepts one. dynamic: "
         "drop prompts whose responses all have the same reward, and sample others in their place. adaptive: sample k "
-        "more responses to a prompt until one is above target_quantile. auto: until_correct where "
-        "it selects the same responses and is estimated to take less time, else fixed.",
+        "more responses to a prompt until one is above target_quantile. auto: the same as fixed.",
         resolved_at_start=True,  # a run from before this flag continues with its legacy value
         legacy_value="fixed",
     )

@@ -34,6 +34,7 @@ from raft.onpolicy.algorithm_config import (
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.needs import ONLINE_DPO, Needs, needs_of
 from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig, keep_argument, num_kept
+from raft.onpolicy.step_size_config import StepSizeConfig, overruled_in_files, step_size_defaults
 from raft.onpolicy.stopping import StoppingConfig
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig
@@ -416,8 +417,8 @@ class AlignTrainingConfig(OnPolicyTrainingConfig):
 
     learning_rate: float = argument(
         LEARNING_RATE,
-        "Peak learning rate of AdamW. Default with --use_lora: 5e-5. Default of RAFT with a checker: 2e-5, and 5e-4 "
-        "with --use_lora.",
+        "Peak learning rate of AdamW. Without it, RAFT finds its own: see --target_step. Default of other algorithms "
+        "with --use_lora: 5e-5.",
     )
     num_train_epochs: int = argument(
         1, "Passes over the responses that an iteration trains on. Default of RAFT with a checker: 1."
@@ -435,6 +436,7 @@ class AlignConfig(OnPolicyConfig):
     dpo: OnlineDpoConfig = field(default_factory=OnlineDpoConfig)
     guidance: GuidanceConfig = field(default_factory=GuidanceConfig)
     pool: PoolConfig = field(default_factory=PoolConfig)
+    step: StepSizeConfig = field(default_factory=StepSizeConfig, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -446,6 +448,8 @@ class AlignConfig(OnPolicyConfig):
                 "--switch_when entropy requires --kl_num_responses > 0.",
             )
             return
+        if algorithm != "raft":
+            check_unchanged(self.step, algorithm, expected="raft")
         if not self.needs.pairs:
             check_unchanged(self.dpo, algorithm, expected=f"--algorithm {ONLINE_DPO}")
         if not self.needs.pool:
@@ -470,6 +474,7 @@ class AlignConfig(OnPolicyConfig):
             discard=DiscardConfig(),
             guidance=GuidanceConfig(),
             pool=PoolConfig(),
+            step=StepSizeConfig(),
         )
         return replace(self, algorithm=first, dpo=OnlineDpoConfig()), after
 
@@ -487,7 +492,13 @@ class AlignConfig(OnPolicyConfig):
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
         """Defaults that depend on other flags."""
-        return OnPolicyConfig.defaults_for(given) | defaults_of(given) | AlignConfig.checker_defaults_for(given)
+        defaults = OnPolicyConfig.defaults_for(given) | defaults_of(given) | AlignConfig.checker_defaults_for(given)
+        return defaults | step_size_defaults(given)
+
+    @staticmethod
+    def ignored_in_files(given: Mapping[str, Any]) -> set[str]:
+        """Settings of ``--config`` files that other flags overrule."""
+        return overruled_in_files(given)
 
     @staticmethod
     def checker_defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -134,10 +134,11 @@ class Progress:
 
     @contextmanager
     def timed(self, phase: str) -> Iterator[None]:
-        """Add the time spent inside to a phase."""
-        start = time.perf_counter()
+        """Add the time spent inside to a phase, except that which an inner call adds to its own phase."""
+        start, counted = time.perf_counter(), sum(self.seconds.values())
         yield
-        self.seconds[phase] = self.seconds.get(phase, 0.0) + time.perf_counter() - start
+        of_inner_calls = sum(self.seconds.values()) - counted
+        self.seconds[phase] = self.seconds.get(phase, 0.0) + time.perf_counter() - start - of_inner_calls
 
     def new_seconds(self, *phases: str) -> dict[str, float]:
         """Seconds of these phases (default: all but loading) that are not in metrics.jsonl yet."""

@@ -40,6 +40,7 @@ from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import ON_ITERATION, OnIteration, Progress
 from raft.onpolicy.released import Released, takes_loaded_parts
 from raft.onpolicy.reporter import Reporter, read_metrics_of, report_iteration, say
+from raft.onpolicy.step_size import Evidence
 from raft.onpolicy.training import Trainer
 from raft.rollout.samples import Sample, first_tries
 from raft.runs.journal import compute_once
@@ -153,6 +154,7 @@ class OnPolicyRun(Released):
         batching: Batching | None = None,
         steps_per_epoch: int | None = None,
         complete: Callable[[Sums], Sums] = lambda metrics: metrics,
+        evidence: Evidence | None = None,
         **further: LossFn,
     ) -> dict[str, float | None]:
         """Take the iteration's optimizer steps on ``rows``, and return the means of their metrics.
@@ -162,11 +164,14 @@ class OnPolicyRun(Released):
             batching: turns rows into batches. It is needed only for other rows than token rows, such as pairs.
             steps_per_epoch: the number of optimizer steps per pass over the rows. By default, the batch size decides.
             complete: receives the metrics of each step, and returns those to log. It can add, check or remove some.
+            evidence: how far the rows justify moving the policy. With it, the run measures the step, and
+                ``--target_step`` adapts the learning rate: see ``raft.onpolicy.step_size``.
             further: the losses of other engines by name. ``critic=value_loss`` also trains the critic in every step,
                 and adds metrics such as ``critic/loss``.
         """
         losses = {"policy": loss_fn, **further}
-        return self.trainer.train(self.phases.current.config, rows, losses, batching, steps_per_epoch, complete)
+        config = self.phases.current.config
+        return self.trainer.train(config, rows, losses, batching, steps_per_epoch, complete, evidence)
 
     def say(self, text: str) -> None:
         """Print a line on rank 0, above the progress bars."""

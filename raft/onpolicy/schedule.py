@@ -54,7 +54,8 @@ class Schedule:
 
     def set_rates(self, position: float, peak: float) -> None:
         """Set the learning rates of the next step; the policy's has this ``peak``."""
-        if not self.fits and peak == self.config.training.learning_rate:
+        adapts = isinstance(self.config, AlignConfig) and self.config.step.target_step > 0
+        if not self.fits and not adapts and peak == self.config.training.learning_rate:
             return
         for name, engine in self.engines.items():
             scheduler = engine.scheduler

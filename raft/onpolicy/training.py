@@ -17,10 +17,11 @@ from raft.engine.nonfinite import NonfiniteHandler
 from raft.engine.replay import Replay
 from raft.engine.sums import LossFn, Sums
 from raft.onpolicy.checkpoints import Checkpoints
-from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.reporter import say, with_group
 from raft.onpolicy.schedule import Schedule
+from raft.onpolicy.step_size import Evidence, StepSize
 from raft.runs.run_directory import RunDirectory
 
 
@@ -50,6 +51,7 @@ class Trainer:
         batching: Batching | None,
         steps_per_epoch: int | None,
         complete: Callable[[Sums], Sums],
+        evidence: Evidence | None = None,
     ) -> dict[str, float | None]:
         """Train on ``rows``, and return the means of the steps' metrics.
 
@@ -90,24 +92,33 @@ class Trainer:
             partners=partners,
         )
 
+        step_size = None
+        if evidence and isinstance(config, AlignConfig):
+            step_size = StepSize(config, policy, self.batching, progress, rows, evidence, num_steps)
+            step_size.start()
+
+        def set_next_learning_rate() -> None:
+            position = self.schedule.position(progress.iteration, progress.steps_taken, num_steps)
+            self.schedule.set_rates(position, step_size.peak if step_size else training.learning_rate)
+
         num_done = progress.steps_taken
         num_left_in_run = policy.total_steps - policy.num_steps
         total = min(num_steps, num_done + num_left_in_run)
         hidden = not distributed.is_main()
         with progress.timed("training"):
-            self._set_next_learning_rate(training, num_steps)
+            set_next_learning_rate()
             for reported in tqdm(steps, "training", total, initial=num_done, unit="step", leave=False, disable=hidden):
                 metrics = complete(dict(reported))
                 if policy.num_steps % training.logging_steps == 0:
                     self.directory.log({"step": policy.num_steps} | with_group(metrics))
                 progress.count_step(metrics)
-                self._set_next_learning_rate(training, num_steps)
-        return with_group(progress.end_training())
-
-    def _set_next_learning_rate(self, training: TrainingConfig, num_steps: int) -> None:
-        """Set the learning rate of the next step, in an iteration that has ``num_steps`` steps."""
-        position = self.schedule.position(self.progress.iteration, self.progress.steps_taken, num_steps)
-        self.schedule.set_rates(position, training.learning_rate)
+                if step_size:
+                    step_size.count_step(metrics["learning_rate"] if metrics["weight"] else 0.0)
+                set_next_learning_rate()
+        step_metrics, warning = step_size.end() if step_size else ({}, "")
+        if warning:
+            say(self.directory, warning)
+        return with_group(progress.end_training()) | step_metrics
 
 
 def _steps_in_epoch(num_rows: int, training: TrainingConfig, steps_per_epoch: int | None) -> int:

@@ -1,0 +1,229 @@
+"""Measure how far an iteration of RAFT moves the policy, and choose the learning rate that moves it far enough.
+
+The same rate moves one model a hundred times as far as another, so no constant suits them all. A run therefore records
+the policy's predictions on a few rows before training, and compares them afterwards. It assumes that
+
+    KL per response = sensitivity * (sum of the squared learning rates of the steps)
+
+and solves this for the rate whose KL is the target. The schedule then applies to that rate as to any other peak.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any, TypeVar
+
+from raft.core import distributed
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow
+from raft.engine.engine import Engine
+from raft.models.movement import Record, kl_since, record_of, rounding_kl
+from raft.onpolicy.config import AlignConfig
+from raft.onpolicy.progress import Progress
+from raft.onpolicy.step_size_config import highest_rate
+
+T = TypeVar("T")
+_MEMORY = "step_size"  # the key of the state in the run's progress
+
+_ENOUGH_ROWS = 32  # fewer rows are weaker evidence, and get that fraction of the target
+_LEAST_JUSTIFIED = 0.05  # nats per response, so that training continues when all responses are equally good
+_MOST_PER_TOKEN = 0.05  # nats that a teacher's token justifies, and at most a low temperature
+_MAX_GROWTH = 10.0  # of the rate, over the highest one whose effect was measured
+_FAR_TOO_LARGE = 8.0  # times the justified KL
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """The reasons for an iteration's step, as means over its rows.
+
+    Attributes:
+        selection_kl: see ``raft.functional.step_size.selection_kl``.
+        own_tokens: that the policy has sampled from the prompt that it is trained on.
+        other_tokens: that a teacher has written, or the policy with the help of another prompt.
+    """
+
+    selection_kl: float
+    own_tokens: float
+    other_tokens: float
+
+
+@dataclass
+class _State:
+    """The part of the control that checkpoints save. KL is in nats.
+
+    Attributes:
+        sensitivity: see the module's docstring; None before the first measurement.
+        highest_measured: the highest root mean square of the rates in a measurement.
+        sampling_kl, rounding_kl: per token, from the sampling parameters and from bf16.
+        record: the predictions before this iteration's first step, if it is measured.
+        rates, peaks: the learning rates of this iteration's steps so far, with and without the schedule.
+    """
+
+    sensitivity: float | None = None
+    highest_measured: float = 0.0
+    sampling_kl: float = 0.0
+    rounding_kl: float | None = None
+    has_warned: bool = False
+    num_iterations: int = 0
+    record: Record | None = None
+    rates: Sequence[float] = ()
+    peaks: Sequence[float] = ()
+
+
+class StepSize:
+    """The control of one iteration's training. All ranks must call its methods together.
+
+    Args:
+        config: the settings of the current phase.
+        rows: that the iteration trains on, in ``num_steps`` steps.
+    """
+
+    def __init__(
+        self,
+        config: AlignConfig,
+        engine: Engine,
+        batching: Batching,
+        progress: Progress,
+        rows: Sequence[TokenRow],
+        evidence: Evidence,
+        num_steps: int,
+    ) -> None:
+        self._config, self._engine, self._batching, self._progress = config, engine, batching, progress
+        self._evidence, self._num_steps = evidence, num_steps
+        self._weight_of_evidence = min(1.0, len(rows) / _ENOUGH_ROWS)
+        num_probes = min(len(rows), max(4, min(8, len(rows) // 8)))
+        self._probes = [rows[i * len(rows) // num_probes] for i in range(num_probes)]
+        self._num_tokens = max(1, sum(row.num_targets for row in self._probes))
+        self._state = _State(**progress.memory.get(_MEMORY, {}))
+
+    def start(self) -> None:
+        """Record the policy before its first step, in the first two iterations and then in every other one."""
+        state = self._state
+        if self._progress.steps_taken:  # the run has resumed inside this iteration
+            return
+        state.num_iterations += 1
+        if state.num_iterations == 1 or state.num_iterations % 2 == 0:
+            sampling = self._config.sampling
+            parameters = (sampling.temperature, sampling.top_p, sampling.top_k)
+            record = self._with_policy(lambda policy: record_of(policy, self._probes, self._batching, parameters))
+            state.record = record
+            state.sampling_kl = record["sampling_kl"] / self._num_tokens
+            if state.rounding_kl is None and self._config.model.dtype == "bf16":
+                state.rounding_kl = self._compare(rounding_kl) / self._num_tokens
+        self._save()
+
+    @property
+    def peak(self) -> float:
+        """The learning rate of the next step, before the schedule lowers it."""
+        first_rate, state = self._config.training.learning_rate, self._state
+        if not self._adapts or state.sensitivity is None:
+            return first_rate
+        on_target = math.sqrt(self._target / (state.sensitivity * self._num_steps))
+        highest = highest_rate(first_rate, use_lora=self._config.lora.use_lora)
+        return min(on_target, _MAX_GROWTH * state.highest_measured, highest)
+
+    def count_step(self, rate: float) -> None:
+        """Note a step. The first iteration is also measured after 1, 4, 16, ... steps, to correct its rate early."""
+        state = self._state
+        state.rates = [*state.rates, rate]
+        state.peaks = [*state.peaks, self.peak]
+        num_taken = len(state.rates)
+        is_power_of_four = math.log2(num_taken) % 2 == 0
+        is_early = num_taken == 1 < self._num_steps or num_taken < self._num_steps / 2
+        if self._adapts and state.num_iterations == 1 and is_power_of_four and is_early:
+            self._measure()
+        self._save()
+
+    def end(self) -> tuple[dict[str, float], str]:
+        """Measure the whole iteration if that is due. Return its metrics, and a warning or ""."""
+        state = self._state
+        metrics = {"step_size/justified": self._justified(1.0)}
+        if state.rates:
+            metrics["step_size/learning_rate"] = fmean(state.rates)
+        if self._adapts and any(state.peaks):  # the schedule lowers the target with the rate
+            metrics["step_size/target"] = self._target * _sum_of_squares(state.rates) / _sum_of_squares(state.peaks)
+        warning = ""
+        if (moved := self._measure()) is not None:
+            metrics["step_size/kl"] = moved
+            warning = self._warning(moved)
+        state.record = None
+        state.rates = state.peaks = ()
+        self._save()
+        return metrics, warning
+
+    @property
+    def _adapts(self) -> bool:
+        return self._config.step.target_step > 0
+
+    @property
+    def _target(self) -> float:
+        """The KL per response that the iteration should reach at the peak of the schedule."""
+        return self._weight_of_evidence * self._justified(self._config.step.target_step)
+
+    def _justified(self, factor: float) -> float:
+        """Add the KL per response that comes from the selection, times a factor, to that which comes with each token.
+
+        Training on samples of a low temperature sharpens the policy at every token, also without any selection.
+        """
+        evidence = self._evidence
+        of_selection = max(evidence.selection_kl, _LEAST_JUSTIFIED)
+        of_own_tokens = evidence.own_tokens * min(self._state.sampling_kl, _MOST_PER_TOKEN)
+        of_other_tokens = evidence.other_tokens * _MOST_PER_TOKEN
+        justified = factor * (of_selection + of_other_tokens) + of_own_tokens
+        if self._config.pool.restart_from_initial:  # the step starts at the initial policy, so it repeats earlier ones
+            return justified * self._progress.iteration
+        return justified
+
+    def _measure(self) -> float | None:
+        """Return the KL per response since the record, and update the sensitivity. None if nothing can be measured."""
+        state = self._state
+        squared_rates = _sum_of_squares(state.rates)
+        if state.record is None or not squared_rates:
+            return None
+        measured = self._compare(kl_since) / self._num_tokens
+        if not math.isfinite(measured):
+            return None
+        # The rounding is only an estimate, so a part of the measured KL always counts.
+        per_token = max(measured - (state.rounding_kl or 0.0), measured / 10, 1e-12)
+        moved = per_token * (self._evidence.own_tokens + self._evidence.other_tokens)
+
+        sensitivity = moved / squared_rates
+        # Adam's first steps are its largest. Later the sensitivity changes slowly, and a mean lowers the noise.
+        if state.sensitivity is not None and state.num_iterations > 2:
+            sensitivity = math.sqrt(sensitivity * state.sensitivity)
+        state.sensitivity = sensitivity
+        state.highest_measured = max(state.highest_measured, math.sqrt(squared_rates / len(state.rates)))
+        return moved
+
+    def _warning(self, moved: float) -> str:
+        """Warn once if the user's learning rate moves the policy much further than the selection justifies."""
+        justified = self._justified(1.0)
+        if self._adapts or self._state.has_warned or moved <= _FAR_TOO_LARGE * max(justified, 0.5):
+            return ""
+        self._state.has_warned = True
+        return (
+            f"warning: --learning_rate {self._config.training.learning_rate:g} moved the model by {moved:.1f} nats per "
+            f"response in this iteration, and the selected responses justify about {justified:.1f}. Such steps can "
+            "make a model worse. Remove the flag, and the run finds its own rate."
+        )
+
+    def _compare(self, kl_of: Callable[[Record, Any, Sequence[TokenRow], Batching], float]) -> float:
+        record = self._state.record
+        assert record is not None
+        return self._with_policy(lambda policy: kl_of(record, policy, self._probes, self._batching))
+
+    def _with_policy(self, compute: Callable[[Any], T]) -> T:
+        """Compute on rank 0, since so few rows would not keep several ranks busy, and return the result on all."""
+        with self._progress.timed("measuring"), self._engine.generating(by_layer=True) as policy:
+            result: T = distributed.broadcast(compute(policy) if distributed.is_main() else None)
+            return result
+
+    def _save(self) -> None:
+        self._progress.memory[_MEMORY] = dict(vars(self._state))
+
+
+def _sum_of_squares(rates: Sequence[float]) -> float:
+    return math.fsum(rate**2 for rate in rates)

@@ -1,0 +1,61 @@
+"""The flag of RAFT's step size, and the defaults that go with it. Does not import torch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from raft.core.argument import argument
+from raft.core.config import require
+from raft.core.origins import origin_of
+
+TARGET_STEP = 2.0
+_FIRST_RATE = {"lora": 2e-5, "full": 2e-6}  # low enough for any model, since the first step is not measured in advance
+_HIGHEST_RATE = {"lora": 1e-3, "full": 1e-4}
+
+
+@dataclass(frozen=True)
+class StepSizeConfig:
+    """Step size"""
+
+    target_step: float = argument(
+        0.0,
+        "Adapt RAFT's learning rate, so that an iteration moves the policy this many times as far as its selection "
+        "justifies (docs/rejection_sampling.md). --learning_rate is then only the first rate. 0: a fixed rate. "
+        "Default: 2, and 0 if --learning_rate is set.",
+        on_resume="next_iteration",
+    )
+
+    def __post_init__(self) -> None:
+        require(
+            0 <= self.target_step < math.inf, f"--target_step: got {self.target_step}, expected a finite number >= 0."
+        )
+
+
+def step_size_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Let RAFT find its own learning rate if none is given, starting from a low one."""
+    if not _starts_with_raft(given) or "learning_rate" in given or given.get("target_step") == 0:
+        return {}
+    return {"target_step": TARGET_STEP, "learning_rate": _FIRST_RATE["lora" if given.get("use_lora") else "full"]}
+
+
+def overruled_in_files(given: Mapping[str, Any]) -> set[str]:
+    """Name the settings of a file, such as a run's config.yaml, that give way to the user's own rate or algorithm."""
+    if origin_of(given, "target_step") != "file":
+        return set()
+    if origin_of(given, "learning_rate") == "user":
+        return {"target_step"}
+    if given["target_step"] and origin_of(given, "algorithm") == "user" and not _starts_with_raft(given):
+        return {"target_step", "learning_rate"}  # that rate was only the first one of RAFT
+    return set()
+
+
+def _starts_with_raft(given: Mapping[str, Any]) -> bool:
+    return bool(given.get("algorithm", "raft").split(",")[0] == "raft")
+
+
+def highest_rate(first_rate: float, *, use_lora: bool) -> float:
+    """Return the rate that the control never exceeds, even if the policy hardly moves."""
+    return max(first_rate, _HIGHEST_RATE["lora" if use_lora else "full"])
