@@ -120,7 +120,7 @@ def test_figures_of_a_checker_by_hand(capsys):
         ({"rates": [0.25], "choices": [*"wxyz"]}, {}, "unclear", "random choice, 25%"),
         ({}, {"reward": "own.py:right"}, "helps", "--discard_below 1.0"),
         ({}, {"probe_samples": 1}, "unclear", "One response"),
-        ({"rates": [0.1], "cold": 0.9}, {"probe_temperature": 0}, "helps", "--temperature 0.85"),
+        ({"rates": [0.1], "cold": 0.9}, {"probe_temperature": 0}, "helps", "align.yaml --model_name_or_path"),
         ({"rates": [0.1]}, {"raft_batch_size": 4, "num_samples_per_prompt": 8}, "helps", "--num_raft_iteration 20"),
         ({"needs": 1000}, {"reward": "own.py:noise"}, "cut_off", "A base model never stops"),
         ({"needs": 1000}, {"reward": "own.py:noise", "output_min_length": 64}, "helps", "were not tried"),
@@ -139,7 +139,7 @@ def test_figures_of_a_checker_by_hand(capsys):
         ({"rates": [0], "said": "right"}, {"candidates": "column:said"}, "unclear", "depends on --candidates"),
         ({"rates": [0.02]}, {"num_samples_per_prompt": 64}, "unclear", "whether that is luck"),
         ({"rates": [0, 1]}, {"collection_strategy": "top"}, "helps", "select about 32"),
-        ({"rates": [0.8]}, {"algorithm": "grpo"}, "helps", "--num_samples_per_prompt 8"),
+        ({"rates": [0.8]}, {"algorithm": "grpo"}, "helps", "align.yaml --model_name_or_path"),
         ({"rates": [0.8]}, {}, "helps", "--num_samples_per_prompt 2"),
         ({"rates": [0, 0, 0.5]}, {"num_samples_per_prompt": 2, "raft_batch_size": 16}, "helps", "per_prompt 8"),
         ({"rates": [1] * 15 + [0.5]}, {"probe_prompts": "all"}, "too_easy", "--skip_solved"),
@@ -218,12 +218,11 @@ def test_the_stored_settings_are_those_of_the_same_flags(line):
     from raft.cli.arguments import parse
     from raft.commands.task.probe import write_settings
     from raft.commands.task.probe_config import ProbeConfig
-    from raft.core.argument import to_dict, with_settings
+    from raft.core.argument import to_dict
     from raft.onpolicy.config import AlignConfig
 
     write_settings(Path("align.yaml"), parse(ProbeConfig, shlex.split(line), prog=""))
     expected = parse(AlignConfig, shlex.split(line), prog="")
-    expected = with_settings(expected, raft={"num_samples_per_prompt": expected.raft.k})
     assert to_dict(parse(AlignConfig, ["--config", "align.yaml"], prog="")) == to_dict(expected)
 
 
@@ -282,6 +281,15 @@ def test_settings_without_effect_are_rarely_called_better_or_worse():
     write_rows([0.6], coin=True)
     results = [probe(sampling_system="Hint", seed=seed) for seed in range(20)]
     assert sum(one["verdict"]["kind"] == "harmful_help" or "temperature" in one["reasons"] for one in results) <= 2
+
+
+def test_the_recommended_command_has_only_the_flags_that_the_probe_chose():
+    write_rows([0.1])
+    result = probe(num_samples_per_prompt=1, probe_samples=8)
+    assert "num_samples_per_prompt" in result["reasons"]
+    named = {word[2:] for word in result["command"].split() if word.startswith("--")}
+    assert named == {"config", "model_name_or_path", "candidates", *result["reasons"]}  # the probed sampler teaches
+    assert not {"learning_rate", "output_max_length"} & {*named, *load_yaml(Path("probe/align.yaml"))}
 
 
 def test_the_recommended_command_never_replaces_a_run():
@@ -352,9 +360,11 @@ def test_responses_in_the_data_lead_to_sft_with_the_same_config(capsys):
     assert result["known_responses"] == {"column": "category", "passing": 1, "num_prompts": 40, "is_bare": False}
     assert (result["verdict"]["kind"], result["raft_alone"]["verdict"]["step"] != "sft") == ("sft", True)
     assert "Always answering 'fee' would score 75%." in screen
-    assert screen.endswith("raft sft --config run_probe/align.yaml --columns response=category\n")
+    assert screen.endswith(
+        "raft sft --config run_probe/align.yaml --columns response=category --learning_rate 0.0002\n"
+    )
     run(result["command"])
-    assert load_yaml(Path("run/config.yaml"))["training"]["learning_rate"] == 5e-4
+    assert load_yaml(Path("run/config.yaml"))["training"]["learning_rate"] == 2e-4
     assert "is read as plain text" not in capsys.readouterr().err
     assert json.loads(Path("run/summary.json").read_text())["num_train_rows"] == 40
     assert load_yaml(Path("run/config.yaml"))["reading"]["system"] == "Sort"

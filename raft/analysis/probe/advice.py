@@ -9,7 +9,7 @@ from typing import Any
 from raft.analysis.probe.findings import FEW_CUT_OFF, Findings
 from raft.analysis.probe.known import Known
 from raft.analysis.probe.trials import Trials
-from raft.onpolicy.algorithm_config import defaults_of
+from raft.core.origins import is_given
 from raft.onpolicy.config import AlignConfig
 from raft.rollout.samplers.kinds import names_model
 
@@ -20,19 +20,32 @@ WORTH_SKIPPING = 0.25  # the fraction of all training prompts that are always so
 SFT_RATE = 2e-4
 WASTEFUL = 1 / 3  # of the responses are cut off, and could have been correct
 SURELY_SOLVED = 8  # responses to a prompt
+_CHANGES_WITH = {K: "top_reward_percentage", "temperature": "switch_temperature"}
+"""A command that changes the first flag must state the second, too."""
 
 
 @dataclass
 class Advice:
-    """Values of flags, and the reason for each that differs from the user's."""
+    """Values of flags, and the reason for each that differs from the user's.
+
+    Attributes:
+        kept: the flags that only repeat the probed settings.
+    """
 
     flags: dict[str, Any]
     reasons: dict[str, str] = field(default_factory=dict)
+    kept: set[str] = field(default_factory=set)
+
+    @property
+    def chosen(self) -> dict[str, Any]:
+        """The flags of the next command. It omits the others, which would then count as given."""
+        return {flag: value for flag, value in self.flags.items() if flag not in self.kept}
 
     def change(self, flag: str, value: Any, reason: str) -> None:
         """Recommend a value."""
         if self.flags.get(flag) != value:
             self.flags[flag], self.reasons[flag] = value, reason
+            self.kept -= {flag, _CHANGES_WITH.get(flag, flag)}
 
 
 def is_trainable(config: AlignConfig) -> bool:
@@ -49,6 +62,7 @@ def advise(found: Findings, trials: Trials, config: AlignConfig, pass_rates: str
         advice.flags["top_reward_percentage"] = None
     if config.algorithm.switch_temperature is not None:  # --temperature would replace its default
         advice.flags["switch_temperature"] = config.algorithm.switch_temperature
+    advice.kept = set(advice.flags)
     _choose_length(advice, found, config)
     if found.solving and found.solving.is_inferred and config.discards_wrong:
         reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
@@ -77,8 +91,8 @@ def for_sft(known: Known, config: AlignConfig) -> Advice:
     if known.column and not (known.column in renamed and known.column == "response"):
         others = [text for text in columns if not text.startswith("response=")]
         advice.flags["columns"] = [*others, f"response={renamed.get(known.column, known.column)}"]
-    if config.lora.use_lora and config.training.learning_rate == defaults_of({"use_lora": True})["learning_rate"]:
-        advice.change("learning_rate", SFT_RATE, "the default of raft align is low for one pass of SFT with LoRA")
+    if config.lora.use_lora and not is_given(config, "learning_rate"):
+        advice.change("learning_rate", SFT_RATE, "the default of raft sft is too low for LoRA")
     return advice
 
 

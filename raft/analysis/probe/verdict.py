@@ -49,7 +49,8 @@ class Proposal:
 
     def as_json(self) -> dict[str, Any]:
         """Convert to keys of probe.json."""
-        return {"verdict": asdict(self.verdict), "command": self.command, **asdict(self.advice)}
+        advice = {"flags": dict(self.advice.flags), "reasons": dict(self.advice.reasons)}
+        return {"verdict": asdict(self.verdict), "command": self.command, **advice}
 
 
 def conclude(found: Findings, trials: Trials, config: AlignConfig, advice: Advice) -> Verdict:

@@ -23,9 +23,10 @@ from raft.analysis.probe.verdict import Proposal, conclude, with_known
 from raft.commands.task.probe_config import ProbeConfig
 from raft.commands.task.probe_trials import run_trials
 from raft.core import distributed
-from raft.core.argument import to_dict
 from raft.core.config import require
 from raft.core.folders import entries
+from raft.core.origins import given_settings
+from raft.core.resources import named
 from raft.data.files.values import in_memory
 from raft.models.pretrained import model_in, silence_libraries
 from raft.onpolicy import pass_rates
@@ -60,7 +61,7 @@ def main(config: ProbeConfig) -> dict[str, Any]:
     )
     if distributed.is_main():
         write_json(directory / RESULT, result)
-        write_settings(directory / SETTINGS, config)
+        write_settings(directory / SETTINGS, config, names_task=best.verdict.step == "sft")
         _write_rows(directory, trials, _pass_rates(found, trials, prompts))
         probe_picture.draw(found, directory / PICTURE)
         text = probe_text.describe(found, trials, config, proposals, directory)
@@ -108,23 +109,23 @@ def _pass_rates(found: Findings, trials: Trials, prompts: Sequence[Prompt]) -> l
     return [pass_rates.as_row(prompts[i], sum(its) / len(its), len(its)) for i, its in known.items() if its]
 
 
-def _settings(config: ProbeConfig) -> dict[str, Any]:
-    """Return the settings of ``raft align`` that the user gave, or that differ from its defaults."""
-    defaults = {flag: value for group in to_dict(AlignConfig()).values() for flag, value in group.items()}
-    values = {flag: value for group in to_dict(config).values() for flag, value in group.items() if flag in defaults}
-    values |= {"top_reward_percentage": None, "num_samples_per_prompt": config.raft.k}  # so that a flag can change k
-    values |= {"overwrite_output_dir": False, "resume": "false"}  # the printed command must not replace a run
+def _settings(config: ProbeConfig, *, names_task: bool = False) -> dict[str, Any]:
+    """Return the settings of ``raft align`` that were given. All others stay defaults, which follow further flags."""
+    given = given_settings(config)
+    settings = dict(given.without_default_run(AlignConfig))
+    if names_task:  # raft sft has no default run and derives no reward, so the file must name the task
+        task = {"dataset_path": named(config.raft.dataset_path), "reward": config.reward.reward}
+        of_default_run = {flag: value for flag, value in given.items() if flag != "learning_rate"}
+        settings = task | of_default_run | settings
+    if config.raft.top_reward_percentage is not None:  # so that a flag can change k
+        settings.pop("top_reward_percentage", None)
+        settings["num_samples_per_prompt"] = config.raft.k
+    if "model_name_or_path" in settings and names_model(settings["model_name_or_path"]):
+        settings["model_name_or_path"] = model_in(settings["model_name_or_path"])
+    omitted = {*vars(config.probe), "overwrite_output_dir", "resume"}  # the printed command must not replace a run
     if config.run.output_dir and entries(Path(config.run.output_dir)):
-        values["output_dir"] = None
-    if names_model(model := config.model.model_name_or_path):
-        values["model_name_or_path"] = model_in(model)
-    changed = {flag: value for flag, value in values.items() if value != defaults[flag] or flag == "dataset_path"}
-    # The default rate must follow a --use_lora that the user adds. That of LoRA stays, since raft sft needs it too.
-    is_default = values["learning_rate"] == AlignConfig.checker_defaults_for(changed).get("learning_rate")
-    if is_default and not config.lora.use_lora:
-        changed.pop("learning_rate", None)
-    implied = AlignConfig.defaults_for(changed)
-    return changed | {flag: values[flag] for flag, value in implied.items() if value != values[flag]}
+        omitted.add("output_dir")
+    return {flag: value for flag, value in settings.items() if flag not in omitted}
 
 
 def _command(step: str | None, directory: Path, settings: Mapping[str, Any], advice: Advice) -> str | None:
@@ -132,7 +133,7 @@ def _command(step: str | None, directory: Path, settings: Mapping[str, Any], adv
     texts = [text for value in settings.values() for text in _texts(value)]
     if step is None or any(text in in_memory or text.rpartition("=")[2] in registered for text in texts):
         return None
-    words = [word for flag, value in advice.flags.items() for word in (f"--{flag}", *_texts(value))]
+    words = [word for flag, value in advice.chosen.items() for word in (f"--{flag}", *_texts(value))]
     return shlex.join(["raft", step, "--config", str(directory / SETTINGS), *words])
 
 
@@ -143,9 +144,9 @@ def _texts(value: Any) -> list[str]:
     return [] if value is True else ["none" if value is None else str(value)]
 
 
-def write_settings(path: Path, config: ProbeConfig) -> None:
-    """Write the config file that gives ``raft align`` the probed settings."""
-    write_text(path, yaml.safe_dump(_settings(config), sort_keys=False))
+def write_settings(path: Path, config: ProbeConfig, *, names_task: bool = False) -> None:
+    """Write the config file that gives ``raft align`` the probed settings, and with ``names_task`` ``raft sft`` too."""
+    write_text(path, yaml.safe_dump(_settings(config, names_task=names_task), sort_keys=False))
 
 
 def _write_rows(directory: Path, trials: Trials, rates: Sequence[Mapping[str, Any]]) -> None:
