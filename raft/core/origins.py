@@ -153,7 +153,7 @@ _SOURCE = "_copied_origins"
 """The extra keyword by which ``dataclasses.replace`` passes a group's origins to its copy."""
 
 
-class RecordingField(Field):  # type: ignore[type-arg]  # Field is not generic at run time in every version
+class RecordingField(Field):
     """The field of a flag. It makes the class that declares it record origins, so groups need no base class."""
 
     __slots__ = ()

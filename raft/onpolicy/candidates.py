@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
 from raft.core.config import require
+from raft.core.origins import origin_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, with_thoughts
 from raft.data.dialogues import PREFILL, Message
@@ -172,7 +173,16 @@ def _sampler_options(config: OnPolicyConfig) -> SamplerOptions:
         dtype=model.dtype, trust_remote_code=model.trust_remote_code, chat_template_kwargs=model.chat_template_kwargs
     )
     timeout = reward.reward_timeout
-    if timeout == RewardConfig.reward_timeout:  # this default suits a judge, and a teacher writes for longer
+    if not _has_own_timeout(config):  # the default suits a judge, and a teacher writes for longer
         timeout = SamplerOptions().remote.timeout
     remote = RemoteSettings(timeout, reward.reward_retries, 1, reward.reward_requests)
     return SamplerOptions(loading, remote=remote, is_guest=True)
+
+
+def _has_own_timeout(config: OnPolicyConfig) -> bool:
+    """Whether ``--reward_timeout`` was chosen. A run's config.yaml lists every flag, so only its value can tell."""
+    origin = origin_of(config, "reward_timeout")
+    is_full_list = origin_of(config, "reward_requests") == origin_of(config, "adam_epsilon") == origin
+    if is_full_list:
+        return config.reward.reward_timeout != RewardConfig.reward_timeout
+    return origin != "default"

@@ -69,7 +69,7 @@ def test_raft_sample_takes_the_k_of_the_run():
 def test_a_config_object_gets_them_for_the_flags_that_it_was_not_given():
     config = AlignConfig(raft=RaftConfig(raft_batch_size=16), reward=RewardConfig(reward=["rule:math"]))
     checked = _checked("align", config, {"use_lora": True})
-    assert (checked.raft.raft_batch_size, checked.raft.k, checked.training.learning_rate) == (16, 4, 5e-4)
+    assert (checked.raft.raft_batch_size, checked.raft.k, checked.measuring.kl_num_responses) == (16, 4, 4)
     Path("run").mkdir()
     Path("run/config.yaml").write_text("raft: {num_samples_per_prompt: 8}")
     assert _checked("align", config, {"output_dir": "run", "resume": True}).raft.k == 8

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.inputs import HasInputs, Inputs
-from raft.core.origins import as_defaults
+from raft.core.origins import Given, as_defaults, is_given
 from raft.core.resources import held_out_of, located
 from raft.core.yaml_file import load_yaml
 from raft.data.reading import ReadingConfig
@@ -150,7 +150,7 @@ class CompareConfig(HasInputs):
         if not (given.keys() & {"dataset_path", "blind"}) and (run := ServedRun.of(given.get("models", []))):
             is_replaced = given.keys() & {"reward", "reward_model_or_path"}
             flags = {key: x for key, x in run.flags().items() if not (is_replaced and key.startswith("reward"))}
-            return flags | {"dataset_path": OF_THE_RUN, "score": True}
+            return Given(flags | {"dataset_path": OF_THE_RUN, "score": True}, "run")
         return {"dataset_path": held_out_of(OWN_PROMPTS)} if given.get("environment") else {}
 
     @classmethod
@@ -181,7 +181,9 @@ class CompareConfig(HasInputs):
     @property
     def scores(self) -> bool:
         """Whether a reward scores the answers."""
-        return self.reward != RewardConfig() if self.compare.score is None else self.compare.score
+        if self.compare.score is not None:
+            return self.compare.score
+        return any(is_given(self.reward, flag.name) for flag in fields(self.reward))
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft compare HuggingFaceTB/SmolLM2-135M-Instruct output_models/first_run --output_file comparison.html",

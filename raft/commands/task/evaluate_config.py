@@ -13,6 +13,7 @@ from raft.core.argument import argument
 from raft.core.config import RunConfig, check_at_least, require
 from raft.core.errors import UserError
 from raft.core.inputs import Inputs
+from raft.core.origins import Given
 from raft.core.resources import located
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note
@@ -164,13 +165,16 @@ class EvaluateConfig(AlignConfig):
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
         """Defaults that depend on other flags: those of a run among the models, and all rows without a config."""
-        defaults = _of_run(run, given) if (run := _run_with_settings(given)) else AlignConfig.defaults_for(given)
+        if run := _run_with_settings(given):
+            defaults = Given(_of_run(run, given), "run")
+        else:
+            defaults = Given(AlignConfig.defaults_for(given), "default")
         if "config" not in given and "temperature" in given:
-            defaults["eval_temperature"] = given["temperature"]
+            defaults.add({"eval_temperature": given["temperature"]}, "default")
         if "config" not in given and (path := given.get("eval_dataset_path") or given.get("dataset_path")):
             whole = None if "validation_split_percentage" in given else path  # all rows are "held out"
-            defaults |= {"dataset_path": "", "eval_dataset_path": whole, "num_rows": None}
-            defaults |= {"num_eval_prompts": None, "prompt_max_length": ANY_LENGTH}
+            defaults.add({"dataset_path": "", "eval_dataset_path": whole, "num_rows": None}, "default")
+            defaults.add({"num_eval_prompts": None, "prompt_max_length": ANY_LENGTH}, "default")
         values = {**defaults, **given}
         require(
             bool(values.get("eval_dataset_path")) or values.get("validation_split_percentage") != 0,
