@@ -43,6 +43,7 @@ def draw_align_curves(run_dir: str | Path, *, only_reward: bool = False) -> list
         "reward": reward_figure,
         "ranking": ranking_figure,
         "kl": kl_figure,
+        "step_size": _step_size_figure,
         "diversity": diversity_figure,
         "length": length_figure,
         "entropy": entropy_figure,
@@ -158,6 +159,11 @@ def _gains(metrics: Metrics) -> list[tuple[str, str, str]]:
     return [(key.removeprefix("gain/"), colours[i % len(colours)], key) for i, key in enumerate(keys)]
 
 
+def _step_size_figure(metrics: Metrics) -> Figure | None:
+    """Draw how far each iteration moved the policy, what its selection justifies, and the learning rate."""
+    return _panels(metrics, "iterations", panels_of("step_size"))
+
+
 def diversity_figure(metrics: Metrics) -> Figure | None:
     """distinct-2, self-BLEU and repetition of all samples, of the selected ones, and of held-out responses."""
     return _panels(metrics, "iterations", panels_of("diversity"))
@@ -254,7 +260,7 @@ def _panels(
     figure, rows = new_figure([panel.height for panel, _ in drawn])
     under(rows[0])
     for axes, (panel, curves) in zip(rows, drawn, strict=True):
-        is_rate = panel.title == "Learning rate"
+        is_rate = panel.title.startswith("Learning rate")
         draw_curves(axes, panel.title, curves, height=panel.height, labelled=not is_rate, smooth=panel.smooth)
         if is_rate:
             axes.yaxis.set_major_formatter(scientific)

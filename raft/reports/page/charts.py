@@ -29,6 +29,7 @@ SECTIONS = {
     "diversity": "Diversity",
     "response": "Responses",
     "kl": "KL to the reference policy",
+    "step_size": "Step size",
     "entropy": "Entropy",
     "drift": "Drift watch",
     "train": "Training",
@@ -43,7 +44,8 @@ SECTIONS = {
     "memory": "Memory",
 }
 PARTS = {"all": "all samples", "selected": "selected", "held_out": "held-out", "within": "within a prompt",
-         "between": "between prompts", "": ""}  # fmt: skip
+         "between": "between prompts", "moved": "moved", "target": "target", "justified": "justified",
+         "": ""}  # fmt: skip
 # Chart and part of the further curves in the main charts.
 JOINED = {
     key: (panel.name, part)
