@@ -35,6 +35,13 @@ class Run:
         """The contents of summary.json, which a finished run has."""
         return json_file.read_object(self.path / "summary.json")
 
+    @property
+    def verdict(self) -> dict[str, Any] | None:
+        """The verdict of a finished run of `raft align` or `raft ppo`, also of an earlier release; None for others."""
+        from raft.reports.verdict import verdict_of_run
+
+        return verdict_of_run(self.path, self.summary)
+
     def metrics(self, per: Literal["iteration", "step"] = "iteration") -> list[dict[str, Any]]:
         """The metrics of every iteration or optimizer step, in order; see docs/metrics.md for their names."""
         from raft.reports.metrics_log import read_metrics

@@ -1,10 +1,11 @@
-"""Model selection and early stopping: decisions on the history of held-out evaluations.
+"""Model selection and early stopping: decisions on the history of a run.
 
 * :func:`violated_limit`: did a policy exceed a limit on diversity, length or KL?
 * :func:`plateau_reason`: has the held-out reward stopped improving (the stopping rule of arXiv 2304.06767)?
 * :func:`divergence_reason`: does the held-out reward fall while the training reward rises, a sign of overfitting?
+* :func:`falling_scores`: have the scores of the training prompts fallen by more than chance explains?
 
-Each answers with its reason in words, or None.
+Each answers with its reason, or None.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import NormalDist
 from typing import NamedTuple
 
-from raft.functional.statistics import describe_number
+from raft.functional.statistics import MIN_PAIRS, describe_number
 
 
 class HeldOutResult(NamedTuple):
@@ -130,3 +132,84 @@ def divergence_reason(history: Sequence[HeldOutResult], limits: Limits) -> str |
         f"iteration {best.iteration} ({spread}), "
         f"training {trained[0].training_reward:.3f} -> {last.training_reward:.3f}"
     )
+
+
+class PromptScores(NamedTuple):
+    """The number of an iteration's prompts, at least 2, and the mean and sample std of their scores."""
+
+    iteration: int
+    num: int
+    mean: float
+    std: float
+
+
+class Span(NamedTuple):
+    """The iterations ``first`` to ``last`` together: the number of their prompts, and the mean score."""
+
+    first: int
+    last: int
+    num: int
+    mean: float
+
+
+_Z_SINCE_START = 2.05  # simulated: a run that does not change crosses it at some time with a probability of 4%
+_RECENT_FALSE_ALARMS = 0.01  # per run
+_RECENT_ITERATIONS = 16
+
+
+def falling_scores(history: Sequence[PromptScores]) -> tuple[Span, Span] | None:
+    """Find an earlier and a later span of iterations between which the scores fell, or return None.
+
+    A run asks after every iteration. If its policy never changes, it gets a false alarm with a probability of about
+    5% in all, however long it is. There are two tests:
+
+    * The start against everything since. All looks share the start and most later prompts, so they are strongly
+      correlated, and a constant threshold suffices.
+    * The recent iterations, split at any point, for a collapse after a gain. Look t may use 1 / (t (t - 1)) of this
+      test's false alarms.
+    """
+    starts = (size for size in range(1, len(history)) if _span(history[:size]).num >= MIN_PAIRS)
+    size = next(starts, None)
+    if size is None:
+        return None
+    start, since = history[:size], history[size:]
+    has_recovered = history[-1].mean >= _span(start).mean
+    if not has_recovered and _z_of_fall(start, since) > _Z_SINCE_START:
+        return _span(start), _span(since)
+
+    recent = history[-_RECENT_ITERATIONS:]
+    splits = [(recent[:cut], recent[cut:]) for cut in range(1, len(recent))]
+    tail = _RECENT_FALSE_ALARMS / (len(history) * (len(history) - 1)) / len(splits)
+    before, after = max(splits, key=lambda split: _z_of_fall(*split))
+    if history[-1].mean < _span(before).mean and _z_of_fall(before, after) > -NormalDist().inv_cdf(tail):
+        return _span(before), _span(after)
+    return None
+
+
+def _span(iterations: Sequence[PromptScores]) -> Span:
+    num = sum(scores.num for scores in iterations)
+    mean = sum(scores.num * scores.mean for scores in iterations) / num
+    return Span(iterations[0].iteration, iterations[-1].iteration, num, mean)
+
+
+def _variance(iterations: Sequence[PromptScores]) -> float:
+    """Pool the variances within iterations."""
+    squares = sum((scores.num - 1) * scores.std**2 for scores in iterations)
+    return squares / sum(scores.num - 1 for scores in iterations)
+
+
+def _z_of_fall(before: Sequence[PromptScores], after: Sequence[PromptScores]) -> float:
+    """Measure a fall by Student's t with the variance within iterations, as a normal deviate; 0 without a fall."""
+    earlier, later = _span(before), _span(after)
+    fall = earlier.mean - later.mean
+    # Rewards that are normalised per iteration have the same mean, up to rounding.
+    if min(earlier.num, later.num) < MIN_PAIRS or fall <= 1e-9:
+        return 0.0
+    pooled = _variance([*before, *after])
+    if pooled == 0:
+        return math.inf
+    # Where few responses are correct, a lucky start also has a higher variance, which pooling would hide.
+    t_squared = fall**2 / (max(pooled, _variance(before)) / earlier.num + pooled / later.num)
+    degrees = sum(scores.num - 1 for scores in (*before, *after))
+    # Wallace's approximation of the normal deviate with the same tail probability.
+    return (8 * degrees + 1) / (8 * degrees + 3) * math.sqrt(degrees * math.log1p(t_squared / degrees))

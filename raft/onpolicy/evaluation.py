@@ -188,6 +188,7 @@ class Evaluator:
         first_samples: the held-out responses from before training, if a judge compares new responses with them.
         check_rewards: refuses a run whose first rewards give no signal.
         max_characters: as in :class:`Evaluation`.
+        on_recorded: called on rank 0 with the iteration, once the files of its evaluation are written.
     """
 
     config: OnPolicyConfig
@@ -204,6 +205,7 @@ class Evaluator:
     first_samples: Sequence[Sample] = ()
     check_rewards: Callable[[OnPolicyConfig, Sequence[Sample]], None] = check_first_rewards
     max_characters: float = MAX_CHARACTERS
+    on_recorded: Callable[[int], None] | None = None
 
     @property
     def evaluation(self) -> Evaluation:
@@ -256,6 +258,8 @@ class Evaluator:
         self.directory.write_jsonl(f"held_out/{iteration:04d}.jsonl", (sample.as_json() for sample in samples))
         for line in (held_out_text(metrics, samples), *decision.lines()):
             say(self.directory, f"iteration {iteration}: {line}")
+        if self.on_recorded and distributed.is_main():
+            self.directory.backlog.add(self.on_recorded, iteration)
 
     def is_due(self, is_last: bool) -> bool:
         """Whether to evaluate now: after the last iteration, for an export, or by ``--eval_every_n_iterations``."""

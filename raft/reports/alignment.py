@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import textwrap
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -27,6 +26,8 @@ from raft.reports.changes import (
     paired,
 )
 from raft.reports.labels import correct_by_answer, describe_by_answer
+from raft.reports.metrics_log import number
+from raft.reports.verdict import verdict_of_run
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import read_jsonl, write_text
 
@@ -86,6 +87,8 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
     yield f"{metrics['response/length_mean']:.0f} tokens per response"
     if (kl := metrics.get("kl/log_ratio_mean", metrics.get("kl/per_response"))) is not None and abs(kl) >= 0.005:
         yield f"KL {kl:.2f} per response"
+    if step := _step_size(metrics):
+        yield step
     if "episodes/calls" in metrics:
         failed = metrics["episodes/failed_share"]
         calls = f"{metrics['episodes/calls']:.2f} calls" if metrics["episodes/calls"] else "no calls"
@@ -101,6 +104,16 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
         )
     elif num_discarded:
         yield f"{num_discarded} of {num} samples discarded"
+
+
+def _step_size(metrics: Mapping[str, Any]) -> str | None:
+    """Say how far the iteration moved the policy, next to the target or else to what its selection justifies."""
+    moved, target, justified = (number(metrics.get(f"step_size/{name}")) for name in ("kl", "target", "justified"))
+    if math.isnan(moved):
+        return None
+    if not math.isnan(target):
+        return f"moved {moved:.2f} nats (target {target:.2f})"
+    return f"moved {moved:.2f} nats" + ("" if math.isnan(justified) else f" ({justified:.2f} justified)")
 
 
 def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful") -> dict[str, Any]:
@@ -136,10 +149,14 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         if counts := correct_by_answer(paired(before, after)):
             accuracy["correct_by_answer"] = counts
     seconds = {phase: round(value, 1) for phase, value in progress["seconds"].items()}
-    return {
+    ending = {
         "num_iterations": progress["iteration"],
         "best_iteration": progress["best_iteration"],
         "stopped": progress.get("stopped"),
+    }
+    return {
+        **ending,
+        "verdict": verdict_of_run(run, ending),
         "held_out_reward": {
             **(reward if has_other_prompts or 0 < num_unscored < len(before) else change("reward_mean")),
             **{key: reward[key] for key in ("difference", "ci95", "num_prompts")},
@@ -175,8 +192,8 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
     # A system message that all prompts share is the user's own flag.
     firsts = [sample.prompt.messages[:1] for pair in pairs for sample in pair]
     start = int(all(first == firsts[0] and first and first[0]["role"] == "system" for first in firsts))
-    for title, number in examples(len(changes)):
-        before, after = pairs[changes[number][1]]
+    for title, place in examples(len(changes)):
+        before, after = pairs[changes[place][1]]
         print(f"\n{title}")
         both = (("before", before), ("after", after))
         responses = [f"  {when} ({_grade(sample, summary)}): {_answer_text(sample)}" for when, sample in both]
@@ -184,7 +201,7 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
             responses[1] = "  after: the same"
         responses[1:1] = [] if after.prompt.messages == before.prompt.messages else [_prompt_text(after, start)]
         print(visible("\n".join([_prompt_text(before, start), *responses])))
-    print(f"\nall responses: {run}/before_after.md   model: {run}/final")
+    print(f"\nall responses: {run}/before_after.md")
 
 
 def examples(num_prompts: int) -> list[tuple[str, int]]:
@@ -217,7 +234,6 @@ def describe(summary: Mapping[str, Any]) -> str:
         lines.append(f"the mean rewards exclude {count} more prompts, which have no reward before or after training")
     if summary.get("held_out_prompts_changed"):
         lines.append("the held-out prompts changed during the run: rewards are of the common ones, other rows of all")
-    lines += textwrap.wrap(summary.get("no_change") or "", 110, break_on_hyphens=False)
     lines += describe_changes(summary["changes"])
     lines += drift_lines(summary["drift"])
     if phases := [f"{phase} {value:.0f}" for phase, value in summary["seconds"].items() if round(value)]:

@@ -109,6 +109,19 @@ def describe_difference(change: Mapping[str, Any], *, in_points: bool = False) -
     return f"{scale * change['difference']:{form}}{unit}, {spread}"
 
 
+def describe_course(change: Change, form: str) -> str:
+    """Say how a score went: it only ``rose`` or ``fell`` if its 95% interval excludes zero."""
+    before, after = (format(change[when], form) for when in ("initial", "final"))
+    bounds = plausible_range(change["ci95"], change["difference"], change["num_prompts"])
+    if before == after and bounds and not bounds[0] <= 0 <= bounds[1]:  # a small but certain change
+        before, after = (format(change[when], ".6g") for when in ("initial", "final"))
+    if before == after:
+        return f"stayed at {before}"
+    if bounds and bounds[0] <= 0 <= bounds[1]:
+        return f"did not change measurably ({before} to {after})"
+    return f"{'went' if bounds is None else 'rose' if bounds[0] > 0 else 'fell'} from {before} to {after}"
+
+
 def describe_changes(changes: Mapping[str, Mapping[str, Change]]) -> list[str]:
     """Format the changes of judges and of groups as a table for the screen; the overall reward has its own line."""
     shown = {name: groups for name, groups in changes.items() if name != "reward" or len(groups) > 1}
@@ -141,7 +154,9 @@ def no_change(reward: Mapping[str, Any], metrics: Sequence[Mapping[str, Any]]) -
     bounds = plausible_range(reward["ci95"], reward.get("difference", math.nan), reward["num_prompts"])
     if bounds is None or not bounds[0] <= 0 <= bounds[1]:
         return None
-    causes = list(_causes(metrics)) or ["Try a higher --num_raft_iteration or --learning_rate."]
+    causes = [text for _, text in causes_of_no_change(metrics)] or [
+        "Try a higher --num_raft_iteration or --learning_rate."
+    ]
     if bounds[0] == bounds[1]:
         return " ".join(["The held-out reward did not change for any prompt.", *causes])
     if reward["num_prompts"] < MIN_HELD_OUT:
@@ -149,23 +164,26 @@ def no_change(reward: Mapping[str, Any], metrics: Sequence[Mapping[str, Any]]) -
     return " ".join(["The held-out reward did not change measurably: its 95% interval includes zero.", *causes])
 
 
-def _causes(metrics: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def causes_of_no_change(metrics: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Yield the likely causes of a run that changed nothing: each one's ``next_step`` for the verdict, and its text."""
+
     def values(key: str) -> list[float]:
         return [row[key] for row in metrics if row.get(key) is not None]
 
     if (accuracies := values("samples/accuracy")) and not any(accuracies) and not any(values("samples/num_selected")):
-        yield "No training sample was correct: raft probe with the same flags shows why, and what would help."
+        yield "probe", "No training sample was correct: raft probe with the same flags shows why, and what would help."
         return
     if accuracies and min(accuracies) >= NEARLY_ALL and max(values("ranking/rewards_differ_share") or [0]) < 0.5:
-        yield "The model already solved the training prompts: add harder ones."
+        yield "probe", "The model already solved the training prompts: add harder ones."
         return
     # With one response per prompt (`top`), only the std over all prompts shows equal rewards.
     differing = values("ranking/rewards_differ_share") or [std > 0 for std in values("reward/all_std")]
     has_retries = any(values("samples/num_retries"))  # then the std is that of the first tries only
     if differing and not has_retries and fmean(differing) < MIN_DIFFERING:
         yield (
+            "probe",
             f"Responses had equal rewards for {1 - fmean(differing):.0%} of the prompts: check the reward, or raise "
-            "--temperature or --num_samples_per_prompt."
+            "--temperature or --num_samples_per_prompt.",
         )
         return  # few selected samples and unchanged weights follow from this
     selected, total = sum(values("samples/num_selected")), sum(values("samples/num"))
@@ -173,7 +191,8 @@ def _causes(metrics: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         discarded = sum(values("samples/num_discarded")) - sum(values(f"reward_discarded/{WRONG}"))
         rules = f", or relax the --discard_* flags ({discarded} discarded)" if discarded > total / 2 else ""
         remedy = f"raise --raft_batch_size or --num_raft_iteration{rules}"
-        yield f"Only {selected} of {total} samples were selected: {remedy}."
+        yield "longer", f"Only {selected} of {total} samples were selected: {remedy}."
     changed = values("held_out/weights_changed_share")
     if selected and changed and changed[-1] < MIN_CHANGED:
-        yield f"Hardly any weight changed ({changed[-1]:.2%} in bf16 precision): raise --learning_rate."
+        flag = "--target_step" if values("step_size/target") else "--learning_rate"
+        yield "larger_steps", f"Hardly any weight changed ({changed[-1]:.2%} in bf16 precision): raise {flag}."

@@ -16,6 +16,8 @@ from raft.core.shared_files import flattened
 from raft.core.yaml_file import load_yaml
 from raft.models.usage import answering_example, public
 from raft.reports.alignment import describe, summarize
+from raft.reports.verdict import verdict_of_run
+from raft.reports.verdict_text import card_verdict
 from raft.runs.files import write_text
 from raft.runs.run_directory import ENVIRONMENT
 
@@ -67,9 +69,11 @@ def model_card(run: Path, name: str, *, published_as: str, figure: str | None = 
         iteration = summary[iteration_key(name)]
         about += f" This is iteration {iteration} of {config['raft']['num_raft_iteration']}."
         about += f" The reward is {', '.join(map(public, rewards))}."
+    verdict = verdict_of_run(run, summary)
     sections = [
         front_matter(base, tags=[tag], datasets=data.split(","), is_adapter=is_adapter) + f"# {run.name}",
         about,
+        *([card_verdict(verdict, name)] if verdict else []),
         "## Results",
         "\n".join(f"    {line}" for line in results(run, name, summary)),
         *([f"![Curve of the run]({figure})"] if figure else []),

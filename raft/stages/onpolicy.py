@@ -10,17 +10,25 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
+from raft.algorithms.ppo_config import PpoRunConfig
 from raft.analysis.drift.run import RunDriftDetector, samples_file
 from raft.core.errors import UserError
+from raft.core.folders import entries
+from raft.core.progress import tqdm
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Plan
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports.alignment import iteration_text, summarize, write_before_after
+from raft.reports.changes import paired
+from raft.reports.decline import held_out_warning, prompt_metrics, training_warning
+from raft.reports.metrics_log import read_metrics
 from raft.reports.page.index import write_index
+from raft.reports.verdict_text import screen_verdict
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import naming
 from raft.runs.journal import use_journal
@@ -32,6 +40,8 @@ from raft.stages.fitting import fit
 C = TypeVar("C", bound=OnPolicyConfig)
 MAX_PLOT_TIME_FRACTION = 0.01  # plots take at most this fraction of a run's time
 ONLY_REWARD_SECONDS = 300.0  # a run draws only the reward's plot at first, as all plots would exceed that fraction
+_QUIET_ITERATIONS = 10  # between two warnings about the training samples, so that one fall does not fill the screen
+_HELP = "See docs/troubleshooting.md#the-model-got-worse"
 
 
 @contextmanager
@@ -60,6 +70,7 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     disk_space = on_policy_disk(run.config, *modules, num_held_out=len(run.evaluator.prompts), num_rows=num_rows)
     try_ending(directory, run.engine, run.template.tokenizer, run.config, disk_space)
     claim_run_directory(directory, run.config, run.made_from)
+    run.evaluator.on_recorded = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
     with use_journal(run.checkpoints.journal), naming(directory.path):
         try:
             yield run
@@ -68,6 +79,16 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
             if run.progress.at_the_start:
                 advice = f"For other settings: --overwrite_output_dir. {advice}"
             raise UserError(f"{error} {advice}") from error
+
+
+def _warn_of_held_out_fall(run: Path, num_iterations: int, iteration: int) -> None:
+    """Warn if an evaluation during the run is measurably below the first one. The last one gets the verdict instead."""
+    first, latest = (run / f"held_out/{number:04d}.jsonl" for number in (0, iteration))
+    if iteration in (0, num_iterations) or not first.is_file():
+        return
+    num_looks = len(entries(run, "held_out/*.jsonl")) - 1
+    if warning := held_out_warning(paired(read_samples(first), read_samples(latest)), num_looks):
+        tqdm.write(f"warning: {warning}. {_HELP}")
 
 
 class RunReporter:
@@ -83,9 +104,11 @@ class RunReporter:
         self.next_plot_time = 0.0
         self.all_plots_from = time.monotonic() + ONLY_REWARD_SECONDS
         self.plotted_log_length: int | None = None  # the size of metrics.jsonl when all plots were last drawn
+        self._history: dict[int, Mapping[str, Any]] | None = None  # the metrics of the iterations so far
+        self._quiet_until = 0  # the iteration from which a fall is reported again
 
     def iteration(self, iteration: int, metrics: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
-        """Run the drift watch and index the samples. Return the watch's metrics, and the line and alarms to print."""
+        """Run the drift watch and index the samples. Return further metrics, and the line and warnings to print."""
         if iteration == self.config.raft.num_raft_iteration:
             self.all_plots_from = 0.0
         drift_metrics, alarms = self.drift_watch.metrics_and_text(iteration)
@@ -93,15 +116,29 @@ class RunReporter:
         if iteration > 1:  # the page reads the first and the last evaluation in full anyway
             write_index(self.directory.path / f"held_out/{iteration - 1:04d}.jsonl")
 
-        samples = []
-        if "samples/accuracy" in metrics:  # only the line of a run with a checker needs the samples
-            samples = self._samples(iteration)
+        samples = self._samples(iteration)
         phase_index = metrics.get("algorithm/switched", 0)
         selects = self.config.needs_of_phases[phase_index].selects
-        text = iteration_text(iteration, metrics, samples, selects=selects)
+        text = iteration_text(iteration, metrics, samples if "samples/accuracy" in metrics else (), selects=selects)
+        # PPO applies its KL penalty in the update, so the rewards of its samples have none.
+        kl_coefficient = 0.0 if isinstance(self.config, PpoRunConfig) else self.config.raft.kl_coefficient
+        of_prompts = prompt_metrics(samples, kl_coefficient)
+        if warning := self._new_warning(iteration, {**metrics, **of_prompts}):
+            text += f"\nwarning: {warning}. {_HELP}"
         if alarms:
             text += f"\n{alarms}"
-        return drift_metrics, text
+        return {**of_prompts, **drift_metrics}, text
+
+    def _new_warning(self, iteration: int, metrics: Mapping[str, Any]) -> str | None:
+        """Describe a fall in the scores of the training samples, unless the run has just reported one."""
+        if self._history is None:  # a resumed run reads its earlier iterations once
+            logged = read_metrics(self.directory.path / "metrics.jsonl").iterations
+            self._history = {number: row for number, row in logged.items() if number < iteration}
+        self._history[iteration] = metrics
+        warning = training_warning(self._history) if iteration >= self._quiet_until else None
+        if warning:
+            self._quiet_until = iteration + _QUIET_ITERATIONS
+        return warning
 
     def _samples(self, iteration: int) -> list[Sample]:
         """Return the samples of an iteration: from memory if the directory still has them there, or from their file."""
@@ -131,7 +168,7 @@ class RunReporter:
         self.next_plot_time = end + (end - start) / MAX_PLOT_TIME_FRACTION
 
     def finish(self, progress: Mapping[str, Any]) -> None:
-        """Draw all plots, write and print the summary, and write the model cards and the HTML page.
+        """Draw all plots, report the summary, write the model cards and the HTML page, and print the verdict.
 
         Args:
             progress: the fields of the run's ``Progress``.
@@ -154,3 +191,4 @@ class RunReporter:
             if (path / name).is_dir():
                 write_card(path, name)
         print(f"report: {write_page([path])}")
+        print(f"\n{screen_verdict(path, summary)}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import shutil
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,6 +15,8 @@ import pytest
 
 from raft.cli.main import main
 from raft.rewards.models.contract import RewardContract, ScoredPair
+from raft.runs.files import write_jsonl
+from tests.reports.test_alignment import sample
 from tests.reports.test_model_card import finished_run
 
 
@@ -94,6 +97,22 @@ def test_the_model_its_card_and_the_curve_are_uploaded(
     assert 'pipeline("text-generation", "me/aligned")' in hub.files["README.md"]
     assert "Bearer hf_secret" in hub.tokens
     assert hub.tokens <= {"Bearer hf_secret", None}
+
+
+def test_a_loss_is_repeated_by_merge_and_push(hub: Hub, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The run is of a release that stored no verdict. The merged model carries the warning out of the run."""
+    release = Path(__file__).parents[1] / "releases/839e3d97"
+    run = shutil.copytree(release / "align_complete", tmp_path / "run")
+    for iteration, reward in ((0, 1.0), (2, 0.5), (3, 0.25)):
+        write_jsonl(run / f"held_out/{iteration:04d}.jsonl", (sample(i, reward).as_json() for i in range(12)))
+    warning = "Training made the model worse. The held-out reward fell from 1.000 to 0.250"
+    merged, base = str(tmp_path / "merged"), str(release / "tiny")
+    assert main(["merge", "--adapter", f"{run}/final", "--model_name_or_path", base, "--output_dir", merged]) == 0
+    assert f"warning: {run}/final: {warning}" in capsys.readouterr().err
+    Path(merged, "model.safetensors").unlink()  # this hub takes only texts
+    assert main(["push", merged, "me/aligned"]) == 0
+    assert f"warning: {merged}: {warning}" in capsys.readouterr().err
+    assert f"> **Warning:** {warning}" in hub.files["README.md"]
 
 
 def test_a_reward_model_is_uploaded_without_the_pairs_of_its_self_test(hub: Hub, tmp_path: Path) -> None:

@@ -36,7 +36,8 @@ def test_a_run_that_changes_nothing_says_so(raft, tiny_model, tiny_reward_model,
     data = ["--dataset_path", conversations, "--eval_dataset_path", conversations]
     sizes = ["--num_raft_iteration", 1, "--raft_batch_size", 4, "--output_max_length", 4, "--learning_rate", 0]
     printed = raft("align", *models, *data, *sizes, "--output_dir", tmp_path).stdout
-    sentence = json.loads((tmp_path / "summary.json").read_text())["no_change"]
-    assert "Hardly any weight changed (0.00% in bf16 precision): raise --learning_rate." in sentence
+    cause = "Hardly any weight changed (0.00% in bf16 precision): raise --learning_rate."
+    assert cause in json.loads((tmp_path / "summary.json").read_text())["no_change"]
     for text in (printed, (tmp_path / "final/README.md").read_text()):
-        assert sentence in " ".join(text.split())
+        assert "erdict: no measurable change." in text
+        assert " ".join(text.split()).count(cause) == 1

@@ -152,7 +152,8 @@ def test_the_first_screen_has_the_result(screen: Screen, page: Callable[..., Pat
     assert "The held-out reward went from " in screen.text(".sentence")
     assert screen.text("#result figcaption").startswith("Mean reward")
     assert [text.split()[0] for text in screen.texts("#result .response")] == ["Before", "After"]
-    assert all(edge(selector, "bottom") < 900 for selector in (".sentence", "#result .plot svg", "#result .response"))
+    last = "#result .response" if width > 390 else "#result .verdict"  # a phone has the example further down
+    assert all(edge(selector, "bottom") < 900 for selector in (".sentence", "#result .plot svg", last))
     assert all(edge(selector, "top") > 900 for selector in ("#settings", "#alarms"))
 
 

@@ -144,7 +144,7 @@ def test_no_correct_answer(command):
     assert "iteration 1: 0.0% of 32 correct, 4 tokens per response\n" in printed
     for text in (printed, Path("run/final/README.md").read_text()):
         assert "change in accuracy +0.0 points, the same for all 12 prompts" in text
-        assert "The held-out reward did not change for any prompt. No training sample was correct" in text
+        assert "about 33.3 points. No training sample was correct" in " ".join(text.split())  # 4 of 12
         assert not re.search(r"\bnan\b|mean reward|discarded|0\.000 to|\b(drift|metrics) 0\b", text)
     assert printed.count("after: the same") == 3
     assert headline()["sentence"] == "The held-out accuracy stayed at 0.0% in 2 iterations."

@@ -21,7 +21,7 @@ from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.folders import entries
-from raft.core.terminal import warn_once
+from raft.core.terminal import note, warn_once
 from raft.core.versions import FORMAT, following
 from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
@@ -40,6 +40,7 @@ from raft.models.tokenizer_files import saved_pad_token_id
 from raft.models.usage import answering_example, public
 from raft.models.weights import pickled_weights
 from raft.reports.model_card import front_matter
+from raft.reports.verdict_text import card_warning, loss_warning
 from raft.rewards.models.compatibility import resolve_label
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import ContractTokenizer
@@ -82,6 +83,8 @@ def main(config: MergeConfig) -> str:
         rounded = f"by rounding the weights to {config.merged.dtype}"
         print(f"max {unit} difference {rounded}: {changes.rounding:.1e} (normal; raft evaluate shows its effect)")
     print(f"wrote {output}")
+    if warning := loss_warning(output):
+        note(f"warning: {adapter}: {warning}")
     return str(output)
 
 
@@ -203,6 +206,8 @@ def card(config: MergeConfig, base: str, contract: RewardContract | None, change
         f"On {len(PROBES)} texts, {unit} of up to {changes.largest:.3g} differ by at most {changes.merging:.1e} from "
         "those of base and adapter.",
     ]
+    if warning := loss_warning(Path(config.adapter.adapter)):
+        lines.insert(1, card_warning(warning))
     if changes.rounding:
         lines.append(f"Rounding the weights to {dtype} changes {unit} by up to {changes.rounding:.1e}.")
     if is_reward:

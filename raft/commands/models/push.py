@@ -14,6 +14,7 @@ from raft.core.errors import UserError, reason_of
 from raft.core.folders import LEFTOVERS
 from raft.core.hub import is_connection_error
 from raft.core.precision import EXACT
+from raft.core.terminal import note
 
 MODEL_FILES = (
     "model.safetensors", "model-?????-of-?????.safetensors", "model.safetensors.index.json", "pytorch_model.bin",
@@ -66,6 +67,7 @@ def main(config: PushConfig) -> None:
     from huggingface_hub.errors import HfHubHTTPError, HFValidationError
 
     from raft.reports.model_card import write_card
+    from raft.reports.verdict_text import loss_warning
     from raft.rewards.models.contract import FILE as CONTRACT
     from raft.rewards.models.contract import RewardContract
 
@@ -73,6 +75,8 @@ def main(config: PushConfig) -> None:
     run = Path(path)
     directory = model_directory(run, config.push.model)
     check_base_is_published(directory)
+    if warning := loss_warning(directory):
+        note(f"warning: {directory}: {warning}")
     hub = HfApi()
     try:
         hub.create_repo(repository, private=config.push.private or None, exist_ok=True)

@@ -1,5 +1,5 @@
 "use strict";
-// The first screen: the result in a sentence, its curve, and one response before and after training.
+// The first screen: the result in a sentence, the verdict, the curve, and one response before and after training.
 
 const MAX_SENTENCES = 4;
 
@@ -7,14 +7,31 @@ function resultSection(data) {
   const { runs } = data;
   const named = (run, i) => (runs.length > 1 ? [runMark(i), el("b", {}, visible(run.name)), ": "] : []);
   const sentences = runs.slice(0, MAX_SENTENCES).map((run, i) => el("div", { class: runs.length > 1 ? "outcome several" : "outcome" },
-    el("p", { class: "sentence" }, named(run, i), visible(run.headline.sentence)),
+    el("p", { class: "sentence" }, named(run, i), outcomeLabel(run.verdict), visible(run.headline.sentence)),
     el("p", { class: "soft" }, visible(run.headline.details),
       run.num_alarms ? [" ", el("a", { href: "#alarms" }, `${count(run.num_alarms, "drift alarm")}.`)] : null),
-    run.no_change && runs.length === 1 ? el("p", { class: "alarming" }, visible(run.no_change)) : null));
+    runs.length === 1 ? verdictBox(run.verdict) : null));
   const others = runs.length - MAX_SENTENCES;
   const shown = runs.findIndex((run) => run.headline.example);
   return section("result", "Result", sentences, others > 0 ? el("p", { class: "soft" }, `The summary has ${count(others, "more run")}.`) : null,
     el("div", { class: "evidence" }, mainChart(data), shown < 0 ? null : exampleCard(runs[shown].headline.example, named(runs[shown], shown))));
+}
+
+function outcomeLabel(verdict) {
+  if (!verdict?.outcome) return null;
+  const kind = verdict.warning ? "loss" : verdict.outcome === "better" ? "gain" : "";
+  return [el("span", { class: `outcome-label ${kind}` }, visible(verdict.outcome)), " "];
+}
+
+// A finished run has advice. A run in progress has at most a warning.
+function verdictBox(verdict) {
+  if (!verdict) return null;
+  const { warning, notes, model, purpose, command } = verdict;
+  return el("div", { class: warning ? "verdict loss" : "verdict" },
+    warning ? el("p", { class: "alarming" }, el("b", {}, visible(warning))) : null,
+    notes ? el("p", {}, visible(notes)) : null,
+    model ? el("p", {}, el("b", {}, "Use "), visible(model)) : null,
+    command ? el("p", {}, el("b", {}, "Next, "), visible(purpose), ": ", el("code", { class: "command" }, visible(command))) : null);
 }
 
 // The chart of the metric that the first sentence is about.

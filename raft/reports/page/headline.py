@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Any
 
-from raft.functional.statistics import describe_interval, plausible_range, wilson_interval
+from raft.functional.statistics import describe_interval, wilson_interval
 from raft.onpolicy.metrics import reward_is_verdict
-from raft.reports.changes import Change, Pair, change_in, change_in_accuracy, describe_difference
+from raft.reports.changes import Pair, change_in, change_in_accuracy, describe_course, describe_difference
+from raft.reports.decline import held_out_warning, training_warning
 from raft.reports.labels import describe_constant
 from raft.reports.page.records import Records
 from raft.reports.page.texts import clipped, number
+from raft.reports.verdict_text import short_warning, verdict_advice
 from raft.rollout.samples import Sample
 
 MAX_CHARACTERS = 320  # of each text of the example
@@ -39,31 +41,33 @@ def headline(run: Records) -> dict[str, Any]:
     is_verdict = reward_is_verdict([sample for pair in pairs for sample in pair])
     others = {"The reward": reward} if change is accuracy and not is_verdict else {}
     judges = dict.fromkeys(name for before, _ in pairs for name in before.judges)
-    others |= {f"The held-out judge {name}": change_in(name, pairs) for name in judges}
-    details += [f"{name} {_course(other, '.3f')}." for name, other in others.items() if other["num_prompts"]]
+    in_verdict = (run.verdict or {}).get("fallen_judges") or ()
+    others |= {f"The held-out judge {name}": change_in(name, pairs) for name in judges if name not in in_verdict}
+    details += [f"{name} {describe_course(other, '.3f')}." for name, other in others.items() if other["num_prompts"]]
     if run.labels:
         details.append(describe_constant({label.name: label.num_prompts for label in run.labels}))
-    text = f"{_SUBJECTS[key]} {_course(change, _form(key))} in {_count(iterations[-1] - iterations[0], 'iteration')}"
+    duration = _count(iterations[-1] - iterations[0], "iteration")
+    text = f"{_SUBJECTS[key]} {describe_course(change, _form(key))} in {duration}"
     shown = example(pairs, is_verdict=is_verdict, names=("Before", "After"))
     return {"sentence": _sentence(run, text), "details": " ".join(details), "key": key, "example": shown}
+
+
+def verdict_box(run: Records) -> dict[str, Any] | None:
+    """Return the ``outcome``, ``notes``, ``warning`` and advice of a finished run; of another, only a ``warning``."""
+    verdict = run.verdict
+    if verdict is None:
+        num_looks = len(run.held_out_files()) - 1
+        warning = held_out_warning(run.pairs, num_looks) or training_warning(run.metrics.iterations)
+        return {"warning": f"Warning: {warning}."} if warning else None
+    box = {"outcome": verdict["outcome"], "notes": " ".join(map(str, verdict["notes"]))}
+    if verdict.get("warning"):
+        box["warning"] = f"Warning: {short_warning(verdict, 'final/')}."
+    return box | verdict_advice(run.path, run.summary, verdict)
 
 
 def _initial_model(run: Records) -> str:
     parts = [part for part in PurePath(str(run.config.get("model_name_or_path") or "")).parts if part != "final"]
     return f"{parts[-1]} before this run" if parts else "the model before this run"
-
-
-def _course(change: Change, form: str) -> str:
-    """Say how a score went: it only ``rose`` or ``fell`` if its 95% interval excludes zero."""
-    before, after = (format(change[when], form) for when in ("initial", "final"))
-    bounds = plausible_range(change["ci95"], change["difference"], change["num_prompts"])
-    if before == after and bounds and not bounds[0] <= 0 <= bounds[1]:  # a small but certain change
-        before, after = (format(change[when], ".6g") for when in ("initial", "final"))
-    if before == after:
-        return f"stayed at {before}"
-    if bounds and bounds[0] <= 0 <= bounds[1]:
-        return f"did not change measurably ({before} to {after})"
-    return f"{'went' if bounds is None else 'rose' if bounds[0] > 0 else 'fell'} from {before} to {after}"
 
 
 def _of_metrics(run: Records) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from raft.core.progress import tqdm
 from raft.functional.statistics import MIN_PAIRS
 from raft.functional.subsets import evenly_spaced
 from raft.reports.page.charts import charts
-from raft.reports.page.headline import headline
+from raft.reports.page.headline import headline, verdict_box
 from raft.reports.page.index import lacks_index, read_choice
 from raft.reports.page.methods import methods
 from raft.reports.page.records import (
@@ -150,7 +150,7 @@ def describe(run: Records) -> dict[str, Any]:
         "finished": bool(run.summary),
         "headline": headline(run),
         "labels": [asdict(label) for label in run.labels],
-        "no_change": str(run.summary.get("no_change") or ""),
+        "verdict": verdict_box(run),
         "best_iteration": run.summary.get("best_iteration"),
         "facts": facts(run),
         "results": results(run),

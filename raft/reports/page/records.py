@@ -16,6 +16,7 @@ from raft.functional.tokens import tokenize
 from raft.reports.changes import Pair, paired
 from raft.reports.labels import Label, labels_of_run
 from raft.reports.metrics_log import Metrics, read_metrics
+from raft.reports.verdict import Verdict, verdict_of_run
 from raft.rollout.samples import read_samples
 
 Row = dict[str, Any]
@@ -71,6 +72,13 @@ class Records:
         """The first and the last response to each held-out prompt; none before the second evaluation."""
         files = [*self.held_out_files().values()]
         return paired(read_samples(files[0]), read_samples(files[-1])) if len(files) > 1 else []
+
+    @cached_property
+    def verdict(self) -> Verdict | None:
+        """The verdict of a finished on-policy run; None if the run has continued since it wrote its summary."""
+        if self.summary.get("num_iterations") != max([*self.held_out_files(), *self.sample_files()], default=-1):
+            return None
+        return verdict_of_run(self.path, self.summary)
 
     @cached_property
     def labels(self) -> list[Label]:

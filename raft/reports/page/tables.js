@@ -15,8 +15,9 @@ function th(text, attributes = {}) {
 
 function summarySection(data) {
   const several = data.runs.length > 1;
-  const unchanged = data.runs.filter((run) => several && run.no_change).map((run) => el("p", { class: "alarming" }, visible(`${run.name}: ${run.no_change}`)));
-  return section("summary", "Summary", unchanged, several ? [comparisonTable(data), runTable(data)] : tiles(data.runs[0], data.min_pairs),
+  const remarks = data.runs.filter((run) => several && (run.verdict?.warning || run.verdict?.notes)).map(({ name, verdict }) =>
+    el("p", { class: verdict.warning ? "alarming" : "soft" }, visible(`${name}: ${[verdict.warning, verdict.notes].filter(Boolean).join(" ")}`)));
+  return section("summary", "Summary", remarks, several ? [comparisonTable(data), runTable(data)] : tiles(data.runs[0], data.min_pairs),
     data.runs.map((run) => changesTable(run, several)));
 }
 

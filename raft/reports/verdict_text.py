@@ -1,0 +1,159 @@
+"""A run's verdict for its readers: the screen, the page, the model card, `raft merge` and `raft push`."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import textwrap
+from collections.abc import Mapping
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from raft.core import json_file
+from raft.core.errors import UserError
+from raft.core.shared_files import flattened
+from raft.core.terminal import visible, without_passwords
+from raft.core.yaml_file import load_yaml
+from raft.reports.metrics_log import number, read_metrics
+from raft.reports.verdict import Verdict, verdict_of_run
+
+_CARD_WARNING = "> **Warning:** "
+_INITIAL = "the model that the run started from"
+_RATE_FACTOR = 5  # by which a repeated run changes a fixed learning rate
+_IN_MEMORY = re.compile(r"\b(python|__main__):\w")  # in config.yaml: rows and functions that only a Python caller has
+
+
+def verdict_advice(run: Path, summary: Mapping[str, Any], verdict: Verdict) -> dict[str, str]:
+    """Name the ``model`` to use and the next ``command`` with its ``purpose``, for the run where it is now."""
+    settings = flattened(load_yaml(run / "config.yaml")) if (run / "config.yaml").is_file() else {}
+    model = str(run / verdict["use"])
+    if verdict["use"] == "initial":
+        name = settings.get("model_name_or_path")
+        model = f"{without_passwords(str(name))}, {_INITIAL}" if name else _INITIAL
+    purpose, arguments = _next_command(run, summary, verdict, settings)
+    return {"model": model, "purpose": purpose, "command": shlex.join(["raft", *map(str, arguments)])}
+
+
+def screen_verdict(run: Path, summary: Mapping[str, Any]) -> str:
+    """Format the last lines that a run prints. The command has a line of its own, to be copied."""
+    verdict = summary["verdict"]
+    advice = verdict_advice(run, summary, verdict)
+    sentences = " ".join(filter(None, [f"{verdict['outcome']}.", verdict["finding"], *verdict["notes"]]))
+    indent = " " * len("verdict: ")
+    lines = textwrap.wrap(f"verdict: {sentences}", 110, subsequent_indent=indent, break_on_hyphens=False)
+    if verdict["warning"]:
+        lines.append(f"warning: {short_warning(verdict, str(run / 'final'))}")
+    lines += [f"use:     {advice['model']}", f"next:    {advice['purpose']}:", f"{indent}{advice['command']}"]
+    return visible("\n".join(lines))
+
+
+def short_warning(verdict: Verdict, final: str) -> str:
+    """Warn of a loss next to the verdict, which has the figures; ``final`` names the last model."""
+    respect = "" if verdict["outcome"] == "worse" else "in one respect, "
+    return f"{respect}{final} is worse than {_INITIAL}"
+
+
+def card_verdict(verdict: Verdict, name: str) -> str:
+    """Format the paragraph for the card of ``final/`` or ``best/``. It names no path, because cards are published."""
+    if warning := _warning_for(verdict, name):
+        return card_warning(warning)
+    model = _INITIAL if verdict["use"] == "initial" else f"its {verdict['use']}/"
+    use = f"The run recommends {model}."
+    if verdict["use"] == name:
+        use = "This is the model to use." if name == "best" else ""
+    subject = "Verdict" if name == "final" else "Verdict on the run's last model"
+    opening = f"**{subject}: {verdict['outcome']}.**"
+    return " ".join(filter(None, [opening, verdict["finding"], *verdict["notes"], use]))
+
+
+def card_warning(warning: str) -> str:
+    """Format a warning as the line of a model card that :func:`loss_warning` finds again."""
+    return _CARD_WARNING + " ".join(warning.split())
+
+
+def loss_warning(model: Path) -> str | None:
+    """Return the warning of the run that trained the model in this directory, if the run ended with a loss.
+
+    A model that has left its run, such as a merged one, has the warning in its card.
+    """
+    model = model.resolve()
+    run = model.parent.parent if model.parent.name == "exports" else model.parent
+    is_of_run = model.name in ("final", "best") or model.parent.name == "exports"
+    try:
+        if is_of_run and (run / "summary.json").is_file():
+            verdict = verdict_of_run(run, json_file.read_object(run / "summary.json"))
+            return _warning_for(verdict, model.name) if verdict else None
+    except UserError:
+        pass  # corrupt records must not keep the user from an intact model
+    card = model / "README.md"
+    lines = card.read_text(encoding="utf-8", errors="replace").splitlines() if card.is_file() else []
+    warnings = (line.removeprefix(_CARD_WARNING) for line in lines if line.startswith(f"{_CARD_WARNING}Training made"))
+    return next(warnings, None)
+
+
+def _warning_for(verdict: Verdict, name: str) -> str | None:
+    """Return the run's warning, unless ``name`` is the earlier model that the verdict recommends instead."""
+    if not verdict.get("warning") or name == verdict["use"] == "best":
+        return None
+    return str(verdict["warning"])
+
+
+def _next_command(
+    run: Path, summary: Mapping[str, Any], verdict: Verdict, settings: Mapping[str, Any]
+) -> tuple[str, list[object]]:
+    """Return the purpose and the arguments of the command that takes the verdict's next step."""
+    step = verdict["next_step"]
+    run = run.absolute() if str(run).startswith("-") else run  # it would be read as a flag
+    if step == "chat":
+        return "try the trained model", ["chat", run / ("best" if verdict["use"] == "best" else "final")]
+
+    command = "ppo" if "gae_lambda" in settings else "align"
+    if _is_repeatable(settings):
+        if step == "longer":
+            return _longer_run(run, command, summary, settings)
+        if step == "probe" and command == "align":
+            return "find out what would help", ["probe", "--config", run / "config.yaml"]
+        if step in ("smaller_steps", "larger_steps") and (flags := _step_flags(run, settings, step == "larger_steps")):
+            return f"train again with {step.replace('_', ' ')}", _repetition(run, command, flags)
+    return "see what changed in the responses", ["drift", run]
+
+
+def _longer_run(
+    run: Path, command: str, summary: Mapping[str, Any], settings: Mapping[str, Any]
+) -> tuple[str, list[object]]:
+    """Extend a run from its last checkpoint, or repeat it if it has none or was stopped."""
+    flags: list[object] = ["--num_raft_iteration", 2 * settings["num_raft_iteration"]]
+    if number(settings.get("max_steps")) > 0:
+        flags += ["--max_steps", 2 * settings["max_steps"]]
+    if (run / f"checkpoints/{summary['num_iterations']:06d}").is_dir() and not summary.get("stopped"):
+        return "continue for twice as long", [command, "--output_dir", run, "--resume", *flags]
+    return "train again for twice as long", _repetition(run, command, flags)
+
+
+def _is_repeatable(settings: Mapping[str, Any]) -> bool:
+    """Whether a command line can repeat the run from its config.yaml."""
+    is_in_memory = any(_IN_MEMORY.search(str(value)) for value in settings.values())
+    return isinstance(settings.get("num_raft_iteration"), int) and not is_in_memory
+
+
+def _step_flags(run: Path, settings: Mapping[str, Any], is_larger: bool) -> list[object]:
+    """Return the flags that change the step size: its target if the run adapted its rate, else the rates."""
+    rows = read_metrics(run / "metrics.jsonl").iterations.values()
+    if any(row.get("step_size/target") is not None for row in rows):
+        factors = {"target_step": 2.0}
+    else:
+        factors = dict.fromkeys(("learning_rate", "switch_learning_rate"), _RATE_FACTOR)
+    flags: list[object] = []
+    for name, factor in factors.items():
+        if (value := number(settings.get(name))) > 0:
+            flags += [f"--{name}", f"{value * factor if is_larger else value / factor:.3g}"]
+    return flags
+
+
+def _repetition(run: Path, command: str, flags: list[object]) -> list[object]:
+    """Return the arguments that repeat a run with other flags, in a directory that does not exist yet."""
+    named = run.resolve() if run.name in ("", "..") else run
+    candidates = (named.with_name(f"{named.name}_{attempt}") for attempt in count(2))
+    output = next(path for path in candidates if not path.exists())
+    return [command, "--config", run / "config.yaml", *flags, "--output_dir", output]

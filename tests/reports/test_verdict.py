@@ -1,0 +1,221 @@
+"""The verdict at the end of a run, the warnings during it, and the reports of its step size."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import raft as toolkit
+from raft.cli.main import main
+from raft.functional.stopping import PromptScores, falling_scores
+from raft.onpolicy.metrics import held_out_metrics, iteration_metrics
+from raft.reports.alignment import iteration_text
+from raft.reports.decline import prompt_metrics, training_warning
+from raft.reports.model_card import write_card
+from raft.reports.page.page import write_page
+from raft.runs.files import write_json, write_jsonl
+from tests.reports.page_runs import data_of, write_config
+from tests.reports.test_alignment import sample
+
+
+def checked(num_correct, *, judge=None, num=100):
+    """Responses to ``num`` prompts, of which the first are correct."""
+    judges = {} if judge is None else {"strict": judge}
+    return [sample(i, float(i < num_correct), correct=i < num_correct, judges=judges) for i in range(num)]
+
+
+def rewarded(reward, *, num=20, **judges):
+    return [sample(i, reward, judges=judges) for i in range(num)]
+
+
+def stored_run(path, *evaluations, best=0, last_metrics=None, settings=None):
+    """Write a run with an evaluation per iteration, and a summary without a verdict, as earlier releases have it."""
+    rows = [{"iteration": i, **held_out_metrics(samples)} for i, samples in enumerate(evaluations)]
+    write_jsonl(path / "metrics.jsonl", [*rows[:-1], rows[-1] | (last_metrics or {})])
+    for i, samples in enumerate(evaluations):
+        write_jsonl(path / f"held_out/{i:04d}.jsonl", (one.as_json() for one in samples))
+    last = len(evaluations) - 1
+    write_config(path, {"raft": {"num_raft_iteration": last, "learning_rate": 5e-4, **(settings or {})}})
+    write_json(path / "summary.json", {"num_iterations": last, "best_iteration": best})
+    return toolkit.Run(path)
+
+
+def page_of(path):
+    return data_of(write_page([path]).read_text())
+
+
+# With d prompts that change one way and none the other, a resample has none of them with probability about exp(-d).
+# The 95% interval therefore excludes zero from d = 4, and the 99.5% interval of the best of ten from d = 6.
+@pytest.mark.parametrize(
+    ("evaluations", "best", "expected"),
+    [
+        ([checked(50), checked(54)], 1, ("better", "final", "chat", False)),
+        ([checked(50), checked(53)], 1, ("no measurable change", "initial", "longer", False)),
+        ([checked(50), checked(46)], 0, ("worse", "initial", "smaller_steps", True)),
+        # best/ must beat the start, and final/, by more than its selection explains.
+        ([checked(50), checked(70), checked(40)], 1, ("worse", "best", "chat", True)),
+        ([checked(50), checked(80), checked(60)], 1, ("better", "best", "chat", False)),
+        ([checked(50), checked(62), checked(60)], 1, ("better", "final", "chat", False)),
+        ([checked(50), checked(55), checked(50)], 1, ("no measurable change", "best", "chat", False)),
+        ([checked(50), checked(55), *[checked(50)] * 9], 1, ("no measurable change", "initial", "longer", False)),
+        # Judges overrule a reward unless they disagree. They do not overrule more correct answers.
+        ([rewarded(0, a=1), rewarded(1, a=0)], 1, ("worse", "initial", "drift", True)),
+        ([rewarded(0, a=1, b=0), rewarded(1, a=0, b=1)], 1, ("better", "final", "chat", True)),
+        ([checked(50, judge=1), checked(70, judge=0)], 1, ("better", "final", "chat", True)),
+        ([rewarded(0, a=1), rewarded(2, a=0), rewarded(-1, a=0)], 1, ("worse", "initial", "smaller_steps", True)),
+        # Too few prompts, and responses that have lost their score.
+        ([checked(0, num=9), checked(9, num=9)], 1, ("unknown", "final", "chat", False)),
+        ([checked(9, num=9), checked(0, num=9)], 0, ("unknown", "initial", "chat", False)),
+        ([rewarded(0), [*rewarded(1)[:17], *rewarded(None)[17:]]], 0, ("unknown", "initial", "drift", False)),
+        ([rewarded(0), [*rewarded(1)[:18], *rewarded(None)[18:]]], 1, ("better", "final", "chat", False)),
+    ],
+)
+def test_the_verdict(tmp_path, evaluations, best, expected):
+    verdict = stored_run(tmp_path, *evaluations, best=best).verdict
+    assert (verdict["outcome"], verdict["use"], verdict["next_step"], bool(verdict["warning"])) == expected
+
+
+def test_a_last_model_beyond_the_limits_gives_way_to_the_best(tmp_path):
+    refused = {"stopping/refused": "the KL is too high"}
+    assert (
+        stored_run(tmp_path, checked(50), checked(70), checked(80), best=1, last_metrics=refused).verdict["use"]
+        == "best"
+    )
+
+
+def test_no_change_names_the_gain_that_could_have_shown(tmp_path):
+    after = [sample(i, float(8 <= i < 58), correct=8 <= i < 58) for i in range(100)]
+    verdict = stored_run(tmp_path, checked(50), after).verdict
+    # 8 prompts are lost and 8 gained: 1.96 standard errors are 1.96 * sqrt(16) / 100, or 8 prompts.
+    assert verdict["smallest_gain"] == pytest.approx(0.08)
+    assert verdict["notes"] == ["These 100 prompts can only show gains of more than about 8.0 points."]
+
+
+def test_a_run_that_adapts_its_rate_is_repeated_with_a_smaller_target(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    adapted = {"last_metrics": {"step_size/target": 1.3}, "settings": {"target_step": 2.0}}
+    stored_run(Path("run"), checked(50), checked(30), **adapted)
+    Path("run_2").mkdir()
+    command = page_of(Path("run"))["runs"][0]["verdict"]["command"]
+    assert command == "raft align --config run/config.yaml --target_step 1 --output_dir run_3"
+    stored_run(Path("run"), checked(50), checked(30), settings={"dataset_path": "python:dataset_path"})
+    assert page_of(Path("run"))["runs"][0]["verdict"]["command"] == "raft drift run"  # a shell lacks those rows
+    stored_run(Path("run"), checked(50), checked(30), settings={"learning_rate": None})
+    assert page_of(Path("run"))["runs"][0]["verdict"]["command"] == "raft drift run"
+
+
+def test_only_the_card_of_the_recommended_model_has_no_warning(tmp_path):
+    settings = {"dataset_path": "prompts.jsonl"}
+    stored_run(tmp_path, checked(50), checked(70), checked(40), best=1, settings=settings)
+    cards = {}
+    for name in ("final", "best"):
+        (tmp_path / name).mkdir()
+        cards[name] = write_card(tmp_path, name).read_text()
+    assert (
+        "> **Warning:** Training made the model worse. The held-out accuracy fell from 50.0% to 40.0%" in cards["final"]
+    )
+    assert "Use the run's best/." in cards["final"]
+    assert "Warning" not in cards["best"]
+    assert "best/ reached 70.0%. That is optimistic" in cards["best"]
+
+
+FADING = """
+from pathlib import Path
+def fading(n):
+    '''Accept all responses up to the first iteration's, and then only those to two prompts.'''
+    is_late = Path("my run/iterations/0001/metrics.json").exists()
+    return [float(not is_late or k < 2) for k in n]
+fading.correct_score = 1
+"""
+
+
+def test_a_run_that_gets_worse_says_so_and_its_next_command_runs(tiny_model, tmp_path, monkeypatch, capsys, no_curves):
+    monkeypatch.chdir(tmp_path)
+    Path("own.py").write_text(FADING)
+    for name in ("train", "held"):
+        write_jsonl(Path(f"{name}.jsonl"), ({"prompt": f"{name} {n}", "n": n} for n in range(12)))
+    flags = (
+        f"--model_name_or_path {tiny_model} --dataset_path train.jsonl --eval_dataset_path held.jsonl --dtype fp32 "
+        "--reward own.py:fading --raft_batch_size 12 --num_samples_per_prompt 2 --output_max_length 2 "
+        "--learning_rate 1e-4 --num_train_epochs 1 --kl_num_responses 0 --eval_every_n_iterations 1"
+    )
+    assert main(shlex.split(f"align {flags} --num_raft_iteration 1 --output_dir 'my run'")) == 0
+    capsys.readouterr()
+    assert main(shlex.split("align --output_dir 'my run' --resume --num_raft_iteration 3")) == 0
+    printed = capsys.readouterr().out
+    assert printed.count("correct training samples fell") == 1
+    assert "training samples fell from 100% in iteration 1 to 17% in iteration 2." in printed
+    assert printed.count("the held-out accuracy fell from 100.0% before training to 16.7%") == 1
+    command = "raft align --config 'my run/config.yaml' --learning_rate 2e-05 --output_dir 'my run_2'"
+    assert printed.splitlines()[-5:] == [
+        "verdict: worse. The held-out accuracy fell from 100.0% to 16.7%.",
+        "warning: my run/final is worse than the model that the run started from",
+        f"use:     {tiny_model}, the model that the run started from",
+        "next:    train again with smaller steps:",
+        f"         {command}",
+    ]
+    assert json.loads(Path("my run/summary.json").read_text())["verdict"]["outcome"] == "worse"
+    on_page = data_of(Path("my run/report.html").read_text())["runs"][0]["verdict"]
+    assert (on_page["warning"][:24], on_page["command"]) == ("Warning: final/ is worse", command)
+    assert main([*shlex.split(command)[1:], "--num_raft_iteration", "1"]) == 0
+
+
+# ------------------------------------------------------------------ while the run is in progress
+
+
+def test_prompts_are_the_units_and_the_kl_penalty_does_not_count():
+    rewards = [0.0, 1.0, 2.0, 3.0, None, 4.5]
+    samples = [sample(i // 2, reward, scores={"log_ratio": 5.0}) for i, reward in enumerate(rewards)]
+    # The prompts score 0.5, 2.5 and 4.5, and each gets 0.1 * 5 back.
+    assert prompt_metrics(samples, 0.1) == {"prompts/num_scored": 3, "prompts/score_mean": 3, "prompts/score_std": 2}
+
+
+def history(*means, **last):
+    row = {"prompts/num_scored": 64, "prompts/score_std": 0.36, "samples/accuracy": 0.5}
+    rows = {i: row | {"prompts/score_mean": mean} for i, mean in enumerate(means, start=1)}
+    return rows | {len(means): rows[len(means)] | last}
+
+
+def test_a_fall_of_the_training_samples():
+    # The standard error of one iteration against one is 0.36 * sqrt(2 / 64) = 6.4 points, and against two 5.5.
+    assert training_warning(history(0.53, 0.44)) is None
+    assert training_warning(history(0.53, 0.44, 0.38)).endswith("53% in iteration 1 to 41% in iterations 2 to 3")
+    assert training_warning(history(0.3, 0.8, 0.8, 0.8, 0.4)).endswith("in iterations 1 to 4 to 40% in iteration 5")
+    assert training_warning(history(0.53, 0.2, 0.2, 0.55)) is None  # it has recovered
+    assert training_warning(history(0.53, 0.2, **{"algorithm/switched": 1})) is None
+
+
+@pytest.mark.parametrize(("num_prompts", "num_iterations"), [(64, 60), (8, 40)])
+def test_false_alarms_are_rare_in_long_runs(num_prompts, num_iterations):
+    """The policy never changes. Most prompts are either easy or hard, so their four responses tend to agree."""
+    rng, num_alarmed = np.random.default_rng(0), 0
+    for _ in range(150):
+        scores = rng.binomial(4, rng.beta(0.5, 0.5, (num_iterations, num_prompts))) / 4
+        moments = zip(scores.mean(axis=1).tolist(), scores.std(axis=1, ddof=1).tolist(), strict=True)
+        run = [PromptScores(i, num_prompts, mean, std) for i, (mean, std) in enumerate(moments, start=1)]
+        num_alarmed += any(falling_scores(run[:end]) for end in range(1, num_iterations + 1))
+    assert num_alarmed <= 13  # 5% are 7.5 runs, with a standard deviation of 2.7
+
+
+# ------------------------------------------------------------------ the step size
+
+
+def test_the_step_size_is_printed_and_drawn(tmp_path, capsys):
+    metrics = iteration_metrics([sample(i, float(i), prompt_index=0) for i in range(2)])
+    step = {"step_size/kl": 1.5, "step_size/justified": 0.64, "step_size/target": 1.28, "step_size/learning_rate": 1e-4}
+    assert iteration_text(1, metrics | step).endswith(", moved 1.50 nats (target 1.28)")
+    assert iteration_text(1, metrics | step | {"step_size/target": None}).endswith("moved 1.50 nats (0.64 justified)")
+    assert iteration_text(1, metrics | step | {"step_size/kl": None}) == iteration_text(1, metrics)
+
+    write_jsonl(tmp_path / "metrics.jsonl", [{"iteration": 1, **step}, {"iteration": 2, **dict.fromkeys(step)}])
+    charts = {chart["title"]: [curve["label"] for curve in chart["curves"]] for chart in page_of(tmp_path)["charts"]}
+    assert charts == {
+        "Step size, nats per response": ["justified", "moved", "target"],
+        "Learning rate, mean of each iteration": [""],
+    }
+    assert main(["plot", str(tmp_path)]) == 0
+    assert capsys.readouterr().out == f"{tmp_path}/plots/step_size.png\n"
