@@ -25,7 +25,6 @@ from benchmarks.common import run_raft
 from raft.onpolicy.algorithm_config import RoundsConfig
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.phases import Phase
-from raft.onpolicy.until_correct import saves_time
 from raft.rollout.decoding import generate
 from raft.rollout.samples import Sample
 from raft.runs.journal import use_journal
@@ -63,15 +62,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
             every, of_every = timed(collector, fixed)
         some, of_some = timed(collector, phase)
         accuracy = f"{sum(bool(sample.correct) for sample in every) / len(every):.0%}"
-        verdict = "rounds" if saves_time(phase.config, every) else "fixed"
         is_same = "yes" if first_correct(apart) == first_correct(every) == first_correct(some) else "no"
-        cells = (collector.progress.iteration, accuracy, of_apart, of_every, of_some, is_same, verdict)
+        cells = (collector.progress.iteration, accuracy, of_apart, of_every, of_some, is_same)
         print("|", " | ".join(map(str, cells)), "|", file=screen, flush=True)
         return some
 
     ways = " | ".join(f"{name}: decoded tokens | s" for name in ("separate rows", "shared rows", "in rounds"))
-    print(f"| iteration | correct | {ways} | same selection | estimate |")
-    print("|---" * 10 + "|")
+    print(f"| iteration | correct | {ways} | same selection |")
+    print("|---" * 9 + "|")
     with TemporaryDirectory() as folder, patch.object(Collector, "collect", three_ways):
         printed = run_raft("align", f"--output_dir={folder}/run", "--sampling_strategy=until_correct", *flags)
     print(*(line for line in printed.splitlines() if "held-out accuracy" in line), sep="\n")

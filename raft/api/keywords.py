@@ -156,6 +156,7 @@ class _AlignRaft(TypedDict, total=False):
     save_every_minutes: float
     write_in_background: bool | None
     skip_solved: Text | None
+    max_minutes: float | None
 
 
 class _AlignAlgorithm(TypedDict, total=False):
@@ -242,7 +243,7 @@ class _AlignReward(TypedDict, total=False):
 class _AlignDiscard(TypedDict, total=False):
     discard_regex: Text | Sequence[Text]
     discard_shorter_than: int
-    discard_unfinished: bool
+    discard_unfinished: bool | None
     discard_rule: Function | Sequence[Function]
     discard_below: float | None
     discard_wrong: bool | None
@@ -323,6 +324,10 @@ class _AlignPool(TypedDict, total=False):
     restart_from_initial: bool
 
 
+class _AlignStep(TypedDict, total=False):
+    target_step: float
+
+
 class _PpoRaft(TypedDict, total=False):
     dataset_path: Data
     num_raft_iteration: int
@@ -341,6 +346,7 @@ class _PpoRaft(TypedDict, total=False):
     save_every_minutes: float
     write_in_background: bool | None
     skip_solved: Text | None
+    max_minutes: float | None
 
 
 class _PpoPpo(TypedDict, total=False):
@@ -455,7 +461,7 @@ class DpoKeywords(
 class AlignKeywords(
     _SftModel, _AlignRaft, _AlignAlgorithm, _AlignDpo, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend,
     _AlignReward, _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay,
-    _AlignSharing, _AlignDrift, _SftRun, _AlignActing, _AlignGuidance, _AlignPool,
+    _AlignSharing, _AlignDrift, _SftRun, _AlignActing, _AlignGuidance, _AlignPool, _AlignStep,
 ):
     """The flags of ``raft align``."""
 
@@ -471,7 +477,7 @@ class PpoKeywords(
 class ProbeKeywords(
     _ProbeProbe, _SftModel, _AlignRaft, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend, _AlignReward,
     _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
-    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool,
+    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool, _AlignStep,
 ):
     """The flags of ``raft probe``."""
 
@@ -479,7 +485,7 @@ class ProbeKeywords(
 class EvaluateKeywords(
     _EvaluateEvaluate, _AlignRaft, _AlignHeldOut, _AlignReward, _SftModel, _AlignReading, _AlignSampling, _AlignRounds,
     _AlignBackend, _AlignDiscard, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
-    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool,
+    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool, _AlignStep,
 ):
     """The flags of ``raft evaluate``."""
 

@@ -18,6 +18,7 @@ from raft.data.pairs import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWAN
 from raft.data.reading import ReadingConfig, reason
 from raft.data.row_reader import RowReader
 from raft.data.rows import Row
+from raft.data.split import enough_to_hold_out
 from raft.data.split import split_rows as split_rows
 from raft.data.tally import Tally, listed
 
@@ -53,10 +54,11 @@ class Dataset:
     held_out: list[Row] = field(default_factory=list)  # of load_split
     doubt: str = ""  # a warning that plain texts have a column which may be the response to them
     packs_first_fit: bool = False  # see raft.data.tokens.encoding.pack
+    held_out_percentage: float | None = None  # of load_split, if it has split the rows
 
 
 class HeldOutConfig(Protocol):
-    """The flags that name held-out rows."""
+    """The flags that name held-out rows. If it also has a true ``is_split_open``, the percentage is only the least."""
 
     @property
     def eval_dataset_path(self) -> str | None: ...
@@ -230,8 +232,11 @@ def load_split(
     """
     data, flag = load_rows(dataset_path, kinds=kinds, reading=reading, max_rows=max_rows), "--eval_dataset_path"
     if held_out.eval_dataset_path is None:
-        rows, others = split_for(reading)(data.rows, held_out.validation_split_percentage)
-        return replace(data, rows=rows, held_out=others)
+        percentage = held_out.validation_split_percentage
+        if getattr(held_out, "is_split_open", False):
+            percentage = enough_to_hold_out(data.rows, percentage)
+        rows, others = split_for(reading)(data.rows, percentage)
+        return replace(data, rows=rows, held_out=others, held_out_percentage=percentage)
     evaluation = load_rows(held_out.eval_dataset_path, kinds=kinds, reading=reading, flag=flag, splits=HELD_OUT)
     return replace(data, held_out=evaluation.rows, skipped=data.skipped.merged(evaluation.skipped))
 

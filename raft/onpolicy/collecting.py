@@ -17,6 +17,7 @@ from raft.engine.engine import Engine
 from raft.environments.failures import check_calls
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.cut_off import discard_cut_off
 from raft.onpolicy.decoys import PROMPTS_IN_A_RUN, holes_of
 from raft.onpolicy.phases import Phase
 from raft.onpolicy.policy_metrics import PolicyMetrics
@@ -214,6 +215,8 @@ class Collector:
         assign_rewards(samples, scored, log_ratios, penalties)
         self.scales = scored.scales
         apply_discard_rules(samples, [sample.as_candidate() for sample in samples], scored, config, f"discard/{name}")
+        template = self.sampler.template
+        discard_cut_off(config, self.progress, samples, is_raw=template is not None and template.template == "raw")
 
     def _round_name(self, first_id: int) -> str:
         """Name a round in the journal: ``3`` for the first of iteration 3, ``3/64`` if it starts with sample 64."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
@@ -17,6 +18,7 @@ from raft.core.config import (
     require,
 )
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.origins import as_defaults
 from raft.core.resources import GYM, held_out_of
 from raft.data.reading import ReadingConfig
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS, ActingConfig
@@ -53,7 +55,9 @@ class RaftConfig:
         reads="data",
     )
     num_raft_iteration: int = argument(
-        6, "Iterations of sampling, ranking and fine-tuning.", on_resume="next_iteration"
+        6,
+        "Iterations of sampling, ranking and fine-tuning. Default with --max_minutes: enough for all prompts.",
+        on_resume="next_iteration",
     )
     raft_batch_size: int = argument(
         16,
@@ -125,8 +129,18 @@ class RaftConfig:
         metavar="FILE",
         reads="file",
     )
+    max_minutes: float | None = argument(
+        None,
+        "Train on as many prompts as fit into this time, with loading and evaluations. The learning rate's schedule "
+        "ends with it. A run takes at least one iteration.",
+        on_resume="next_iteration",
+    )
 
     def __post_init__(self) -> None:
+        minutes = self.max_minutes
+        require(
+            minutes is None or 0 < minutes < math.inf, f"--max_minutes: got {minutes}, expected a finite number > 0."
+        )
         num_kept(self.keep_per_prompt, self.collection_strategy)
         check_at_least(0, self, "export_every_n_iterations")
         check_at_least(1, self, "num_raft_iteration", "raft_batch_size", "save_total_limit", "num_samples_per_prompt")
@@ -179,14 +193,19 @@ class SamplingConfig:
     top_k: int = argument(0, "Sample from the top_k most likely tokens; 0 disables top-k.")
     output_min_length: int = argument(1, "Minimum response length in tokens; EOS is masked until then.")
     output_max_length: int = argument(
-        64, "Maximum response length in tokens, EOS included.", aliases=("max_new_tokens",)
+        64,
+        "Maximum response length in tokens, EOS included. A training run raises this default to what the model's first "
+        "responses need: up to 256 on a CPU, and 1,024 on a GPU.",
+        aliases=("max_new_tokens",),
     )
     output_max_length_from: int | None = argument(
         None,
         "Draw the maximum length of each training response from [output_max_length_from, output_max_length], as "
         "TRL's LengthSampler does; none: output_max_length for all.",
     )
-    prompt_max_length: int = argument(256, "Drop prompts longer than this many tokens; the count is printed.")
+    prompt_max_length: int = argument(
+        256, "Drop prompts with more tokens; the count is printed. This default rises to keep all but outliers."
+    )
     stop: list[str] = argument(
         [], "Stop strings that end a response, such as ###Human. Default: those of the model's training.", commas=False
     )
@@ -300,7 +319,8 @@ ONLY_FOR_RAFT = {
 
 COMMON_FLAGS = (
     *("model_name_or_path", "dtype", "dataset_path", "prompt_template", "system", "prompt_max_length"),
-    *("num_raft_iteration", "raft_batch_size", "num_samples_per_prompt", "collection_strategy", "algorithm"),
+    *("num_raft_iteration", "max_minutes", "raft_batch_size", "num_samples_per_prompt"),
+    *("collection_strategy", "algorithm"),
     *("temperature", "output_max_length", "reward_model_or_path", "reward"),
     *("eval_dataset_path", "eval_temperature", "eval_every_n_iterations"),
     *("learning_rate", "num_train_epochs", "per_device_train_batch_size", "gradient_accumulation_steps"),
@@ -430,7 +450,7 @@ class AlignConfig(OnPolicyConfig):
     """Align a language model by reward-ranked fine-tuning (RAFT, arXiv 2304.06767)."""
 
     training: AlignTrainingConfig = field(
-        default_factory=lambda: AlignTrainingConfig(num_train_epochs=2, per_device_train_batch_size=8)
+        default_factory=lambda: as_defaults(AlignTrainingConfig(num_train_epochs=2, per_device_train_batch_size=8))
     )
     algorithm: AlgorithmConfig = field(default_factory=AlgorithmConfig)
     dpo: OnlineDpoConfig = field(default_factory=OnlineDpoConfig)

@@ -1,16 +1,40 @@
-"""The warning that training on responses without an end teaches the model not to stop."""
+"""Training on responses without an end teaches the model not to stop. A run discards them, or warns."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from raft.onpolicy.config import OnPolicyConfig
-from raft.rollout.samples import Sample
+from raft.onpolicy.progress import Progress
+from raft.rewards.discard_rules import NO_EOS
+from raft.rollout.length_limits import ends_responses
+from raft.rollout.samples import Sample, first_tries
 
 MANY_CUT_OFF = 0.25  # fraction of the responses
 MIN_EXCESS = 0.1  # of that fraction among the favoured responses over that among all
 MIN_COUNT = 2
 NEARLY_ALL = 0.9
+_ENDS = "ends_responses"  # the key in the run's progress
+
+
+def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, is_raw: bool) -> None:
+    """Apply the default of ``--discard_unfinished`` to scored samples. The run's first samples decide it.
+
+    Args:
+        is_raw: as for :func:`cut_off_warning`.
+    """
+    cuts_on_purpose = config.sampling.output_max_length_from is not None
+    if config.discard.discard_unfinished is not None or not config.needs.selects or cuts_on_purpose:
+        return
+    if _ENDS not in progress.memory:
+        own = first_tries(samples)
+        num_ended = sum(not _is_cut_off(sample) for sample in own)
+        progress.memory[_ENDS] = ends_responses(num_ended, len(own), is_raw=is_raw)
+    if not progress.memory[_ENDS]:
+        return
+    for sample in samples:
+        if _is_cut_off(sample) and not sample.discarded:
+            sample.discarded, sample.reward = NO_EOS, None
 
 
 def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw: bool) -> str | None:
@@ -33,11 +57,12 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         is_favoured = len(cut) / len(selected) >= of_all + MIN_EXCESS
     if not is_favoured:
         counted = f"{len(all_cut)} of the {len(samples)} responses were cut off at {_limit(config, all_cut)}"
-        return (
-            f"warning: {counted}, so the reward sees hardly a complete one. Raise that limit."
-            if of_all > NEARLY_ALL
-            else None
-        )
+        if of_all > NEARLY_ALL:
+            return f"warning: {counted}, so the reward sees hardly a complete one. Raise that limit."
+        num_discarded = sum(sample.discarded == NO_EOS for sample in samples)
+        if config.discard.discard_unfinished is None and num_discarded > MANY_CUT_OFF * len(samples):
+            return f"warning: {counted} and are not trained on, so the model learns to be brief. Or raise that limit."
+        return None
     remedy = "add --discard_unfinished" if config.needs.selects else "add --missing_eos_penalty 1"
     if config.raft.missing_eos_penalty and not config.needs.selects:
         remedy = "raise --missing_eos_penalty"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from typing import TypeVar
 
 from raft.core import distributed
 from raft.core.errors import UserError, nearest
+from raft.core.origins import is_given
 from raft.core.resources import PREFIX, named
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import OWN_PROMPT
@@ -27,8 +29,11 @@ from raft.models.loading import check_context_length
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.held_out_config import MAX_HELD_OUT
 from raft.onpolicy.pass_rates import without_solved
+from raft.onpolicy.task_defaults import with_budget_defaults, with_data_defaults
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts
 from raft.runs.provenance import digest
+
+C = TypeVar("C", bound=OnPolicyConfig)
 
 
 def read_prompts(config: OnPolicyConfig) -> Dataset:
@@ -41,9 +46,18 @@ def load_prompts(
     config: OnPolicyConfig, template: ConversationTemplate, agent: Agent | None = None, data: Dataset | None = None
 ) -> tuple[list[Prompt], list[Prompt]]:
     """Encode training and held-out prompts, and print how many were dropped; ``data``: if it was read already."""
-    held_out, data = config.held_out, data or read_prompts(config)
+    _, prompts, held_out = settle_prompts(config, template, agent, data or read_prompts(config))
+    return prompts, held_out
+
+
+def settle_prompts(
+    config: C, template: ConversationTemplate, agent: Agent | None, data: Dataset
+) -> tuple[C, list[Prompt], list[Prompt]]:
+    """Do what :func:`load_prompts` does, and also return the config with the defaults that follow from the data."""
     for rows in (data.rows, data.held_out):
         rows[:] = with_schemas(rows, agent)
+    config = with_data_defaults(config, template, data)
+    held_out = config.held_out
     limit, system = config.sampling.prompt_max_length, config.sampling.system
     encode = partial(encode_prompts, template=template, max_length=limit, flag="--dataset_path", system=system)
 
@@ -63,11 +77,15 @@ def load_prompts(
     num_held_out = len(held_out_prompts)
     held_out_prompts = limited(held_out_prompts, config)
     check_columns(config, prompts, held_out_prompts)
+    config = with_budget_defaults(config, len(prompts), len(held_out_prompts))
     if distributed.is_main():
         counts += held_out_counts
         num_dropped, total = counts.pop(TOO_LONG, 0), len(held_out_prompts)
         dropped = f"; {num_dropped} dropped (longer than {limit} tokens)" if num_dropped else ""
         print(f"{len(prompts)} training prompts from {named(config.raft.dataset_path)}, {total} held-out{dropped}")
+        if not is_given(config, "prompt_max_length"):
+            longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out_prompts))
+            print(f"--prompt_max_length {limit}: the longest prompt that the run uses has {longest} tokens")
         for line in unused_prompts(config, len(prompts), num_held_out):
             print(line)
         if config.model.template == "auto" and not template.tokenizer.chat_template:
@@ -82,7 +100,7 @@ def load_prompts(
         seen = {hash(tuple(prompt.tokens)) for prompt in prompts if prompt.messages[-1]["content"] != OWN_PROMPT}
         if shared := sum(hash(tuple(prompt.tokens)) in seen for prompt in held_out_prompts):
             print(f"warning: {shared} of {total} held-out prompts also occur in the training prompts")
-    return prompts, held_out_prompts
+    return config, prompts, held_out_prompts
 
 
 def limited(prompts: Sequence[Prompt], config: OnPolicyConfig) -> list[Prompt]:
@@ -102,7 +120,7 @@ def unused_prompts(config: OnPolicyConfig, num_prompts: int, num_held_out: int) 
     if num_used < num_prompts / 2 and not named(raft.dataset_path).startswith("raft:"):
         yield (
             f"this run starts with {raft.num_prompts} prompts per iteration, {num_used} of {num_prompts} in all; "
-            f"to use all, set --num_raft_iteration {-(-num_prompts // raft.num_prompts)} or a larger --raft_batch_size"
+            f"to use all, set --num_raft_iteration {-(-num_prompts // raft.num_prompts)}, or give it --max_minutes"
         )
 
 

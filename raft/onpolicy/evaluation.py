@@ -9,17 +9,20 @@ rules and penalties do not apply to held-out responses.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from statistics import pstdev
 from typing import Any
 
 from raft.core import distributed, json_file, token_usage
 from raft.core.config import require
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls, common_failure
+from raft.functional.statistics import MIN_PAIRS
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.correctness import least_reward, pass_at
 from raft.onpolicy.metrics import MAX_CHARACTERS, episode_metrics, held_out_metrics, held_out_text, source_metrics
@@ -177,6 +180,23 @@ def _exactly_per_prompt(samples: Sequence[Sample], count: int) -> list[Sample]:
     return kept
 
 
+def _visible_gain(samples: Sequence[Sample]) -> str:
+    """Say how small a gain the held-out prompts can show, from their first responses; "" if that is unknown.
+
+    The estimate assumes that training changes a quarter of the verdicts, or that the differences between two rewards
+    vary as much as the rewards themselves.
+    """
+    rewards = [sample.reward for sample in samples if sample.reward is not None]
+    count = len(rewards)
+    if count < MIN_PAIRS:
+        return f"a verdict needs {MIN_PAIRS} held-out prompts, and this run has {count}: see --eval_dataset_path"
+    margin = 1.96 / math.sqrt(count)
+    if any(sample.correct is not None for sample in samples):
+        return f"{count} held-out prompts can show a gain of about {100 * margin * 0.5:.0f} points or more"
+    std = pstdev(rewards)
+    return f"{count} held-out prompts can show a gain in reward of about {margin * std:.2g} or more" if std else ""
+
+
 @dataclass
 class Evaluator:
     """The part of a run that evaluates its policy and records the results.
@@ -258,6 +278,8 @@ class Evaluator:
         self.directory.write_jsonl(f"held_out/{iteration:04d}.jsonl", (sample.as_json() for sample in samples))
         for line in (held_out_text(metrics, samples), *decision.lines()):
             say(self.directory, f"iteration {iteration}: {line}")
+        if iteration == 0 and (line := _visible_gain(samples)):
+            say(self.directory, line)
         if self.on_recorded and distributed.is_main():
             self.directory.backlog.add(self.on_recorded, iteration)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
+from raft.core.origins import is_given
 from raft.rewards.combination import SUM, Combination, parse_judge_gate
 from raft.rewards.spec import RewardSpec, parse_specs
 
@@ -22,7 +23,9 @@ class HeldOutConfig:
         reads="data",
     )
     validation_split_percentage: float = argument(
-        5.0, "Percentage of dataset_path to hold out if eval_dataset_path is none."
+        5.0,
+        "Percentage of dataset_path to hold out if eval_dataset_path is none. Default: 5, or up to 20 to reach 200 "
+        "rows, if the file has at least 100.",
     )
     num_eval_prompts: int | None = argument(MAX_HELD_OUT, "Use only N held-out prompts, from all over them; none: all.")
     eval_every_n_iterations: int = argument(
@@ -67,6 +70,11 @@ class HeldOutConfig:
             "--validation_split_percentage: got 0, expected a number > 0 without --eval_dataset_path.",
         )
         self.gate()
+
+    @property
+    def is_split_open(self) -> bool:
+        """Whether the size of the file decides how many of its rows are held out."""
+        return not is_given(self, "validation_split_percentage")
 
     def judges(self) -> list[RewardSpec]:
         """Parse the judges, in order."""

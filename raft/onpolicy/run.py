@@ -41,6 +41,7 @@ from raft.onpolicy.progress import ON_ITERATION, OnIteration, Progress
 from raft.onpolicy.released import Released, takes_loaded_parts
 from raft.onpolicy.reporter import Reporter, read_metrics_of, report_iteration, say
 from raft.onpolicy.step_size import Evidence
+from raft.onpolicy.time_budget import describe_budget, estimate_last_iteration, last_iteration
 from raft.onpolicy.training import Trainer
 from raft.rollout.samples import Sample, first_tries
 from raft.runs.journal import compute_once
@@ -182,25 +183,28 @@ class OnPolicyRun(Released):
     def iterations(self) -> Iterator[int]:
         """Yield the numbers of the remaining iterations, with a progress bar. The first iteration of a run is 1.
 
-        The iterations end early if the run was stopped, or if the policy has no optimizer steps left.
+        The iterations end early if the run was stopped, or if it has no optimizer steps or no time left.
         """
         num_done = self.progress.iteration
         total = self.config.raft.num_raft_iteration
         hidden = not distributed.is_main()
         with tqdm(desc=self.phases.title, initial=num_done, total=total, unit="iteration", disable=hidden) as bar:
             for iteration in range(num_done + 1, total + 1):
-                must_end = self.progress.stopped or self.engine.is_done
+                is_out_of_time = iteration > last_iteration(self.config, self.progress)
+                must_end = self.progress.stopped or self.engine.is_done or is_out_of_time
                 # A run that resumes in the middle of an iteration's training always completes that iteration.
                 is_half_done = self.progress.steps_taken > 0
                 if must_end and not is_half_done:
                     return
+                self.trainer.schedule.last_iteration = last_iteration(self.config, self.progress)
                 yield iteration
+                bar.total = last_iteration(self.config, self.progress)
                 bar.update()
 
     @property
     def is_last(self) -> bool:
         """Whether the current iteration is the last one of the run."""
-        has_all_iterations = self.progress.iteration == self.config.raft.num_raft_iteration
+        has_all_iterations = self.progress.iteration == last_iteration(self.config, self.progress)
         return has_all_iterations or self.engine.is_done or self.progress.stopped is not None
 
     def write(self, name: str, samples: Sequence[Sample]) -> None:
@@ -238,13 +242,15 @@ class OnPolicyRun(Released):
         progress.cursor += num_prompts_used
         progress.training_reward = mean_reward(samples)
         self.checkpoints.recorded = progress.iteration
+        estimate_last_iteration(self.config, progress)
 
         self._report(samples, metrics)
         if progress.iteration == 1:
             self._warn_about_rewards(samples)
         self._warn_about_truncation(phase.config, samples)
-        if switch_announcement:
-            self.say(switch_announcement)
+        for line in (switch_announcement, describe_budget(self.config, progress, len(self.collector.prompts))):
+            if line:
+                self.say(line)
 
     def _report(self, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> None:
         """Let the backlog add the statistics of the samples to ``metrics``, and log, print and plot the result.
@@ -316,6 +322,7 @@ class OnPolicyRun(Released):
         self.checkpoints.resume()
         if self.progress.steps_taken or self.progress.at_the_start:
             return  # the run continues inside an iteration or from its start, so there is nothing to catch up on
+        estimate_last_iteration(self.config, self.progress)  # --max_minutes may have changed
         self.metrics = read_metrics_of(self.directory, self.progress.iteration)
         if self.evaluator.is_due(self.is_last):
             self.evaluate_once()

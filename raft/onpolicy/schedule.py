@@ -30,11 +30,13 @@ class Schedule:
 
     Attributes:
         length: of the schedule, in planned steps.
+        last_iteration: the schedule ends with it. ``--max_minutes`` can lower it while the run goes on.
     """
 
     def __init__(self, config: OnPolicyConfig, plan: Plan, engines: Mapping[str, Engine]) -> None:
         self.config, self.plan, self.engines, policy = config, plan, engines, engines["policy"]
         self.length, self.limit = policy.total_steps, config.training.max_steps
+        self.last_iteration = config.raft.num_raft_iteration
         self.fits = self.follows_iterations()
         if self.fits:  # only --max_steps ends a run before its last iteration
             policy.total_steps = sys.maxsize if self.limit < 0 else self.limit
@@ -45,6 +47,13 @@ class Schedule:
 
     def position(self, iteration: int, step: int, num_steps: int) -> float:
         """Return the place of an iteration's step, counted from 0, of ``num_steps``."""
+        planned = self._planned_position(iteration, step, num_steps)
+        if self.last_iteration == self.config.raft.num_raft_iteration:
+            return planned
+        fraction_of_time = (iteration - 1 + step / num_steps) / self.last_iteration
+        return max(planned, min(1.0, fraction_of_time) * self.length)
+
+    def _planned_position(self, iteration: int, step: int, num_steps: int) -> float:
         taken = self.engines["policy"].num_steps
         if not self.fits:
             return taken
@@ -55,7 +64,8 @@ class Schedule:
     def set_rates(self, position: float, peak: float) -> None:
         """Set the learning rates of the next step; the policy's has this ``peak``."""
         adapts = isinstance(self.config, AlignConfig) and self.config.step.target_step > 0
-        if not self.fits and not adapts and peak == self.config.training.learning_rate:
+        is_plain = not (self.fits or adapts or self.config.raft.max_minutes)
+        if is_plain and peak == self.config.training.learning_rate:  # the engines' schedulers have set it
             return
         for name, engine in self.engines.items():
             scheduler = engine.scheduler

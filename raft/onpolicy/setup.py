@@ -36,6 +36,7 @@ from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.data import (
     check_texts,
     input_digests,
+    load_replayed_rows,
     replay_of,
 )
 from raft.onpolicy.phases import Plan
@@ -46,8 +47,10 @@ from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.sampler_setup import (
     check_policy_supported,
     load_sampler,
+    resolve_sampling_weights,
 )
-from raft.onpolicy.task_setup import Task, load_task
+from raft.onpolicy.task_defaults import chooses_response_limit, with_longest_responses, with_response_limit
+from raft.onpolicy.task_setup import Task, settle_task
 from raft.onpolicy.task_setup import load_run_agent as load_run_agent
 from raft.onpolicy.task_setup import reading_for as reading_for
 from raft.onpolicy.until_correct import check_until_correct
@@ -80,11 +83,17 @@ def load_run(
         template = ConversationTemplate(tokenizer, config.model.template)
         config = with_settings(config, sampling={"stop": config.sampling.stop or [*stop_strings(tokenizer)]})
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
-        task = load_task(config, template, directory)
+        config, task = settle_task(config, template, directory)
+        least_limit = config.sampling.output_max_length
+        config = with_longest_responses(config, task.longest_context, on_gpu=distributed.device().type != "cpu")
         config = fit(config, directory, max(len(prompt.tokens) for prompt in task.prompts))
         if isinstance(algorithm, Configured):  # it may build engines of its own from these settings
             algorithm = algorithm.with_config(config)
-        models = _load_models(config, algorithm, template, task)
+        policy = load_policy(config, algorithm)
+        check_policy_supported(config, policy, tokenizer, task.all_prompts)
+        config = _with_first_responses(config, least_limit, policy, template, task)
+        task = replace(task, replayed=load_replayed_rows(config, template))
+        models = _load_models(config, algorithm, policy, template, task)
         check_until_correct(config, models.rewards)
         texts = {"--perplexity_dataset_path": models.measures.texts, "--replay_dataset_path": task.replayed}
         check_texts(config, models.policy, texts)
@@ -150,10 +159,18 @@ class _Models:
         return digests
 
 
-def _load_models(config: OnPolicyConfig, algorithm: Plan, template: ConversationTemplate, task: Task) -> _Models:
-    """Load the policy, the algorithm's other models, the rewards and the reference policy; check them on the task."""
-    policy = load_policy(config, algorithm)
-    check_policy_supported(config, policy, template.tokenizer, task.all_prompts)
+def _with_first_responses(config: C, least: int, policy: Engine, template: ConversationTemplate, task: Task) -> C:
+    """Let the policy's first responses decide their limit, if nobody has given one."""
+    if not chooses_response_limit(config):
+        return config
+    config = resolve_sampling_weights(config, policy)
+    return with_response_limit(config, least, policy, template, task.prompts, task.guide)
+
+
+def _load_models(
+    config: OnPolicyConfig, algorithm: Plan, policy: Engine, template: ConversationTemplate, task: Task
+) -> _Models:
+    """Load the algorithm's other models, the rewards and the reference policy; check them on the task."""
     warn_of_untrained_end(policy.module, config.lora, template)
     engines = {"policy": policy, **algorithm.build_engines(policy)}
     batching = text_batching([*engines.values()], template.tokenizer)

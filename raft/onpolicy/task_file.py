@@ -12,7 +12,6 @@ from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note
 from raft.data.other_columns import MAY_BE_ANSWERS, UNLESS_PROMPT
 from raft.onpolicy.config import AlignConfig, RaftConfig
-from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.rewards.references import answer_column, checks_results, named_columns, reference_columns, texts_of
 from raft.runs import formats
 
@@ -57,8 +56,8 @@ def implied_settings(
     implied: dict[str, Any] = {"reference_columns": _references(values)}
     if trains:
         implied |= _answers_as_responses(values)
-    if "eval_dataset_path" in ours:
-        implied |= _held_out(values)
+    if "eval_dataset_path" in ours - values.keys():
+        implied["eval_dataset_path"] = held_out_of(",".join(texts_of(values.get("dataset_path"))))
     if "num_samples_per_prompt" in ours - own.keys():
         if share := values.get("top_reward_percentage"):
             implied["num_samples_per_prompt"] = _samples_for(share)
@@ -96,12 +95,3 @@ def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
     if not answer or "answer" in (answer, *renamed):
         return {}
     return {"columns": [*columns, f"answer={renamed.get(answer, answer)}"]}
-
-
-def _held_out(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults by which the run holds out rows."""
-    defaults = {
-        "validation_split_percentage": HeldOutConfig.validation_split_percentage,
-        "eval_dataset_path": held_out_of(",".join(texts_of(values.get("dataset_path")))),
-    }
-    return {name: value for name, value in defaults.items() if name not in values}

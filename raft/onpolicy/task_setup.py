@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from raft.core.config import require
 from raft.data.chat.templates import ConversationTemplate
@@ -17,7 +17,7 @@ from raft.environments.agent import Agent, load_agent
 from raft.onpolicy import earlier
 from raft.onpolicy.candidates import Candidates, load_candidates
 from raft.onpolicy.config import ENVIRONMENT_REWARD, AlignConfig, OnPolicyConfig
-from raft.onpolicy.data import load_prompts, load_replayed_rows, read_prompts
+from raft.onpolicy.data import load_replayed_rows, read_prompts, settle_prompts
 from raft.onpolicy.rejection_config import GuidanceConfig
 from raft.onpolicy.skills import Benchmarks
 from raft.rewards.candidate import with_all_columns
@@ -27,6 +27,8 @@ from raft.rewards.functions.registered import source_code
 from raft.rollout.prompts import Guide, Prompt
 from raft.runs.provenance import digest, digest_of_code
 from raft.runs.run_directory import RunDirectory
+
+C = TypeVar("C", bound=OnPolicyConfig)
 
 
 @dataclass(frozen=True)
@@ -55,6 +57,12 @@ class Task:
         """The prompts for training, and then the held-out ones."""
         return [*self.prompts, *self.held_out]
 
+    @property
+    def longest_context(self) -> int:
+        """The most tokens that a response continues: of a prompt with its help, or of a benchmark's question."""
+        questions = [question for some in self.benchmarks.questions.values() for question in some]
+        return self.num_guiding + max(len(prompt.tokens) for prompt in (*self.all_prompts, *questions))
+
     def with_all_columns(self) -> tuple[list[Prompt], list[Prompt]]:
         """Return the prompts for training and the held-out ones, all with the same columns."""
         completed = with_all_columns(self.all_prompts)
@@ -76,19 +84,27 @@ class Task:
 
 def load_task(config: OnPolicyConfig, template: ConversationTemplate, directory: RunDirectory) -> Task:
     """Load the task of a run."""
+    config, task = settle_task(config, template, directory)
+    return replace(task, replayed=load_replayed_rows(config, template))
+
+
+def settle_task(config: C, template: ConversationTemplate, directory: RunDirectory) -> tuple[C, Task]:
+    """Load a task, and return it with the config that has its defaults.
+
+    The task has no replayed rows yet, because their length depends on the limit on responses.
+    """
     agent = load_run_agent(config)
     earlier.parts().check_discarding(config, agent)
     with reading_for(config, agent):
         data = read_prompts(config)
-        prompts, held_out = load_prompts(config, template, agent, data)
+        config, prompts, held_out = settle_prompts(config, template, agent, data)
         held_out_sources = [row.source for row in data.held_out]
         del data  # the rows may be large, and are not needed again
         benchmarks = Benchmarks(config, template)
     adopt_template(template, (prompt.messages for prompt in prompts), directory)
     guide, num_guiding = load_guide(config, prompts, template)
     candidates = load_candidates(config, prompts, template, agent)
-    replayed = load_replayed_rows(config, template)
-    return Task(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, replayed)
+    return config, Task(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, ())
 
 
 def load_run_agent(config: OnPolicyConfig) -> Agent | None:

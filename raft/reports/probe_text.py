@@ -60,8 +60,8 @@ def _proposal(proposal: Proposal, title: str, then: str) -> Iterator[str]:
         teacher = " The probed one is its teacher; if they are the same, drop --candidates."
         yield from _wrapped("Replace YOUR_MODEL by the model to train." + teacher * ("candidates" in advice.flags))
     if verdict.step:
-        flags = ", ".join(f"{flag}={value!r}" for flag, value in advice.flags.items())
-        yield from (then, "  " + without_passwords(proposal.command or f"raft.{verdict.step}(..., {flags})"))
+        flags = "".join(f", {flag}={value!r}" for flag, value in advice.chosen.items())
+        yield from (then, "  " + without_passwords(proposal.command or f"raft.{verdict.step}(...{flags})"))
 
 
 def _on_the_constant(trials: Trials) -> Iterator[str]:

@@ -20,6 +20,7 @@ from raft.rewards.spec import FUNCTION, RewardSpec, rule_options
 
 BELOW = "reward below"  # the reason of --discard_below, followed by its value
 WRONG = "wrong answer"
+NO_EOS = "no EOS"
 
 
 @dataclass(frozen=True)
@@ -33,8 +34,11 @@ class DiscardConfig:
         on_resume="next_iteration",
     )
     discard_shorter_than: int = argument(0, "Discard responses with fewer characters.", on_resume="next_iteration")
-    discard_unfinished: bool = argument(
-        False, "Discard responses that reached their maximum length without EOS.", on_resume="next_iteration"
+    discard_unfinished: bool | None = argument(
+        None,
+        "Discard responses that reached their maximum length without EOS. Default: true for raft and raft++, unless "
+        "the model ends hardly any response, as base models do.",
+        on_resume="next_iteration",
     )
     discard_rule: list[str] = argument(
         [],
@@ -145,7 +149,7 @@ def discard_reason(
     if len(candidate.response) < config.discard_shorter_than:
         return f"shorter than {config.discard_shorter_than} characters"
     if config.discard_unfinished and candidate.finish_reason == "length":
-        return "no EOS"
+        return NO_EOS
     for text in config.discard_rule:
         rule, name = load_discard_rule(text), text.removeprefix("rule:")
         penalty = rule(candidate)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core.origins import with_derived
 from raft.core.terminal import note
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
@@ -51,6 +52,8 @@ def main(config: SFTConfig) -> Path:
     template = ConversationTemplate(tokenizer, config.model.template)
     train, held_out = load_data(config, template, run, data := load_data_set(config, KINDS))
     doubt = data.doubt
+    if data.held_out_percentage is not None:
+        config = with_derived(config, validation_split_percentage=data.held_out_percentage)
     del data
     config = fit(config, run, train)
 

@@ -9,8 +9,10 @@ from typing import Any, ClassVar
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.origins import is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens.encoding import Overlong
+from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.task_file import implied_settings, is_task, usable_settings
 from raft.stages.data_config import DataConfig
 
@@ -38,6 +40,11 @@ class SupervisedDataConfig(DataConfig):
         super().__post_init__()
         check_at_least(2, self, "max_length")
 
+    @property
+    def is_split_open(self) -> bool:
+        """Whether the size of the file decides how many rows are held out, as it does for the run of its task."""
+        return bool(self.task) and not is_given(self, "validation_split_percentage")
+
 
 @dataclass(frozen=True)
 class SFTConfig(HasInputs):
@@ -53,6 +60,11 @@ class SFTConfig(HasInputs):
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
         return Inputs(self.run)
+
+    @staticmethod
+    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+        """Hold out the rows that ``raft align`` holds out, if the data is that of a task."""
+        return {"validation_split_percentage": HeldOutConfig.validation_split_percentage} if given.get("task") else {}
 
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -17,7 +17,6 @@ output_max_length: 26
 temperature: 0.85
 num_train_epochs: 1
 per_device_train_batch_size: 4
-learning_rate: 5.0e-4
 kl_num_responses: 0
 drift_false_alarms: 0.0 # no drift watch: no wording can make a wrong query correct
 eval_temperature: 0.0 # greedy

@@ -1,7 +1,6 @@
 """Sampling until correct trains the model that fixed sampling trains, from fewer responses."""
 
 from collections import defaultdict
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,6 @@ import torch
 
 from benchmarks.same_run import differences
 from raft.cli import main as cli
-from raft.onpolicy.collecting import Collector
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.algorithms.test_policy_gradient import flags, rows_of, undrawn, weights  # noqa: F401
@@ -27,11 +25,6 @@ def alone(responses):
     return [sum(text.encode()) % 4 > 0 for text in responses]
 
 alone.correct_score, alone.independent = 1, True
-
-def always(responses):
-    return [1] * len(responses)
-
-always.correct_score, always.independent = 1, True
 
 def raising(responses, prompt_id):
     if any(int(name[1:]) % 2 for name in prompt_id):
@@ -201,56 +194,11 @@ def test_the_same_responses_are_selected_with(command, kind, talkative_model):
     assert taught[0] == taught[1]
 
 
-AUTO = {"sampling_strategy": "auto", "reward": "rewards.py:alone", "raft_batch_size": 48}
-
-
-@pytest.mark.parametrize(
-    ("others", "is_chosen"),
-    [
-        ({}, True),
-        ({"keep_per_prompt": 2}, False),
-        ({"reward": "rewards.py:vowels"}, False),
-        ({"raft_batch_size": 4}, False),
-        ({"discard_shorter_than": 1000}, False),
-        ({"top_k": 1, "reward": "rewards.py:always", "inference_batch_size_per_device": 384}, False),
-        ({"reward": "rewards.py:always"}, True),
-        ({"top_k": 1, "reward": "rewards.py:always", "inference_batch_size_per_device": 128}, True),
-    ],
-    ids=[
-        "by default",
-        "several answers",
-        "a function that may compare",
-        "few prompts",
-        "nothing is solved",
-        "equal responses share a row",
-        "different responses",
-        "equal responses in slots",
-    ],
-)
-def test_later_iterations_choose_it_where_it_saves_time(command, others, is_chosen):
-    assert cli.main(command("auto", **AUTO | others)) == 0
-    first, second = (row["samples/num"] for row in rows_of(Path("auto/run"), "samples/num"))
-    assert (second < first) == is_chosen
-
-
-def test_rounds_end_once_the_responses_have_become_equal(command, monkeypatch):
-    sample = Collector.sample
-
-    def sharpening(collector, phase, *arguments, **options):
-        sampling = replace(phase.config.sampling, top_k=int(collector.progress.iteration > 1))
-        return sample(collector, replace(phase, config=replace(phase.config, sampling=sampling)), *arguments, **options)
-
-    monkeypatch.setattr(Collector, "sample", sharpening)
-    settings = {"reward": "rewards.py:always", "raft_batch_size": 8, "num_raft_iteration": 7}
-    assert cli.main(command("auto", **AUTO | settings)) == 0
-    assert [row["samples/num"] for row in rows_of(Path("auto/run"), "samples/num")] == [64, 8, 8, 8, 8, 64, 64]
-
-
-def test_a_resumed_iteration_keeps_its_choice(command):
-    assert cli.main(command("whole", **AUTO, save_steps=1)) == 0
-    num_steps = len(rows_of(Path("whole/run"), "step"))
-    for step in (1, num_steps):  # in each of the two iterations
-        with interrupted("step", step):
-            assert cli.main(command(f"at {step}", **AUTO, save_steps=1)) == 130
-        assert cli.main([*command(f"at {step}", **AUTO, save_steps=1), "--resume"]) == 0
-        assert differences(Path("whole/run"), Path(f"at {step}/run")) == []
+@pytest.mark.parametrize("strategy", [[], ["--sampling_strategy", "auto"]])
+def test_who_asks_for_k_responses_gets_k(command, strategy):
+    line = command("run", reward="rewards.py:alone", raft_batch_size=48)
+    at = line.index("--sampling_strategy")
+    assert cli.main([*line[:at], *line[at + 2 :], *strategy]) == 0
+    rows = rows_of(Path("run/run"), "samples/num")
+    assert [row["samples/num"] for row in rows] == [48 * K, 48 * K]
+    assert all(row["ranking/within_prompt_std"] > 0 for row in rows)

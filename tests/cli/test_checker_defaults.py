@@ -13,7 +13,7 @@ from raft.commands.task.probe_config import ProbeConfig
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.rewards.config import RewardConfig
 
-CHECKED, OTHER = (32, 4, 1, 4, 5e-4), (16, 8, 2, 8, 5e-5)
+CHECKED, OTHER = (32, 4, 1, 4), (16, 8, 2, 8)
 REWARDS = """
 print("imported")
 
@@ -42,22 +42,15 @@ def _files(tmp_path, monkeypatch):
         ("--reward checked.py:graded", OTHER),
         ("--reward raft:helpful rule:json", OTHER),
         ("--reward rule:math --algorithm grpo", OTHER),
-        ("--reward rule:math --top_reward_percentage 0.5 --gradient_accumulation_steps 2", (32, 2, 1, 8, 5e-4)),
-        ("--reward rule:math --raft_batch_size 5 --learning_rate 1e-6", (5, 4, 1, 4, 1e-6)),
+        ("--reward rule:math --top_reward_percentage 0.5 --gradient_accumulation_steps 2", (32, 2, 1, 8)),
+        ("--reward rule:math --raft_batch_size 5", (5, 4, 1, 4)),
     ],
 )
 def test_defaults_follow_the_rewards(flags, expected):
     config = parse(AlignConfig, ["--use_lora", *flags.split()], prog="raft align")
     raft, training = config.raft, config.training
     batches = (training.num_train_epochs, training.per_device_train_batch_size)
-    assert (raft.raft_batch_size, raft.k, *batches, training.learning_rate) == expected
-
-
-@pytest.mark.parametrize(
-    ("flags", "rate"), [("--reward rule:math", 2e-5), ("--reward checked.py:graded", 1e-5), ("", 3e-6)]
-)
-def test_rates_of_full_fine_tuning(flags, rate):
-    assert parse(AlignConfig, flags.split(), prog="raft align").training.learning_rate == rate
+    assert (raft.raft_batch_size, raft.k, *batches) == expected
 
 
 def test_raft_sample_takes_the_k_of_the_run():
@@ -82,7 +75,7 @@ def test_the_file_of_a_reward_is_imported_once(capsys):
 
 
 @pytest.mark.parametrize(
-    ("added", "rate"), [("", 2e-5), ("--use_lora", 5e-4), ("--algorithm online-dpo", 5e-7), ("--algorithm grpo", 1e-5)]
+    ("added", "rate"), [("", 2e-6), ("--use_lora", 2e-5), ("--algorithm online-dpo", 5e-7), ("--algorithm grpo", 1e-5)]
 )
 def test_the_settings_that_a_probe_writes_follow_further_flags(added, rate):
     probed = parse(ProbeConfig, ["--dataset_path", "raft:sums", "--reward", "rule:math"], prog="raft probe")

@@ -267,7 +267,7 @@ def test_a_group_keeps_its_own_defaults_where_the_command_has_others():
     assert (config.lora.use_lora, config.training.learning_rate) == (False, 2e-5)
 
 
-@pytest.mark.parametrize("config_class", [PpoRunConfig, SFTConfig, DPOConfig, RewardModelingConfig])
+@pytest.mark.parametrize("config_class", [AlignConfig, PpoRunConfig, SFTConfig, DPOConfig, RewardModelingConfig])
 def test_the_defaults_of_a_command_are_not_given(config_class):
     assert given_settings(config_class()) == {}
 

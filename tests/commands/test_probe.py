@@ -268,7 +268,7 @@ def test_python_objects_and_a_run_with_an_adapter_and_tools(capsys):
     flags |= {"reward": lambda responses: [len(text) for text in responses], "dtype": "fp32"}
     result = raft.probe(model_name_or_path="model", **flags)
     assert result["command"] is None
-    assert "raft.align(..., num_samples_per_prompt=" in capsys.readouterr().out
+    assert "raft.align(..." in capsys.readouterr().out
     flags |= result["flags"] | {"num_raft_iteration": 1}
     trained = raft.align(model_name_or_path="model", use_lora=True, **flags)
     result = raft.probe(

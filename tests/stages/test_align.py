@@ -33,7 +33,7 @@ from tests.stages.runs import files
 Flags = list[str]
 Align = Callable[..., Path]
 Rows = list[dict[str, Any]]
-PLOTS = ("reward", "ranking", "kl", "diversity", "length", "entropy", "loss", "time")
+PLOTS = ("reward", "ranking", "kl", "diversity", "length", "entropy", "loss", "step_size", "time")
 MEASURED = ("time", "seconds/", "memory/")  # differ between equal runs
 ROW_KEYS = [
     "prompt_id", "sample_id", "prompt", "response", "response_tokens", "finish_reason", "columns", "scores",

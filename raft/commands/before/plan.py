@@ -21,7 +21,8 @@ from raft.core import distributed
 from raft.core.argument import with_flags, with_settings
 from raft.engine.settings import deepspeed_config
 from raft.models.pretrained import silence_libraries
-from raft.onpolicy.config import AlignConfig
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.onpolicy.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
 from raft.planning.estimate import ResourcePlan, estimate
 from raft.planning.hours import Speed
 from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
@@ -30,7 +31,7 @@ from raft.planning.models import write_llama
 from raft.stages.common import check_lora
 from raft.stages.duration import duration
 from raft.stages.fitting import choose, remedies
-from raft.stages.plans import parts_of
+from raft.stages.plans import parts_of, prompts_of
 
 REMEDIES = {
     "sampling": "a smaller --inference_batch_size_per_device",
@@ -61,6 +62,8 @@ def main(config: Any) -> None:
         if options.model_shape:
             write_llama(options.model_shape, config.model, folder)
             config = with_settings(config, model={"model_name_or_path": folder})
+        if isinstance(config, OnPolicyConfig):
+            config = _with_open_settings(config, machine)
         chosen, for_training = {}, _remedies_on_cpus(config)
         if machine.on_gpu:
             choice = choose(config, machine)
@@ -78,6 +81,18 @@ def main(config: Any) -> None:
         print(describe(plan, machine, for_training))
         if time:
             print(f"\n{time}")
+
+
+def _with_open_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyConfig:
+    """Plan for the most that the run may choose by itself: the longest responses, and all iterations."""
+    prompts, held_out = prompts_of(config)
+    config = with_budget_defaults(config, len(prompts), len(held_out))
+    longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out))
+    config = with_longest_responses(config, longest, on_gpu=machine.on_gpu)
+    if chooses_response_limit(config):
+        limit = config.sampling.output_max_length
+        print(f"planning for responses of {limit} tokens, the most that the run chooses without --output_max_length")
+    return config
 
 
 def _remedies_on_cpus(config: Any) -> list[str]:

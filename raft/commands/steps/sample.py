@@ -10,11 +10,13 @@ from pathlib import Path
 from raft.commands.steps.steps_config import SampleConfig, SampleOptions
 from raft.core import distributed
 from raft.core.errors import UserError
+from raft.core.origins import is_given
 from raft.core.terminal import warn_once
 from raft.data.earlier import split_for
 from raft.data.loading import listed, load_rows
 from raft.data.other_columns import reading_columns
 from raft.data.rows import Row
+from raft.data.split import enough_to_hold_out
 from raft.endpoints.http_client import RemoteSettings
 from raft.environments.agent import load_agent, with_schemas
 from raft.environments.episodes import acting
@@ -22,6 +24,7 @@ from raft.environments.failures import check_calls
 from raft.models.pretrained import MODEL_FLAG, silence_libraries
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rollout.answering_config import LoadingConfig
+from raft.rollout.length_limits import prompt_limit
 from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler
@@ -72,6 +75,8 @@ def _rows(config: SampleConfig) -> list[Row]:
     if data.skipped.left_out:
         warn_once(f"skipped: {listed(data.skipped.left_out)}")
     percentage = config.step.held_out_percentage if len(data.rows) > 1 else 0
+    if percentage and not is_given(config, "validation_split_percentage"):
+        percentage = enough_to_hold_out(data.rows, percentage)
     rows, held_out = split_for(config.reading)(data.rows, percentage)
     if held_out and distributed.is_main():
         print(f"skipping {len(held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
@@ -83,6 +88,9 @@ def _prompts(rows: Sequence[Row], sampler: Sampler, config: SampleConfig) -> lis
     if sampler.template is None:
         return [*map(prompt_of, rows)]
     limit = config.sampling.prompt_max_length
+    if not is_given(config, "prompt_max_length"):
+        room = sampler.context - config.sampling.output_max_length
+        limit = prompt_limit(rows, sampler.template, system=None, least=limit, room=room)
     prompts, counts = encode_prompts(rows, sampler.template, max_length=limit, flag="--dataset_path")
     if counts:
         warn_once(f"prompts: {listed(counts)}")

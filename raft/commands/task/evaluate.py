@@ -145,7 +145,7 @@ def _load_subjects(config: EvaluateConfig, agent: Agent | None) -> tuple[list[Su
         sampler.check_tokenizer()
         sampler.check_prompts(subject.prompts)
         _warn_of_missing_system(subject)
-        _warn_of_trained_prompts(config, subject)
+        _warn_of_trained_prompts(config, subject, about_prompts["held_out_percentage"] or 100)
         subjects.append(subject)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
     if guide != Guide() and subjects[0].sampler.is_recorded:
@@ -181,7 +181,7 @@ def _warn_of_missing_system(subject: Subject) -> None:
         warn_once(f"{subject.name} was trained with a system message, and these prompts have none. Pass --system")
 
 
-def _warn_of_trained_prompts(config: EvaluateConfig, subject: Subject) -> None:
+def _warn_of_trained_prompts(config: EvaluateConfig, subject: Subject, evaluated_percent: float) -> None:
     """Warn if a run has trained on the evaluated file, and has not held out the evaluated rows."""
     run = run_of(subject.text)
     if run is None:
@@ -192,7 +192,6 @@ def _warn_of_trained_prompts(config: EvaluateConfig, subject: Subject) -> None:
     if not trained_path or Path(trained_path).resolve() != Path(evaluated_path).resolve():
         return
 
-    evaluated_percent = 100 if config.held_out.eval_dataset_path else config.held_out.validation_split_percentage
     held_out_percent = 0 if of_run.get("eval_dataset_path") else of_run.get("validation_split_percentage", 0)
     data_rules = of_run.get("data_rules", FORMAT)
     is_same_rule = is_spread(data_rules) == is_spread(config.reading.data_rules)

@@ -169,6 +169,7 @@ class EvaluateConfig(AlignConfig):
             defaults = Given(_of_run(run, given), "run")
         else:
             defaults = Given(AlignConfig.defaults_for(given), "default")
+            defaults.add(_chosen_by_run(given), "run")
         if "config" not in given and "temperature" in given:
             defaults.add({"eval_temperature": given["temperature"]}, "default")
         if "config" not in given and (path := given.get("eval_dataset_path") or given.get("dataset_path")):
@@ -218,6 +219,18 @@ def _run_with_settings(given: Mapping[str, Any]) -> Path | None:
     if "config" in given or (given.keys() & _DATA and given.keys() & _REWARD):
         return None
     return next(filter(None, map(run_of, given.get("models", ()))), None)
+
+
+def _chosen_by_run(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a run among the models has chosen for the task of ``--config``, where that file leaves it open."""
+    run = next(filter(None, map(run_of, given.get("models", ()))), None)
+    if run is None or "config" not in given:
+        return {}
+    stored = EvaluateConfig.flat(load_yaml(run / "config.yaml"))
+    if located(stored.get("dataset_path")) != located(given.get("dataset_path")):
+        return {}
+    names = ("output_max_length", "prompt_max_length", "validation_split_percentage")
+    return {name: stored[name] for name in names if stored.get(name)}
 
 
 def _of_run(run: Path, given: Mapping[str, Any]) -> dict[str, Any]:

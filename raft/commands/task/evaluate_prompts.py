@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from raft.commands.task.evaluate_config import EvaluateConfig
+from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig
 from raft.core.config import require
+from raft.core.origins import is_given
 from raft.core.resources import named
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
@@ -17,6 +18,7 @@ from raft.data.rows import Row
 from raft.environments.agent import Agent, with_schemas
 from raft.onpolicy.data import check_columns, limited
 from raft.rewards.source import with_all_columns
+from raft.rollout.length_limits import prompt_limit
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts, prompt_of
 
 MAX_NAMED = 3  # files of a directory that are named; they show which split was read
@@ -29,9 +31,9 @@ def load_held_out(
 
     A prompt that is too long for one template is dropped for all, so that responses can be paired.
     """
-    data, held_out = _read(config), config.held_out
+    data = _read(config)
     rows = with_schemas(data.held_out, agent)
-    encoded = [_encode(config, rows, template) for template in templates]
+    encoded = [_encode(config, rows, template, data) for template in templates]
     common = set.intersection(*({*map(_key, prompts)} for prompts in encoded))
     require(bool(common), "--prompt_max_length: every prompt is too long for one of the models.")
     fitting = [[prompt for prompt in prompts if _key(prompt) in common] for prompts in encoded]
@@ -41,7 +43,7 @@ def load_held_out(
     check_columns(config, columns, kept[0])
     return [with_all_columns([*columns, *prompts])[len(columns) :] for prompts in kept], {
         "path": named(",".join(data.files)),
-        "held_out_percentage": None if held_out.eval_dataset_path else held_out.validation_split_percentage,
+        "held_out_percentage": data.held_out_percentage,
         "num_rows": len(rows),
         "num_dropped": len(rows) - len(fitting[0]),
         "num_prompts": len(kept[0]),
@@ -71,10 +73,14 @@ def _read(config: EvaluateConfig) -> Dataset:
     return data
 
 
-def _encode(config: EvaluateConfig, rows: Sequence[Row], template: ConversationTemplate | None) -> list[Prompt]:
+def _encode(
+    config: EvaluateConfig, rows: Sequence[Row], template: ConversationTemplate | None, data: Dataset
+) -> list[Prompt]:
     limit, system = config.sampling.prompt_max_length, config.sampling.system
     if template is None:
         return [prompt_of(row.with_system(system)) for row in rows]
+    if limit != ANY_LENGTH and not is_given(config, "prompt_max_length"):  # as a run of this task chooses it
+        limit = prompt_limit([*data.rows, *rows], template, system=system, least=limit, room=ANY_LENGTH)
     flag = "--dataset_path" if _limits_rows(config) else "--eval_dataset_path"
     prompts, counts = encode_prompts(rows, template, max_length=limit, flag=flag, system=system, together=True)
     for remark, count in counts.items():

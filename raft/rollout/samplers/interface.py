@@ -14,7 +14,7 @@ from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
 
-PURPOSES = {"sampling": 0, "held_out": 1}
+PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2}
 AS_SENT = "as_sent"
 """The key of a message that holds ``Sample.as_sent``, so that a sampler gets its own earlier turns back unchanged."""
 UNLIMITED = 10**9  # tokens of context

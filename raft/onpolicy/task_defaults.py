@@ -1,0 +1,121 @@
+"""The settings that a run takes from its data and its model, where nobody has given them.
+
+They become part of the config before the run starts, so config.yaml stores them and a resumed run keeps them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import TypeVar
+
+from transformers import AutoModelForCausalLM
+
+from raft.core import distributed
+from raft.core.origins import is_given, with_derived
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.loading import Dataset
+from raft.data.split import spread
+from raft.engine.engine import Engine
+from raft.models.loading import max_context_length
+from raft.models.lora import load_merged_config
+from raft.onpolicy.config import OnPolicyConfig
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.rollout import rollout
+from raft.rollout.length_limits import prompt_limit, response_limit
+from raft.rollout.prompts import Guide, Prompt
+
+C = TypeVar("C", bound=OnPolicyConfig)
+_NUM_FIRST_RESPONSES = 16
+_LONGEST_ON_CPU, _LONGEST_ON_GPU = 256, 1024  # tokens; longer responses could turn a run of minutes into one of hours
+_TRAINING_PER_HELD_OUT = 8  # responses that a run with --max_minutes samples for each held-out one
+
+
+def with_data_defaults(config: C, template: ConversationTemplate, data: Dataset) -> C:
+    """Record how many rows are held out, and choose the limit on prompts."""
+    if data.held_out_percentage is not None:
+        config = with_derived(config, validation_split_percentage=data.held_out_percentage)
+    if is_given(config, "prompt_max_length"):
+        return config
+    sampling = config.sampling
+    room = _context_length(config) - sampling.output_max_length
+    rows = [*data.rows, *data.held_out]
+    limit = prompt_limit(rows, template, system=sampling.system, least=sampling.prompt_max_length, room=room)
+    return with_derived(config, prompt_max_length=limit)
+
+
+def with_budget_defaults(config: C, num_prompts: int, num_held_out: int) -> C:
+    """Let a run with ``--max_minutes`` plan for all of its prompts, and spend little of its time on evaluations."""
+    raft = config.raft
+    if raft.max_minutes is None:
+        return config
+    if not is_given(config, "num_raft_iteration"):
+        num_iterations = max(raft.num_raft_iteration, math.ceil(num_prompts / raft.num_prompts))
+        config = with_derived(config, num_raft_iteration=num_iterations)
+    if not is_given(config, "eval_every_n_iterations"):
+        every = math.ceil(_TRAINING_PER_HELD_OUT * num_held_out / (raft.num_prompts * raft.samples_per_prompt))
+        config = with_derived(config, eval_every_n_iterations=max(config.held_out.eval_every_n_iterations, every))
+    return config
+
+
+def chooses_response_limit(config: OnPolicyConfig) -> bool:
+    """Whether the model's first responses decide ``--output_max_length``.
+
+    The other flags of length refer to that limit, and an episode would have to call the user's tools.
+    """
+    sampling = config.sampling
+    has_other_lengths = sampling.output_max_length_from is not None or sampling.output_min_length > 1
+    return not (is_given(config, "output_max_length") or has_other_lengths or config.acting.acts)
+
+
+def with_longest_responses(config: C, longest_prompt: int, *, on_gpu: bool) -> C:
+    """Return the config with the highest limit on responses that the run may choose, for which it must have memory."""
+    if not chooses_response_limit(config):
+        return config
+    room = _context_length(config) - longest_prompt
+    longest = min(_LONGEST_ON_GPU if on_gpu else _LONGEST_ON_CPU, room)
+    return with_derived(config, output_max_length=max(config.sampling.output_max_length, longest))
+
+
+def with_response_limit(
+    config: C, least: int, engine: Engine, template: ConversationTemplate, prompts: Sequence[Prompt], guide: Guide
+) -> C:
+    """Sample a few responses, and lower the limit of :func:`with_longest_responses` to what they need.
+
+    Args:
+        least: the lowest limit to choose.
+        prompts: to train on.
+    """
+    sampling = config.sampling
+    contexts = [guide.applied(prompt, template).context for prompt in spread(prompts, _NUM_FIRST_RESPONSES)]
+    backend = NativeBackend(template.tokenizer)
+    with backend.sampling_from(engine.generating(by_layer=config.backend.reads_by_layer)):
+        responses = rollout(
+            backend,
+            contexts,
+            num_samples=_NUM_FIRST_RESPONSES // len(contexts),
+            sampling=sampling.for_training(),
+            rollout_batch_size=sampling.inference_batch_size_per_device or _NUM_FIRST_RESPONSES,
+            seed=config.run.seed,
+            iteration=0,
+            purpose="first_responses",
+        )
+    is_raw = template.template == "raw"
+    limit = response_limit(responses, least=least, most=sampling.output_max_length, is_raw=is_raw)
+
+    ended = [len(response.tokens) for response in responses if response.finish_reason != "length"]
+    longest = max(len(response.tokens) for response in responses)
+    reason = f"{len(ended)} of {len(responses)} first responses ended within {longest} tokens"
+    if len(ended) < len(responses) / 2:
+        reason += ". If this model needs longer responses, set a higher limit"
+    if distributed.is_main():
+        print(f"--output_max_length {limit}: {reason}")
+    return with_derived(config, output_max_length=limit)
+
+
+def _context_length(config: OnPolicyConfig) -> int:
+    model = config.model
+    settings = load_merged_config(
+        model.model_name_or_path, AutoModelForCausalLM, trust_remote_code=model.trust_remote_code
+    )
+    return max_context_length(settings)

@@ -1,0 +1,172 @@
+"""RAFT measures how far an iteration moves the policy, and finds its own learning rate."""
+
+import json
+import signal
+from math import log
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from benchmarks.same_run import differences
+from raft.cli import main as cli
+from raft.cli.arguments import parse
+from raft.core.argument import to_yaml
+from raft.core.errors import UserError
+from raft.onpolicy.config import AlignConfig
+from raft.runs.files import read_jsonl
+from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
+from tests.conftest import run_raft
+from tests.interruptions import interrupted
+
+REWARDS = """
+from zlib import crc32
+
+def noise(responses):
+    return [crc32(text.encode()) / 2**32 + place / 1e6 for place, text in enumerate(responses)]
+"""
+WARNING = "moved the model by"
+
+
+@pytest.fixture
+def command(talkative_model, prompts, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rewards.py").write_text(REWARDS)
+
+    def make(name, flags="", data=prompts):
+        return (
+            f"align --model_name_or_path {talkative_model} --reward {tmp_path}/rewards.py:noise "
+            "--raft_batch_size 32 --num_samples_per_prompt 4 --num_raft_iteration 2 --output_max_length 10 "
+            "--num_train_epochs 1 --per_device_train_batch_size 4 --lr_scheduler_type constant --temperature 1 "
+            "--no_discard_unfinished --kl_num_responses 0 --eval_every_n_iterations 0 --dtype fp32 --report_to none "
+            f"--dataset_path {data} --output_dir {tmp_path}/{name}/run {flags}"
+        ).split()
+
+    return make
+
+
+def logged(name, key):
+    return [row[key] for row in rows_of(Path(name, "run"), key)]
+
+
+def rates(name):
+    return logged(name, "train/learning_rate")
+
+
+@pytest.fixture
+def sensitive_model(talkative_model, tmp_path):
+    """The same function as the talkative model, but every step changes it far more: its inner weights are small."""
+    model = AutoModelForCausalLM.from_pretrained(talkative_model)
+    with torch.no_grad():
+        for layer in model.model.layers:
+            layer.post_attention_layernorm.weight *= 1000
+            layer.mlp.gate_proj.weight /= 1000
+            layer.mlp.up_proj.weight /= 1000
+    model.save_pretrained(tmp_path / "sensitive")
+    AutoTokenizer.from_pretrained(talkative_model).save_pretrained(tmp_path / "sensitive")
+    return tmp_path / "sensitive"
+
+
+def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensitive_model, capsys):
+    sensitive = f"--model_name_or_path {sensitive_model}"
+    assert cli.main(command("sluggish")) == cli.main(command("sensitive", sensitive)) == 0
+    assert WARNING not in capsys.readouterr().out
+    assert rates("sluggish")[:3] == pytest.approx([2e-6, 2e-5, 2e-5]), "it rises tenfold after the first step"
+    assert rates("sluggish")[-1] == pytest.approx(1e-4), "and ends at the highest rate"
+    assert logged("sensitive", "step_size/target") == pytest.approx([2 * log(4)] * 2)
+    assert 2 * log(4) / 4 < logged("sensitive", "step_size/kl")[-1] < 2 * log(4) * 2
+    assert rates("sensitive")[-1] < 5e-5
+
+    assert cli.main(command("fixed", f"{sensitive} --learning_rate 1e-3")) == 0
+    assert {*rates("fixed")} == {1e-3}
+    assert logged("fixed", "step_size/kl")[0] > 8 * log(4)
+    assert capsys.readouterr().out.count(WARNING) == 1
+
+
+def test_the_measured_step_is_the_kl_between_the_models(command, talkative_model):
+    assert cli.main(command("one", "--raft_batch_size 4 --num_raft_iteration 1 --learning_rate 3e-3")) == 0
+    tokenizer = AutoTokenizer.from_pretrained(talkative_model)
+    models = [AutoModelForCausalLM.from_pretrained(path) for path in (talkative_model, "one/run/final")]
+    total = 0.0
+    for row in read_jsonl(Path("one/run/iterations/0001/selected.jsonl")):
+        prompt = tokenizer.apply_chat_template(row["prompt"], add_generation_prompt=True)["input_ids"]
+        tokens = torch.tensor([prompt + row["response_tokens"]])
+        old, new = (model(tokens).logits[0, len(prompt) - 1 : -1].log_softmax(-1).detach() for model in models)
+        for old_logprobs, new_logprobs in zip(old, new, strict=True):
+            likeliest = old_logprobs.argsort(descending=True)
+            p, q = (x[likeliest].exp().tolist() for x in (new_logprobs, old_logprobs))
+            total += sum(a * log(a / b) for a, b in zip([*p[:8], sum(p[8:])], [*q[:8], sum(q[8:])], strict=True))
+    assert logged("one", "step_size/kl") == [pytest.approx(total / 4, rel=1e-3)]
+    assert logged("one", "step_size/justified") == [pytest.approx(log(4))]
+
+
+def test_teachers_and_a_low_temperature_justify_more(command, prompts):
+    rows = [row | {"gold": "thank you very much"} for row in read_jsonl(Path(prompts))]
+    Path("gold.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    Path("gold.py").write_text(
+        "def gold(responses):\n    return [9 * (text == 'thank you very much') for text in responses]"
+    )
+    once = "--raft_batch_size 4 --num_raft_iteration 1 --output_max_length 32"
+    taught = f"{once} --reward gold.py:gold --candidates column:gold"
+    assert cli.main(command("taught", taught, "gold.jsonl")) == 0
+    assert cli.main(command("cold", f"{once} --temperature 0.3")) == 0
+
+    for name, selection in {"taught": log(5), "cold": log(4)}.items():
+        selected = read_jsonl(Path(name, "run/iterations/0001/selected.jsonl"))
+        length = sum(len(row["response_tokens"]) for row in selected) / 4
+        assert logged(name, "step_size/justified") == [pytest.approx(selection + 0.05 * length)]
+
+
+def test_the_rounding_of_bf16_does_not_count_as_a_step(command, monkeypatch):
+    flags = "--dtype bf16 --raft_batch_size 4 --num_raft_iteration 1 --use_lora --learning_rate 1e-5"
+    flags += " --output_max_length 100 --output_min_length 100"
+    assert cli.main(command("corrected", flags)) == 0
+    monkeypatch.setattr("raft.onpolicy.step_size.rounding_kl", lambda *arguments: 0.0)
+    assert cli.main(command("raw", flags)) == 0
+    assert logged("corrected", "step_size/kl")[0] < logged("raw", "step_size/kl")[0] / 3
+
+
+def test_it_resumes_exactly_and_does_not_depend_on_ranks_or_zero(command, sensitive_model):
+    flags = f"--model_name_or_path {sensitive_model} --raft_batch_size 12 --num_raft_iteration 3"
+    flags += " --lr_scheduler_type linear"
+    assert cli.main(command("whole", flags)) == 0
+    for steps in (1, 2, 2):  # after the early measurement, at an iteration's last step, and inside a later one
+        with interrupted("step", steps, by=signal.SIGTERM):
+            assert cli.main(command("resumed", f"{flags} --resume auto")) == 128 + signal.SIGTERM
+    assert cli.main(command("resumed", f"{flags} --resume")) == 0
+    assert differences(Path("whole/run"), Path("resumed/run")) == []
+
+    run_raft(*command("ranks", f"{flags} --per_device_train_batch_size 2 --deepspeed raft:zero3"), num_processes=2)
+    assert rates("ranks")[:6] == pytest.approx(rates("whole")[:6], rel=0.02)
+
+
+def settings(flags):
+    config = parse(AlignConfig, flags.split(), prog="raft align")
+    return config.step.target_step, config.training.learning_rate
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("", (2, 2e-6)),
+        ("--use_lora --reward rule:math", (2, 2e-5)),
+        ("--algorithm raft,grpo --switch_when 2", (2, 2e-6)),
+        ("--use_lora --learning_rate 2e-5", (0, 2e-5)),
+        ("--learning_rate 1e-4 --target_step 1", (1, 1e-4)),
+        ("--use_lora --reward rule:math --target_step 0", (0, 1e-4)),
+        ("--use_lora --algorithm grpo", (0, 5e-5)),
+        ("--config stored.yaml", (2, 2e-6)),
+        ("--config stored.yaml --learning_rate 1e-4", (0, 1e-4)),
+        ("--config stored.yaml --algorithm grpo", (0, 1e-5)),
+    ],
+)
+def test_a_given_rate_is_obeyed(flags, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("stored.yaml").write_text(to_yaml(parse(AlignConfig, [], prog="")))
+    assert settings(flags) == expected
+
+
+def test_other_algorithms_refuse_the_flag():
+    with pytest.raises(UserError, match=r"--target_step: got 1\.0 with --algorithm grpo, expected raft"):
+        settings("--algorithm grpo --target_step 1")

@@ -1,0 +1,154 @@
+"""Limits, held-out rows and the length of a run follow from the user's task, unless the user gives them."""
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raft.cli import main as cli
+from raft.rollout.length_limits import response_limit
+from raft.rollout.parameters import GeneratedResponse
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
+from tests.conftest import SENTENCES, train_on_answers
+
+WORDS = " ".join(SENTENCES).split()
+
+
+@pytest.fixture
+def align(talkative_model, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rewards.py").write_text("def length(responses):\n    return [len(text) for text in responses]")
+    write_rows(20)
+    task = {"model_name_or_path": talkative_model, "dataset_path": "rows.jsonl", "reward": ["rewards.py:length"]}
+    Path("task.yaml").write_text(yaml.safe_dump(task | {"dtype": "fp32", "report_to": []}))
+
+    def run(flags=""):
+        small = "--raft_batch_size 4 --num_samples_per_prompt 4 --kl_num_responses 0 --perplexity_num_texts 0"
+        iterations = "" if "--max_minutes" in flags else "--num_raft_iteration 1"
+        assert cli.main(f"align --config task.yaml {small} {iterations} --output_dir run {flags}".split()) == 0
+        return stored("run")
+
+    return run
+
+
+def write_rows(count, lengths=None):
+    """Write prompts of three words, or of the lengths that are given by row."""
+    prompts = [f"{i} " + "dog " * (lengths or {}).get(i, 2) for i in range(count)]
+    write_jsonl(Path("rows.jsonl"), ({"prompt": prompt, "response": "thank you"} for prompt in prompts))
+
+
+def stored(run):
+    groups = yaml.safe_load(Path(run, "config.yaml").read_text())
+    return {name: value for group in groups.values() for name, value in group.items()}
+
+
+def first_samples():
+    return read_jsonl(Path("run/iterations/0001/samples.jsonl"))
+
+
+def test_long_prompts_are_kept_unless_they_are_outliers_or_the_user_limits_them(align, capsys):
+    write_rows(300, dict.fromkeys(range(10), 150) | {20: 3000})
+    limit = align("--output_max_length 8")["prompt_max_length"]
+    printed = capsys.readouterr().out
+    assert limit > 256
+    assert f"1 dropped (longer than {limit} tokens)" in printed
+    assert f"--prompt_max_length {limit}: " in printed
+    assert align("--output_max_length 8 --prompt_max_length 256 --overwrite_output_dir")["prompt_max_length"] == 256
+    assert "11 dropped (longer than 256 tokens)" in capsys.readouterr().out
+
+
+def test_the_first_responses_decide_their_limit_and_a_resumed_run_keeps_it(align, tiny_model, tmp_path, capsys):
+    wordy = train_on_answers(tiny_model, tmp_path / "wordy", lambda i: " ".join(WORDS))
+    limit = align(f"--model_name_or_path {wordy}")["output_max_length"]
+    assert f"--output_max_length {limit}: " in capsys.readouterr().out
+    assert any(len(row["response_tokens"]) > 64 and row["finish_reason"] == "eos" for row in first_samples())
+    assert align(f"--model_name_or_path {wordy} --resume --num_raft_iteration 2")["output_max_length"] == limit
+    assert "first responses" not in capsys.readouterr().out
+    given = align(f"--model_name_or_path {wordy} --output_max_length 64 --overwrite_output_dir")
+    assert given["output_max_length"] == 64
+
+
+@pytest.mark.parametrize(
+    ("ended", "is_raw", "expected"),
+    [
+        ([10] * 16, False, 64),
+        ([10] * 15 + [100], False, 128),
+        ([100] * 15, False, 128),
+        ([250] * 16, False, 256),
+        ([10] * 8, False, 256),
+        ([10], False, 64),
+        ([10] * 8, True, 64),
+    ],
+    ids=["short", "a quarter more", "one loop", "at most", "half end", "a base model", "continued texts"],
+)
+def test_the_limit_of_responses(ended, is_raw, expected):
+    responses = [GeneratedResponse([1] * length, "eos") for length in ended]
+    responses += [GeneratedResponse([1] * 256, "length")] * (16 - len(ended))
+    assert response_limit(responses, least=64, most=256, is_raw=is_raw) == expected
+
+
+@pytest.mark.parametrize(
+    ("flags", "trains_on_them"),
+    [("", False), ("--no_discard_unfinished", True), ("--model_name_or_path BASE", True), ("--algorithm grpo", True)],
+)
+def test_cut_off_responses_are_not_trained_on(align, tiny_model, flags, trains_on_them):
+    align(f"--raft_batch_size 16 --output_max_length 6 {flags.replace('BASE', tiny_model)}")
+    cut_off = [row for row in first_samples() if row["finish_reason"] == "length"]
+    assert cut_off
+    assert any(row["selected"] for row in cut_off) == trains_on_them
+    assert any(row["selected"] for row in first_samples())
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "flags", "expected"),
+    [(40, "", 2), (150, "", 30), (2000, "", 200), (150, "--validation_split_percentage 5", 8)],
+)
+def test_enough_rows_are_held_out(align, num_rows, flags, expected, capsys):
+    write_rows(num_rows)
+    align(f"--output_max_length 2 {flags}")
+    assert len(read_jsonl(Path("run/held_out/0000.jsonl"))) == expected
+    said = f"{expected} held-out prompts can show a gain" if expected >= 10 else f"and this run has {expected}"
+    assert said in capsys.readouterr().out
+
+
+def test_other_commands_hold_out_the_same_rows(align):
+    write_rows(150)
+    assert align("--output_max_length 2")["validation_split_percentage"] == 20
+    held_out = {row["prompt_id"] for row in read_jsonl(Path("run/held_out/0000.jsonl"))}
+    short = "--config task.yaml --output_max_length 2"
+    assert cli.main(f"evaluate {short} --output_dir evaluation".split()) == 0
+    assert {row["prompt_id"] for row in read_jsonl(Path("evaluation/responses.jsonl"))} == held_out
+    assert (
+        cli.main(f"sample {short} --raft_batch_size 120 --num_samples_per_prompt 1 --output_file s.jsonl".split()) == 0
+    )
+    assert len({row["prompt_id"] for row in read_jsonl(Path("s.jsonl"))} - held_out) == 120
+    assert cli.main(["sft", "--config", "task.yaml", "--max_steps", "1", "--output_dir", "sft"]) == 0
+    assert stored("sft")["validation_split_percentage"] == 20
+    assert json.loads(Path("sft/summary.json").read_text())["num_held_out_rows"] == 30
+
+
+def test_a_budget_of_time_uses_as_many_prompts_as_fit(align, monkeypatch, capsys):
+    """An iteration takes a minute on the test's clock, and everything else takes no time."""
+    from raft.onpolicy.collecting import Collector
+
+    now, collect = [0.0], Collector.collect
+
+    def slow(collector, phase):
+        with collector.progress.timed("sampling"):
+            now[0] += 60
+        return collect(collector, phase)
+
+    monkeypatch.setattr("raft.onpolicy.progress.time", type("Clock", (), {"perf_counter": lambda: now[0]}))
+    monkeypatch.setattr(Collector, "collect", slow)
+    write_rows(50)
+    flags = "--output_max_length 4 --learning_rate 1e-3 --num_train_epochs 1 --no_discard_unfinished"
+    assert align(f"{flags} --max_minutes 4.5")["num_raft_iteration"] == 12  # for 47 prompts
+    rates = [row["train/learning_rate"] for row in rows_of(Path("run"), "train/learning_rate")]
+    assert rates == pytest.approx([1e-3, 0.75e-3, 0.5e-3, 0.25e-3]), "the schedule ends with the time"
+    assert Path("run/held_out/0004.jsonl").is_file()
+    assert "ending after iteration 4, with 16 of 47 prompts" in capsys.readouterr().out
+
+    align(f"{flags} --max_minutes 60 --resume")
+    assert json.loads(Path("run/summary.json").read_text())["num_iterations"] == 12
