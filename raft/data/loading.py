@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nlargest
-from typing import NoReturn, Protocol
+from typing import Any, NoReturn, Protocol
 
 from raft.core.environment import growing_heap
 from raft.core.errors import UserError
@@ -18,7 +18,7 @@ from raft.data.pairs import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWAN
 from raft.data.reading import ReadingConfig, reason
 from raft.data.row_reader import RowReader
 from raft.data.rows import Row
-from raft.data.split import enough_to_hold_out
+from raft.data.split import ROWS_THAT_SUFFICE, enough_to_hold_out
 from raft.data.split import split_rows as split_rows
 from raft.data.tally import Tally, listed
 
@@ -234,7 +234,12 @@ def load_split(
     if held_out.eval_dataset_path is None:
         percentage = held_out.validation_split_percentage
         if getattr(held_out, "is_split_open", False):
-            percentage = enough_to_hold_out(data.rows, percentage)
+            counted = data.rows
+            if max_rows == len(counted) < ROWS_THAT_SUFFICE:  # the file's size decides, also if only a part is used
+                options: dict[str, Any] = {"max_rows": ROWS_THAT_SUFFICE, "say": lambda line: None}
+                skipping = replace(reading, invalid_rows="skip")
+                counted = load_rows(dataset_path, kinds=kinds, reading=skipping, **options).rows
+            percentage = enough_to_hold_out(counted, percentage)
         rows, others = split_for(reading)(data.rows, percentage)
         return replace(data, rows=rows, held_out=others, held_out_percentage=percentage)
     evaluation = load_rows(held_out.eval_dataset_path, kinds=kinds, reading=reading, flag=flag, splits=HELD_OUT)

@@ -15,6 +15,7 @@ T = TypeVar("T")
 FLAG = "--validation_split_percentage"
 _ENOUGH_HELD_OUT = 200  # rows; a paired comparison on them shows a gain in accuracy of about 7 points
 _MOST_PERCENT = 20.0
+ROWS_THAT_SUFFICE = 4000  # 5% of them are enough
 _FEWEST_ROWS = 100  # a fifth of a smaller file would show no gain either
 _GOLDEN = 0x9E3779B97F4A7C15  # 2^64 divided by the golden ratio
 

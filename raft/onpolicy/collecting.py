@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls
-from raft.onpolicy.algorithm_config import UNTIL_CORRECT
+from raft.onpolicy.algorithm_config import UNTIL_CORRECT, RoundsConfig
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.cut_off import discard_cut_off
 from raft.onpolicy.decoys import PROMPTS_IN_A_RUN, holes_of
@@ -64,6 +64,9 @@ class Collector:
 
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, followed by the candidates, all with their rewards."""
+        if self.progress.steps_taken and self.progress.iteration in self.progress.memory.get(UNTIL_CORRECT, ()):
+            # With auto, 13bec043 chose rounds for this iteration, and the journal has only their responses.
+            phase = replace(phase, config=replace(phase.config, rounds=RoundsConfig("until_correct")))
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
         first_prompts = self.take_prompts(phase, [])

@@ -59,9 +59,10 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         counted = f"{len(all_cut)} of the {len(samples)} responses were cut off at {_limit(config, all_cut)}"
         if of_all > NEARLY_ALL:
             return f"warning: {counted}, so the reward sees hardly a complete one. Raise that limit."
-        num_discarded = sum(sample.discarded == NO_EOS for sample in samples)
-        if config.discard.discard_unfinished is None and num_discarded > MANY_CUT_OFF * len(samples):
-            return f"warning: {counted} and are not trained on, so the model learns to be brief. Or raise that limit."
+        num_discarded = sum(bool(sample.discarded) for sample in all_cut)
+        is_by_default = config.needs.selects and config.discard.discard_unfinished is None
+        if is_by_default and num_discarded > MANY_CUT_OFF * len(samples):
+            return f"warning: {counted}, and are not trained on. Raise that limit, unless you want short responses."
         return None
     remedy = "add --discard_unfinished" if config.needs.selects else "add --missing_eos_penalty 1"
     if config.raft.missing_eos_penalty and not config.needs.selects:

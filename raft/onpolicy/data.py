@@ -118,9 +118,10 @@ def unused_prompts(config: OnPolicyConfig, num_prompts: int, num_held_out: int) 
         yield f"evaluating {MAX_HELD_OUT} of {num_held_out} held-out prompts; --num_eval_prompts none: all"
     num_used = raft.num_prompts * raft.num_raft_iteration
     if num_used < num_prompts / 2 and not named(raft.dataset_path).startswith("raft:"):
+        or_time = "" if is_given(config, "num_raft_iteration") else ". To use as many as fit, set --max_minutes"
         yield (
             f"this run starts with {raft.num_prompts} prompts per iteration, {num_used} of {num_prompts} in all; "
-            f"to use all, set --num_raft_iteration {-(-num_prompts // raft.num_prompts)}, or give it --max_minutes"
+            f"to use all, set --num_raft_iteration {-(-num_prompts // raft.num_prompts)}{or_time}"
         )
 
 

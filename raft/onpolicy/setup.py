@@ -49,7 +49,7 @@ from raft.onpolicy.sampler_setup import (
     load_sampler,
     resolve_sampling_weights,
 )
-from raft.onpolicy.task_defaults import chooses_response_limit, with_longest_responses, with_response_limit
+from raft.onpolicy.task_defaults import chooses_response_limit, fitted_to_longest_responses, with_response_limit
 from raft.onpolicy.task_setup import Task, settle_task
 from raft.onpolicy.task_setup import load_run_agent as load_run_agent
 from raft.onpolicy.task_setup import reading_for as reading_for
@@ -85,8 +85,8 @@ def load_run(
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
         config, task = settle_task(config, template, directory)
         least_limit = config.sampling.output_max_length
-        config = with_longest_responses(config, task.longest_context, on_gpu=distributed.device().type != "cpu")
-        config = fit(config, directory, max(len(prompt.tokens) for prompt in task.prompts))
+        length = max(len(prompt.tokens) for prompt in task.prompts)
+        config = fitted_to_longest_responses(config, task.longest_context, lambda flags: fit(flags, directory, length))
         if isinstance(algorithm, Configured):  # it may build engines of its own from these settings
             algorithm = algorithm.with_config(config)
         policy = load_policy(config, algorithm)

@@ -29,9 +29,10 @@ T = TypeVar("T")
 _MEMORY = "step_size"  # the key of the state in the run's progress
 
 _ENOUGH_ROWS = 32  # fewer rows are weaker evidence, and get that fraction of the target
-_LEAST_JUSTIFIED = 0.05  # nats per response, so that training continues when all responses are equally good
+_LEAST_JUSTIFIED = 0.25  # nats per response; a policy that is sure of its answers still learns from the right ones
 _MOST_PER_TOKEN = 0.05  # nats that a teacher's token justifies, and at most a low temperature
-_MAX_GROWTH = 10.0  # of the rate, over the highest one whose effect was measured
+# The most that a measurement raises the rate. Later it is less, because easy rows can hide a step.
+_FIRST_GROWTH, _LATER_GROWTH = 10.0, 3.0
 _FAR_TOO_LARGE = 8.0  # times the justified KL
 
 
@@ -49,6 +50,11 @@ class Evidence:
     own_tokens: float
     other_tokens: float
 
+    @property
+    def num_tokens(self) -> float:
+        """The length of a response."""
+        return self.own_tokens + self.other_tokens
+
 
 @dataclass
 class _State:
@@ -56,14 +62,14 @@ class _State:
 
     Attributes:
         sensitivity: see the module's docstring; None before the first measurement.
-        highest_measured: the highest root mean square of the rates in a measurement.
+        allowed: the highest peak rate until the next measurement.
         sampling_kl, rounding_kl: per token, from the sampling parameters and from bf16.
         record: the predictions before this iteration's first step, if it is measured.
         rates, peaks: the learning rates of this iteration's steps so far, with and without the schedule.
     """
 
     sensitivity: float | None = None
-    highest_measured: float = 0.0
+    allowed: float = 0.0
     sampling_kl: float = 0.0
     rounding_kl: float | None = None
     has_warned: bool = False
@@ -100,12 +106,12 @@ class StepSize:
         self._state = _State(**progress.memory.get(_MEMORY, {}))
 
     def start(self) -> None:
-        """Record the policy before its first step, in the first two iterations and then in every other one."""
+        """Record the policy before its first step, in the first three iterations and then in every other one."""
         state = self._state
         if self._progress.steps_taken:  # the run has resumed inside this iteration
             return
         state.num_iterations += 1
-        if state.num_iterations == 1 or state.num_iterations % 2 == 0:
+        if state.num_iterations == 2 or state.num_iterations % 2 == 1:
             sampling = self._config.sampling
             parameters = (sampling.temperature, sampling.top_p, sampling.top_k)
             record = self._with_policy(lambda policy: record_of(policy, self._probes, self._batching, parameters))
@@ -123,7 +129,7 @@ class StepSize:
             return first_rate
         on_target = math.sqrt(self._target / (state.sensitivity * self._num_steps))
         highest = highest_rate(first_rate, use_lora=self._config.lora.use_lora)
-        return min(on_target, _MAX_GROWTH * state.highest_measured, highest)
+        return min(on_target, state.allowed, highest)
 
     def count_step(self, rate: float) -> None:
         """Note a step. The first iteration is also measured after 1, 4, 16, ... steps, to correct its rate early."""
@@ -160,8 +166,12 @@ class StepSize:
 
     @property
     def _target(self) -> float:
-        """The KL per response that the iteration should reach at the peak of the schedule."""
-        return self._weight_of_evidence * self._justified(self._config.step.target_step)
+        """The KL per response that the iteration should reach at the peak of the schedule.
+
+        It is never below the KL of bf16's rounding, which would hide a smaller step.
+        """
+        justified = self._weight_of_evidence * self._justified(self._config.step.target_step)
+        return max(justified, (self._state.rounding_kl or 0.0) * self._evidence.num_tokens)
 
     def _justified(self, factor: float) -> float:
         """Add the KL per response that comes from the selection, times a factor, to that which comes with each token.
@@ -188,14 +198,14 @@ class StepSize:
             return None
         # The rounding is only an estimate, so a part of the measured KL always counts.
         per_token = max(measured - (state.rounding_kl or 0.0), measured / 10, 1e-12)
-        moved = per_token * (self._evidence.own_tokens + self._evidence.other_tokens)
+        moved = per_token * self._evidence.num_tokens
 
         sensitivity = moved / squared_rates
         # Adam's first steps are its largest. Later the sensitivity changes slowly, and a mean lowers the noise.
-        if state.sensitivity is not None and state.num_iterations > 2:
+        if state.sensitivity is not None and state.num_iterations > 3:
             sensitivity = math.sqrt(sensitivity * state.sensitivity)
         state.sensitivity = sensitivity
-        state.highest_measured = max(state.highest_measured, math.sqrt(squared_rates / len(state.rates)))
+        state.allowed = state.peaks[-1] * (_FIRST_GROWTH if state.num_iterations == 1 else _LATER_GROWTH)
         return moved
 
     def _warning(self, moved: float) -> str:

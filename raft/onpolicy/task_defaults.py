@@ -6,12 +6,13 @@ They become part of the config before the run starts, so config.yaml stores them
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from transformers import AutoModelForCausalLM
 
 from raft.core import distributed
+from raft.core.errors import UserError
 from raft.core.origins import is_given, with_derived
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
@@ -68,6 +69,18 @@ def chooses_response_limit(config: OnPolicyConfig) -> bool:
     return not (is_given(config, "output_max_length") or has_other_lengths or config.acting.acts)
 
 
+def fitted_to_longest_responses(config: C, longest_prompt: int, fit: Callable[[C], C]) -> C:
+    """Fit a run into the memory for the longest responses that it may choose, or for shorter ones if it must."""
+    least = config.sampling.output_max_length
+    config = with_longest_responses(config, longest_prompt, on_gpu=distributed.device().type != "cpu")
+    while (longest := config.sampling.output_max_length) > least:
+        try:
+            return fit(config)
+        except UserError:  # on all ranks
+            config = with_derived(config, output_max_length=max(least, longest // 4))
+    return fit(config)
+
+
 def with_longest_responses(config: C, longest_prompt: int, *, on_gpu: bool) -> C:
     """Return the config with the highest limit on responses that the run may choose, for which it must have memory."""
     if not chooses_response_limit(config):
@@ -100,8 +113,7 @@ def with_response_limit(
             iteration=0,
             purpose="first_responses",
         )
-    is_raw = template.template == "raw"
-    limit = response_limit(responses, least=least, most=sampling.output_max_length, is_raw=is_raw)
+    limit = response_limit(responses, least=least, most=sampling.output_max_length, template=template.template)
 
     ended = [len(response.tokens) for response in responses if response.finish_reason != "length"]
     longest = max(len(response.tokens) for response in responses)

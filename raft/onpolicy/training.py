@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.core.progress import tqdm
+from raft.core.terminal import warn_once
 from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step, train_steps
 from raft.engine.nonfinite import NonfiniteHandler
@@ -93,6 +96,8 @@ class Trainer:
         )
 
         step_size = None
+        if isinstance(config, AlignConfig) and config.step.target_step and not evidence:
+            evidence = _assumed_evidence(config, rows)
         if evidence and isinstance(config, AlignConfig):
             step_size = StepSize(config, policy, self.batching, progress, rows, evidence, num_steps)
             step_size.start()
@@ -119,6 +124,14 @@ class Trainer:
         if warning:
             say(self.directory, warning)
         return with_group(progress.end_training()) | step_metrics
+
+
+def _assumed_evidence(config: AlignConfig, rows: Sequence[Any]) -> Evidence | None:
+    """Treat the rows of a user's own update, which runs with RAFT's settings, as the best of k responses."""
+    if not isinstance(rows[0], TokenRow):
+        warn_once(f"these rows cannot be measured, so the learning rate stays at {config.training.learning_rate:g}")
+        return None
+    return Evidence(math.log(config.raft.k), own_tokens=fmean(row.num_targets for row in rows), other_tokens=0.0)
 
 
 def _steps_in_epoch(num_rows: int, training: TrainingConfig, steps_per_epoch: int | None) -> int:

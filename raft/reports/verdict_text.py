@@ -126,6 +126,10 @@ def _longer_run(
     flags: list[object] = ["--num_raft_iteration", 2 * settings["num_raft_iteration"]]
     if number(settings.get("max_steps")) > 0:
         flags += ["--max_steps", 2 * settings["max_steps"]]
+    if number(settings.get("max_minutes")) > 0:
+        if summary["num_iterations"] < settings["num_raft_iteration"]:  # the time has ended it
+            flags = []
+        flags += ["--max_minutes", f"{2 * settings['max_minutes']:g}"]
     if (run / f"checkpoints/{summary['num_iterations']:06d}").is_dir() and not summary.get("stopped"):
         return "continue for twice as long", [command, "--output_dir", run, "--resume", *flags]
     return "train again for twice as long", _repetition(run, command, flags)

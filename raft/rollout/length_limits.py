@@ -47,15 +47,15 @@ def prompt_limit(
     return max(least, min(_rounded_up(1.1 * needed), room))  # a row that was not measured may be a little longer
 
 
-def response_limit(responses: Sequence[GeneratedResponse], *, least: int, most: int, is_raw: bool) -> int:
+def response_limit(responses: Sequence[GeneratedResponse], *, least: int, most: int, template: str) -> int:
     """Choose a limit under which nearly all responses end, from some that were sampled with the limit ``most``.
 
     Args:
-        least: the result if it suffices, or if the model does not end its responses.
-        is_raw: see :func:`ends_responses`.
+        least: the result if it suffices, or if a model without a chat template does not end its responses.
+        template: the kind, as in ``--template``.
     """
     ended = [len(response.tokens) for response in responses if response.finish_reason != "length"]
-    if not ends_responses(len(ended), len(responses), is_raw=is_raw):
+    if template != "chat" and not ends_responses(len(ended), len(responses), is_raw=template == "raw"):
         return least
     if len(ended) < 0.9 * len(responses):
         return most

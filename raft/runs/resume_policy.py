@@ -14,11 +14,17 @@ from raft.core.argument import with_settings
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.core.moves import renamed
+from raft.core.origins import is_given
 from raft.core.resources import located
 
 C = TypeVar("C")
 LATER_DEFAULTS = {"num_eval_prompts": (None, 512)}
 """The default of 0.2.0, which its runs keep, and that of today."""
+_CHOSEN_BY_THE_RUN = (
+    *("learning_rate", "target_step", "prompt_max_length", "output_max_length", "validation_split_percentage"),
+    *("discard_unfinished", "sampling_strategy", "num_raft_iteration", "eval_every_n_iterations"),
+)
+"""Flags whose default depends on the task or on the release. A resumed run keeps its own values."""
 
 
 def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]) -> C:
@@ -29,6 +35,9 @@ def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]
             resolved[group][name] = _group(recorded, group).get(name, declared["legacy_value"] or value)
         if name in LATER_DEFAULTS and (_group(recorded, group).get(name, value), value) == LATER_DEFAULTS[name]:
             resolved[group][name] = LATER_DEFAULTS[name][0]
+        if recorded and name in _CHOSEN_BY_THE_RUN and not is_given(config, name):  # the parser has not read the run
+            older_than_the_flag = 0.0 if name == "target_step" else declared["legacy_value"] or value
+            resolved[group][name] = _group(recorded, group).get(name, older_than_the_flag)
     return with_settings(config, **resolved)
 
 

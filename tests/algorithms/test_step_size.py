@@ -74,8 +74,8 @@ def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensit
     assert WARNING not in capsys.readouterr().out
     assert rates("sluggish")[:3] == pytest.approx([2e-6, 2e-5, 2e-5]), "it rises tenfold after the first step"
     assert rates("sluggish")[-1] == pytest.approx(1e-4), "and ends at the highest rate"
-    assert logged("sensitive", "step_size/target") == pytest.approx([2 * log(4)] * 2)
-    assert 2 * log(4) / 4 < logged("sensitive", "step_size/kl")[-1] < 2 * log(4) * 2
+    assert logged("sensitive", "step_size/target") == pytest.approx([3 * log(4)] * 2)
+    assert 3 * log(4) / 4 < logged("sensitive", "step_size/kl")[-1] < 3 * log(4) * 2
     assert rates("sensitive")[-1] < 5e-5
 
     assert cli.main(command("fixed", f"{sensitive} --learning_rate 1e-3")) == 0
@@ -149,14 +149,14 @@ def settings(flags):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("", (2, 2e-6)),
-        ("--use_lora --reward rule:math", (2, 2e-5)),
-        ("--algorithm raft,grpo --switch_when 2", (2, 2e-6)),
+        ("", (3, 2e-6)),
+        ("--use_lora --reward rule:math", (3, 2e-5)),
+        ("--algorithm raft,grpo --switch_when 2", (3, 2e-6)),
         ("--use_lora --learning_rate 2e-5", (0, 2e-5)),
         ("--learning_rate 1e-4 --target_step 1", (1, 1e-4)),
         ("--use_lora --reward rule:math --target_step 0", (0, 1e-4)),
         ("--use_lora --algorithm grpo", (0, 5e-5)),
-        ("--config stored.yaml", (2, 2e-6)),
+        ("--config stored.yaml", (3, 2e-6)),
         ("--config stored.yaml --learning_rate 1e-4", (0, 1e-4)),
         ("--config stored.yaml --algorithm grpo", (0, 1e-5)),
     ],

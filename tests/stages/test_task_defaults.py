@@ -71,22 +71,23 @@ def test_the_first_responses_decide_their_limit_and_a_resumed_run_keeps_it(align
 
 
 @pytest.mark.parametrize(
-    ("ended", "is_raw", "expected"),
+    ("ended", "template", "expected"),
     [
-        ([10] * 16, False, 64),
-        ([10] * 15 + [100], False, 128),
-        ([100] * 15, False, 128),
-        ([250] * 16, False, 256),
-        ([10] * 8, False, 256),
-        ([10], False, 64),
-        ([10] * 8, True, 64),
+        ([10] * 16, "chat", 64),
+        ([10] * 15 + [100], "chat", 128),
+        ([100] * 15, "chat", 128),
+        ([250] * 16, "chat", 256),
+        ([10] * 8, "chat", 256),
+        ([], "chat", 256),
+        ([10], "human_assistant", 64),
+        ([10] * 8, "raw", 64),
     ],
-    ids=["short", "a quarter more", "one loop", "at most", "half end", "a base model", "continued texts"],
+    ids=["short", "a quarter more", "one loop", "at most", "half end", "essays", "a base model", "continued texts"],
 )
-def test_the_limit_of_responses(ended, is_raw, expected):
+def test_the_limit_of_responses(ended, template, expected):
     responses = [GeneratedResponse([1] * length, "eos") for length in ended]
     responses += [GeneratedResponse([1] * 256, "length")] * (16 - len(ended))
-    assert response_limit(responses, least=64, most=256, is_raw=is_raw) == expected
+    assert response_limit(responses, least=64, most=256, template=template) == expected
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.before.plan_config import STAGES
 from raft.core import distributed
 from raft.core.argument import with_flags, with_settings
+from raft.core.origins import with_derived
 from raft.engine.settings import deepspeed_config
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -88,6 +89,7 @@ def _with_open_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyCon
     prompts, held_out = prompts_of(config)
     config = with_budget_defaults(config, len(prompts), len(held_out))
     longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out))
+    config = with_derived(config, prompt_max_length=max(config.sampling.prompt_max_length, longest))
     config = with_longest_responses(config, longest, on_gpu=machine.on_gpu)
     if chooses_response_limit(config):
         limit = config.sampling.output_max_length

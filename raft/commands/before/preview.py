@@ -8,6 +8,7 @@ are shown one by one, although ``raft sft`` packs them.
 from __future__ import annotations
 
 import shutil
+import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -30,6 +31,7 @@ from raft.data.tokens.encoding import encode_rows
 from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.models.pretrained import load_tokenizer, silence_libraries
 from raft.rewards.models.pair_reader import PairReader
+from raft.rollout.length_limits import prompt_limit
 from raft.rollout.prompts import encode_prompts
 from raft.runs.files import json_line, json_safe
 
@@ -111,6 +113,8 @@ def read(
     kinds, limit = KINDS[options.stage], max_length(options)
     say = note if options.json else lambda line: print(visible(line))
     data = load_rows(options.dataset_path, kinds=kinds, reading=config.reading, max_rows=options.num_rows, say=say)
+    if options.stage in ("align", "ppo") and not options.max_length:
+        limit = prompt_limit(data.rows, template, system=None, least=limit, room=sys.maxsize)
     encoders: dict[str, Any] = {"sft": _conversations, "reward": partial(_pairs, reader=reader), "dpo": _preferences}
     encode = encoders.get(options.stage, _prompts)
     shown, counts = encode(data.rows, template, limit, options)
@@ -208,7 +212,10 @@ def _summary(shown: Sequence[Shown], options: PreviewOptions, template: Conversa
     kinds = Counter((row.row.kind, row.row.columns) for row in shown)
     for (kind, columns), count in kinds.most_common():
         yield f"{count} x {kind}, identified by {'columns ' if columns[1:] else 'column '}{', '.join(columns)}"
+    follows_data = options.stage in ("align", "ppo") and not options.max_length
     limits = f"--template {template.template}, --max_length {max_length(options)}"
+    if follows_data:
+        limits += " or as the data needs"
     yield f"{limits}, tokenizer of {options.model_name_or_path}"
     for name in shown[0].sequences:
         lengths = [len(row.sequences[name].token_ids) for row in shown]

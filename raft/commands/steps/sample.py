@@ -47,7 +47,8 @@ def main(config: SampleConfig) -> str:
     prompts, k = _drawn(_prompts(rows, sampler, config), step)
     k = sampler.responses_per_prompt(prompts, k)
     prompts = [guide.applied(prompt, sampler.template) for prompt in prompts]
-    limit = config.sampling.prompt_max_length + max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
+    limit = max(config.sampling.prompt_max_length, *(len(prompt.tokens) for prompt in prompts))
+    limit += max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
     journal = output.with_name(f"{output.name}.journal")
     with use_journal(Journal(journal)):
         draw = Draw(step.seed, iteration=step.iteration)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,8 @@ from raft.core.versions import following
 from raft.data.tally import listed
 from raft.functional.selection import select
 from raft.onpolicy.rejection_config import num_kept
-from raft.rewards.discard_rules import discard_reason
+from raft.rewards.discard_rules import NO_EOS, discard_reason
+from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
 from raft.runs.formats import rules_of_samples
@@ -32,6 +34,7 @@ def main(config: SelectConfig) -> str:
     lines = [line for file in files for line in json_file.read_lines(file)]
     with following(min(map(rules_of_samples, files))):
         samples = [_judged(row, where, config) for where, row in lines]
+    _discard_cut_off(samples, config)
     # A run may draw a prompt twice in an iteration; several files number their prompts differently.
     # An environment may add another text to each episode of a prompt.
     asked = [(one.episode and one.prompt.prompt_id) or one.prompt.messages for one in samples]
@@ -59,6 +62,15 @@ def main(config: SelectConfig) -> str:
     return str(output)
 
 
+def _discard_cut_off(samples: Sequence[Sample], config: SelectConfig) -> None:
+    """Apply the default of ``--discard_unfinished``, as the first iteration of a run does."""
+    cut_off = [sample for sample in samples if sample.finish_reason == "length"]
+    ends = ends_responses(len(samples) - len(cut_off), len(samples), is_raw=False)
+    if config.discard.discard_unfinished is None and ends:
+        for sample in cut_off:
+            sample.discarded, sample.reward = sample.discarded or NO_EOS, None
+
+
 def _judged(row: dict[str, Any], where: str, config: SelectConfig) -> Sample:
     """Read a scored row, and set its reward or why it is discarded."""
     sample = Sample.from_json(row | {"columns": row.get("columns") or row}, where)
@@ -72,6 +84,6 @@ def _judged(row: dict[str, Any], where: str, config: SelectConfig) -> Sample:
     reason = discard_reason(config.discard, sample.as_candidate(), score, is_wrong=is_wrong)
     is_cut = sample.finish_reason == "length"
     if is_cut and not sample.response_tokens:  # training would end its text with EOS
-        reason = reason or "no EOS"
+        reason = reason or NO_EOS
     reward = None if reason else score - config.step.missing_eos_penalty * is_cut
     return replace(sample, reward=reward, discarded=reason)

@@ -259,7 +259,8 @@ def _prompt_limit(config: EvaluateConfig, subject: Subject) -> int | None:
     """Return ``--prompt_max_length``, with room for the help; None if prompts may have any length."""
     limit = config.sampling.prompt_max_length
     of_help = max(len(prompt.context) - len(prompt.tokens) for prompt in subject.prompts)
-    return None if limit == ANY_LENGTH else limit + of_help
+    longest = max(len(prompt.tokens) for prompt in subject.prompts)  # the data may have raised the default
+    return None if limit == ANY_LENGTH else max(limit, longest) + of_help
 
 
 def _longest_prompt(config: EvaluateConfig, subject: Subject, agent: Agent | None) -> int:

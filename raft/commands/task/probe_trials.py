@@ -134,8 +134,9 @@ def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
     n = sampler.responses_per_prompt(plain, n)
     prompts = [guide.applied(prompt, sampler.template) for prompt in plain]
     num_guiding = max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
-    limit, shortest = config.sampling.prompt_max_length + num_guiding, config.sampling.output_max_length
     longest = max(len(prompt.tokens) for prompt in everything) + num_guiding
+    limit = max(config.sampling.prompt_max_length + num_guiding, longest)  # the data may have raised the default
+    shortest = config.sampling.output_max_length
     if agent and agent.factories:  # the text of reset may fill a prompt up to the limit
         longest = max(longest, min(limit, sampler.context - shortest))
     room = max(shortest, sampler.context - longest)
