@@ -55,7 +55,7 @@ def idle_seconds(rank: int, port: int, seconds: float, flags: Sequence[str]) -> 
         texts = ([x for text in Random(str(key)).choices(prompts, k=8) for x in text[-60:-20]] for key in keys)
         yield {i: GeneratedResponse(text[: sampling.max_tokens], "length") for i, text in enumerate(texts)}
 
-    def training(run: OnPolicyRun, rows: Sequence[Any], loss_fn: Any) -> Any:
+    def training(run: OnPolicyRun, rows: Sequence[Any], loss_fn: Any, **options: Any) -> Any:
         if len(starts) == 2:
             compute()
         return train(run, rows[:2], loss_fn) if len(starts) == 1 else {}  # one step creates Adam's moments

@@ -34,7 +34,7 @@ _EARLIER = (
     "--raft_batch_size 16 --num_samples_per_prompt 8 --num_train_epochs 2 --per_device_train_batch_size 8 "
     "--kl_num_responses 8 --sampling_strategy fixed"
 )
-_LORA = f"{_SIX} --use_lora"
+_LORA = f"{_SIX} --use_lora --learning_rate 5e-4"
 FULL_RATES = ("3e-6", "1e-5", "2e-5", "3e-5", "5e-5")
 SETTINGS = {
     "LoRA, defaults": _LORA,
@@ -237,12 +237,12 @@ def skipping_greedy(clock: Clock) -> Iterator[None]:
         logits = model(input_ids=torch.tensor([row.tokens[:-1]]), logits_to_keep=count).logits
         return bool(logits[0].argmax(-1).tolist() == row.tokens[-count:])
 
-    def on_the_others(run: OnPolicyRun, rows: Sequence[Any], *arguments: Any) -> Any:
+    def on_the_others(run: OnPolicyRun, rows: Sequence[Any], *arguments: Any, **options: Any) -> Any:
         start = time.process_time()
         with run.engine.generating() as model, torch.no_grad():
             rows = [row for row in rows if not is_greedy(model, row)]
         clock.paused += time.process_time() - start
-        return train(run, rows, *arguments)
+        return train(run, rows, *arguments, **options)
 
     with patch.object(OnPolicyRun, "train", on_the_others):
         yield

@@ -23,7 +23,7 @@ Origin = Literal["user", "file", "run", "default"]
     user     a flag, a keyword, or an argument of a config's constructor
     file     a --config file, or raft:default
     run      the config.yaml of a run that is resumed or evaluated
-    default  nobody gave it; it may depend on other flags
+    default  no one gave it; it may depend on other flags
 """
 
 _Source = Literal[Origin, "default_run"]
@@ -48,10 +48,10 @@ class Given(dict[str, Any]):
             self._sources[name] = values._source(name) if isinstance(values, Given) else origin
 
     def rewrite(self, values: Mapping[str, Any], origin: Origin = "default") -> None:
-        """Set values and keep their origins. Those that were absent get this origin."""
+        """Set values and keep their origins. Those that were absent get this origin, unless they know their own."""
         for name, value in values.items():
             if name not in self:
-                self._sources[name] = origin
+                self._sources[name] = values._source(name) if isinstance(values, Given) else origin
             self[name] = value
 
     def take_origins(self, other: Given) -> None:

@@ -1,4 +1,4 @@
-"""How far an iteration of RAFT may move the policy, and how far it did. Distances are KL divergences in nats.
+"""Compute how far an iteration of RAFT may move the policy, and how far it did, as KL divergences in nats.
 
 Shapes: N responses, T tokens, V vocabulary, K most likely tokens.
 """

@@ -513,6 +513,9 @@ class AlignConfig(OnPolicyConfig):
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
         """Defaults that depend on other flags."""
         defaults = OnPolicyConfig.defaults_for(given) | defaults_of(given) | AlignConfig.checker_defaults_for(given)
+        is_default_run = not given.keys() & set(AlignConfig.replaces_default_run)
+        if is_default_run and not given.get("use_lora"):  # raft:default has a rate for full fine-tuning
+            return defaults
         return defaults | step_size_defaults(given)
 
     @staticmethod

@@ -34,6 +34,7 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
         return
     for sample in samples:
         if _is_cut_off(sample) and not sample.discarded:
+            sample.low_reward = sample.reward  # so that the mean reward still describes all responses
             sample.discarded, sample.reward = NO_EOS, None
 
 

@@ -30,7 +30,7 @@ class Schedule:
 
     Attributes:
         length: of the schedule, in planned steps.
-        last_iteration: the schedule ends with it. ``--max_minutes`` can lower it while the run goes on.
+        last_iteration: the schedule ends with it. ``--max_minutes`` can lower it during the run.
     """
 
     def __init__(self, config: OnPolicyConfig, plan: Plan, engines: Mapping[str, Engine]) -> None:

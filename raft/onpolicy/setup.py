@@ -160,7 +160,7 @@ class _Models:
 
 
 def _with_first_responses(config: C, least: int, policy: Engine, template: ConversationTemplate, task: Task) -> C:
-    """Let the policy's first responses decide their limit, if nobody has given one."""
+    """Let the policy's first responses decide their limit, unless it is given."""
     if not chooses_response_limit(config):
         return config
     config = resolve_sampling_weights(config, policy)

@@ -29,7 +29,7 @@ T = TypeVar("T")
 _MEMORY = "step_size"  # the key of the state in the run's progress
 
 _ENOUGH_ROWS = 32  # fewer rows are weaker evidence, and get that fraction of the target
-_LEAST_JUSTIFIED = 0.25  # nats per response; a policy that is sure of its answers still learns from the right ones
+_LEAST_JUSTIFIED = 0.2  # nats per response; a policy that is sure of its answers still learns from the right ones
 _MOST_PER_TOKEN = 0.05  # nats that a teacher's token justifies, and at most a low temperature
 # The most that a measurement raises the rate. Later it is less, because easy rows can hide a step.
 _FIRST_GROWTH, _LATER_GROWTH = 10.0, 3.0
@@ -183,7 +183,7 @@ class StepSize:
         of_own_tokens = evidence.own_tokens * min(self._state.sampling_kl, _MOST_PER_TOKEN)
         of_other_tokens = evidence.other_tokens * _MOST_PER_TOKEN
         justified = factor * (of_selection + of_other_tokens) + of_own_tokens
-        if self._config.pool.restart_from_initial:  # the step starts at the initial policy, so it repeats earlier ones
+        if self._config.pool.restart_from_initial:  # the step starts at the first weights, so it repeats earlier ones
             return justified * self._progress.iteration
         return justified
 

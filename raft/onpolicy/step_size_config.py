@@ -11,7 +11,7 @@ from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.origins import origin_of
 
-TARGET_STEP = 3.0
+TARGET_STEP = 4.0
 _FIRST_RATE = {"lora": 2e-5, "full": 2e-6}  # low enough for any model, since the first step is not measured in advance
 _HIGHEST_RATE = {"lora": 1e-3, "full": 1e-4}
 
@@ -24,7 +24,7 @@ class StepSizeConfig:
         0.0,
         "Adapt RAFT's learning rate, so that an iteration moves the policy this many times as far as its selection "
         "justifies (docs/rejection_sampling.md). --learning_rate is then only the first rate. 0: a fixed rate. "
-        "Default: 3, and 0 if --learning_rate is set.",
+        "Default: 4, and 0 if --learning_rate is set.",
         on_resume="next_iteration",
     )
 

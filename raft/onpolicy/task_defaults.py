@@ -1,4 +1,4 @@
-"""The settings that a run takes from its data and its model, where nobody has given them.
+"""The settings that a run takes from its data and its model, unless they are given.
 
 They become part of the config before the run starts, so config.yaml stores them and a resumed run keeps them.
 """

@@ -49,4 +49,4 @@ def describe_budget(config: OnPolicyConfig, progress: Progress, num_prompts: int
     used = f"{min(num_prompts, progress.cursor)} of {num_prompts} prompts"
     if last == config.raft.num_raft_iteration:
         return f"{start} all {last} iterations were started in time, with {used}"
-    return f"{start} ending after iteration {last}, with {used}. To go on: --resume with a higher --max_minutes"
+    return f"{start} ending after iteration {last}, with {used}. To continue: --resume with a higher --max_minutes"

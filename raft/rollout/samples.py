@@ -90,7 +90,8 @@ class Sample:
         scores: by the name of the reward source.
         judges: scores that have no influence on the run, by the name of the judge.
         reward: the ranking value, after penalties; None if discarded.
-        low_reward: the reward of a sample that was discarded because of that reward; None otherwise.
+        low_reward: the reward of a sample that was discarded because of that reward, or by default for being cut
+            off; None otherwise.
         discarded: why the sample cannot be selected, or None.
         selected: whether training makes it more likely; None before selection.
         logs: what reward functions have logged: see ``raft.rewards.functions.trl_arguments``.

@@ -37,8 +37,14 @@ def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]
             resolved[group][name] = LATER_DEFAULTS[name][0]
         if recorded and name in _CHOSEN_BY_THE_RUN and not is_given(config, name):  # the parser has not read the run
             older_than_the_flag = 0.0 if name == "target_step" else declared["legacy_value"] or value
-            resolved[group][name] = _group(recorded, group).get(name, older_than_the_flag)
+            stored = _group(recorded, group).get(name, older_than_the_flag)
+            if _is_comparable(stored, value):  # otherwise the file is corrupt, and the comparison refuses it
+                resolved[group][name] = stored
     return with_settings(config, **resolved)
+
+
+def _is_comparable(stored: Any, default: Any) -> bool:
+    return isinstance(stored, bool | None) if default is None else type(stored) is type(default)
 
 
 def check_settings_unchanged(config: Any, recorded: Mapping[str, Mapping[str, Any]]) -> list[str]:

@@ -74,12 +74,12 @@ def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensit
     assert WARNING not in capsys.readouterr().out
     assert rates("sluggish")[:3] == pytest.approx([2e-6, 2e-5, 2e-5]), "it rises tenfold after the first step"
     assert rates("sluggish")[-1] == pytest.approx(1e-4), "and ends at the highest rate"
-    assert logged("sensitive", "step_size/target") == pytest.approx([3 * log(4)] * 2)
-    assert 3 * log(4) / 4 < logged("sensitive", "step_size/kl")[-1] < 3 * log(4) * 2
+    assert logged("sensitive", "step_size/target") == pytest.approx([4 * log(4)] * 2)
+    assert 4 * log(4) / 4 < logged("sensitive", "step_size/kl")[-1] < 4 * log(4) * 2
     assert rates("sensitive")[-1] < 5e-5
 
-    assert cli.main(command("fixed", f"{sensitive} --learning_rate 1e-3")) == 0
-    assert {*rates("fixed")} == {1e-3}
+    assert cli.main(command("fixed", f"{sensitive} --learning_rate 1e-2")) == 0
+    assert {*rates("fixed")} == {1e-2}
     assert logged("fixed", "step_size/kl")[0] > 8 * log(4)
     assert capsys.readouterr().out.count(WARNING) == 1
 
@@ -149,21 +149,22 @@ def settings(flags):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("", (3, 2e-6)),
-        ("--use_lora --reward rule:math", (3, 2e-5)),
-        ("--algorithm raft,grpo --switch_when 2", (3, 2e-6)),
+        ("--reward rule:math", (4, 2e-6)),
+        ("", (0, 3e-6)),
+        ("--use_lora --reward rule:math", (4, 2e-5)),
+        ("--reward rule:math --algorithm raft,grpo --switch_when 2", (4, 2e-6)),
         ("--use_lora --learning_rate 2e-5", (0, 2e-5)),
         ("--learning_rate 1e-4 --target_step 1", (1, 1e-4)),
         ("--use_lora --reward rule:math --target_step 0", (0, 1e-4)),
         ("--use_lora --algorithm grpo", (0, 5e-5)),
-        ("--config stored.yaml", (3, 2e-6)),
+        ("--config stored.yaml", (4, 2e-6)),
         ("--config stored.yaml --learning_rate 1e-4", (0, 1e-4)),
         ("--config stored.yaml --algorithm grpo", (0, 1e-5)),
     ],
 )
 def test_a_given_rate_is_obeyed(flags, expected, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("stored.yaml").write_text(to_yaml(parse(AlignConfig, [], prog="")))
+    Path("stored.yaml").write_text(to_yaml(parse(AlignConfig, ["--reward", "rule:math"], prog="")))
     assert settings(flags) == expected
 
 

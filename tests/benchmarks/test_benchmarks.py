@@ -161,6 +161,7 @@ NOT_RUN = {
     "peers.sh": "it installs TRL from the Internet",
     "dpo.sh": "three full runs of commands that docs/dpo.md has",
     "teacher.py": "a tiny teacher writes no correct query to train on",
+    "step_size.py": "each of its cases names a real model and public data",
     "soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "tricks.py": "a tiny model learns neither the tricks nor a correct response",
 }

@@ -47,7 +47,7 @@ def test_bash(script: Path, words: list[str], expected: str) -> None:
 def test_zsh(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["completion", "zsh"]) == 0
     text = capsys.readouterr().out
-    assert "'--num_raft_iteration:Iterations of sampling, ranking and fine-tuning.'" in text
+    assert "'--num_raft_iteration:Iterations of sampling, ranking and fine-tuning." in text
     assert f"'align:{COMMANDS['align'].summary}'" in text
     if zsh := shutil.which("zsh"):
         (tmp_path / "raft").write_text(text)
@@ -60,7 +60,7 @@ def test_help_shows_the_common_flags_first(capsys: pytest.CaptureFixture[str]) -
         with pytest.raises(SystemExit):
             main(["align", flag])
         pages[flag] = capsys.readouterr().out
-    assert pages["--help"].count("\n  --") == 30 + 4  # and --config, --dry_run, --help and --help_all
+    assert pages["--help"].count("\n  --") == 31 + 4  # and --config, --dry_run, --help and --help_all
     assert "--target_quantile" not in pages["--help"]
     assert "--target_quantile" in pages["--help_all"] == pages["--help-all"]
 

@@ -232,7 +232,7 @@ def test_the_seed_shuffles_the_responses(far):
     ("line", "message"),
     [
         (f"{ALIGN} --collection_strategy top", "got 1 response per prompt"),
-        (f"{ALIGN} --sampling_strategy dynamic", "expected auto or fixed"),
+        (f"{ALIGN} --sampling_strategy dynamic", "expected fixed"),
         ("probe --model_name_or_path model --dataset_path rows.jsonl", "ranks always differ"),
     ],
 )

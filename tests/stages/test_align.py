@@ -544,8 +544,10 @@ def test_the_tokens_trained_on_are_the_tokens_sampled(align: Align, monkeypatch:
     batches: list[Any] = []
 
     def collate(rows: Any) -> Any:
-        batches.append(PACKED.collate(rows))
-        return batches[-1]
+        batch = PACKED.collate(rows)
+        if torch.is_grad_enabled():  # otherwise it measures the step
+            batches.append(batch)
+        return batch
 
     monkeypatch.setattr(build, "PACKED", replace(PACKED, collate=collate))
     run = align(num_raft_iteration=1, num_train_epochs=2, kl_num_responses=0)
@@ -668,6 +670,7 @@ def test_limits_of_the_best_policy_and_early_stopping(
     monkeypatch.setattr("raft.onpolicy.evaluation.held_out_metrics", metrics)
     monkeypatch.setattr("raft.stages.onpolicy.summarize", lambda run, progress, group_by: progress)
     monkeypatch.setattr("raft.stages.onpolicy.write_before_after", lambda run, summary: None)
+    monkeypatch.setattr("raft.stages.onpolicy.screen_verdict", lambda run, summary: "")
     monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
     settings = {"num_raft_iteration": 6, "best_min_distinct_2": 0.8, "early_stopping": "level"}
     run = align(**settings)
@@ -820,7 +823,7 @@ def test_zero_stages_ranks_and_lora(align: Align, flags: Flags, tmp_path: Path, 
         for name, extra in cases.items()
     }
     bases = {kind: align(f"1-{kind}-0", *cases[f"{kind}-0"], **settings) for kind in ("full", "lora")}
-    rewards = sorted(row["reward"] for row in samples_of(bases["full"], 1))
+    rewards = sorted(row["reward"] for row in samples_of(bases["full"], 1) if not row["discarded"])
     # Two filters that leave one rank or both without training rows.
     for name, floor in {"one-row": sum(rewards[-2:]) / 2, "no-row": rewards[-1] + 1e6}.items():
         changes = command_line(discard_below=floor, num_raft_iteration=1, output_dir=tmp_path / name)

@@ -62,7 +62,8 @@ def done(talkative_model: str, prompts: str, tmp_path_factory: pytest.TempPathFa
         skip_curves(patch)
         for name, secret in SECRETS.items():
             patch.setenv(name, secret)
-        flags = [text for name, value in (settings | {"reward": address}).items() for text in (f"--{name}", str(value))]
+        own = {"reward": address, "discard_unfinished": "false"}
+        flags = [text for name, value in (settings | own).items() for text in (f"--{name}", str(value))]
         with contextlib.redirect_stdout(screen), contextlib.redirect_stderr(screen):
             assert cli.main(["align", *flags]) == 0, screen.getvalue()
     return Done(path, screen.getvalue(), requests)

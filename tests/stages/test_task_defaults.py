@@ -49,7 +49,7 @@ def first_samples():
 
 
 def test_long_prompts_are_kept_unless_they_are_outliers_or_the_user_limits_them(align, capsys):
-    write_rows(300, dict.fromkeys(range(10), 150) | {20: 3000})
+    write_rows(300, dict.fromkeys(range(10), 300) | {20: 3000})
     limit = align("--output_max_length 8")["prompt_max_length"]
     printed = capsys.readouterr().out
     assert limit > 256

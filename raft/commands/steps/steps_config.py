@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Literal
 from raft.core.argument import argument
 from raft.core.config import ModelConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
+from raft.core.origins import Given
 from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
 from raft.environments.config import OWN_PROMPTS, ActingConfig
@@ -103,7 +104,10 @@ class SampleConfig:
     @classmethod
     def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
         """Sample for the same prompts as the run of such a file."""
-        return implied_settings(cls, files, values, trains=False)
+        implied = Given(implied_settings(cls, files, values, trains=False), "file")
+        if implied and "validation_split_percentage" not in values:
+            implied.add({"validation_split_percentage": HeldOutConfig.validation_split_percentage}, "default")
+        return implied
 
     @staticmethod
     def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
