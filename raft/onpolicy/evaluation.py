@@ -192,9 +192,12 @@ def _visible_gain(samples: Sequence[Sample]) -> str:
         return f"a verdict needs {MIN_PAIRS} held-out prompts, and this run has {count}: see --eval_dataset_path"
     margin = 1.96 / math.sqrt(count)
     if any(sample.correct is not None for sample in samples):
-        return f"{count} held-out prompts can show a gain of about {100 * margin * 0.5:.0f} points or more"
-    std = pstdev(rewards)
-    return f"{count} held-out prompts can show a gain in reward of about {margin * std:.2g} or more" if std else ""
+        points = 100 * margin * 0.5
+        return f"{count} held-out prompts can show a gain of about {points:.0f} points, or less if few answers change"
+    gain = margin * pstdev(rewards)
+    if not gain:
+        return ""
+    return f"{count} held-out prompts can show a gain of about {gain:.2g}, or less if few answers change"
 
 
 @dataclass

@@ -3,9 +3,10 @@
 The same rate moves one model a hundred times as far as another, so no constant suits them all. A run therefore records
 the policy's predictions on a few rows before training, and compares them afterwards. It assumes that
 
-    KL per response = sensitivity * (sum of the squared learning rates of the steps)
+    KL per response = sensitivity * (the KL that the selection justifies) * (sum of the steps' squared learning rates)
 
-and solves this for the rate whose KL is the target. The schedule then applies to that rate as to any other peak.
+because a policy with less to learn moves less, and solves this for the rate whose KL is the target. The schedule then
+applies to that rate as to any other peak.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ class StepSize:
         first_rate, state = self._config.training.learning_rate, self._state
         if not self._adapts or state.sensitivity is None:
             return first_rate
-        on_target = math.sqrt(self._target / (state.sensitivity * self._num_steps))
+        on_target = math.sqrt(self._target / (state.sensitivity * self._justified(1.0) * self._num_steps))
         highest = highest_rate(first_rate, use_lora=self._config.lora.use_lora)
         return min(on_target, state.allowed, highest)
 
@@ -200,7 +201,7 @@ class StepSize:
         per_token = max(measured - (state.rounding_kl or 0.0), measured / 10, 1e-12)
         moved = per_token * self._evidence.num_tokens
 
-        sensitivity = moved / squared_rates
+        sensitivity = moved / (self._justified(1.0) * squared_rates)
         # Adam's first steps are its largest. Later the sensitivity changes slowly, and a mean lowers the noise.
         if state.sensitivity is not None and state.num_iterations > 3:
             sensitivity = math.sqrt(sensitivity * state.sensitivity)

@@ -9,7 +9,7 @@ from typing import Any
 
 from raft.core.argument import argument
 from raft.core.config import require
-from raft.core.origins import origin_of
+from raft.core.origins import Origin, origin_of
 
 TARGET_STEP = 4.0
 _FIRST_RATE = {"lora": 2e-5, "full": 2e-6}  # low enough for any model, since the first step is not measured in advance
@@ -54,6 +54,16 @@ def overruled_in_files(given: Mapping[str, Any]) -> set[str]:
 
 def _starts_with_raft(given: Mapping[str, Any]) -> bool:
     return bool(given.get("algorithm", "raft").split(",")[0] == "raft")
+
+
+def describe_step_size(target_step: float, first_rate: float, origin: Origin) -> str:
+    """Say that a run adapts its learning rate, with a warning if the user may believe that it is fixed."""
+    target = f"--target_step {target_step:g}"
+    is_edited = origin == "file" and first_rate not in _FIRST_RATE.values()  # a run's config.yaml has both settings
+    if origin == "user" or is_edited:
+        rate = f"--learning_rate {first_rate:g}"
+        return f"warning: with {target}, {rate} is only the first rate. For a fixed rate, pass --target_step 0"
+    return f"learning rate: starts at {first_rate:g}, and then follows the measured steps ({target})"
 
 
 def highest_rate(first_rate: float, *, use_lora: bool) -> float:

@@ -9,7 +9,8 @@ from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.progress import Progress
 
 _MEMORY = "last_iteration"  # its key in the run's progress, so that a resumed iteration keeps its learning rates
-_USABLE = 0.95  # of the time; the rest is for the export and the report
+_USABLE = 0.98  # of the time; the rest is for the export
+_REPORT_SECONDS = 8.0
 
 
 def last_iteration(config: OnPolicyConfig, progress: Progress) -> int:
@@ -32,7 +33,7 @@ def estimate_last_iteration(config: OnPolicyConfig, progress: Progress) -> None:
     if every := config.held_out.eval_every_n_iterations:
         per_iteration += per_evaluation / every
 
-    left = _USABLE * 60 * minutes - used - per_evaluation  # the last iteration ends with an evaluation
+    left = _USABLE * 60 * minutes - used - per_evaluation - _REPORT_SECONDS  # the run ends with an evaluation
     num_more = max(0, math.floor(left / max(per_iteration, 1e-3)))
     progress.memory[_MEMORY] = distributed.broadcast(progress.iteration + num_more)
 
@@ -46,6 +47,13 @@ def describe_budget(config: OnPolicyConfig, progress: Progress, num_prompts: int
     if progress.iteration < last:
         num_reached = min(num_prompts, progress.cursor * last)
         return f"{start} enough for about {last} iterations, with {num_reached} of {num_prompts} prompts"
+    seconds = progress.seconds
+    of_start = seconds.get("loading", 0.0) + seconds.get("evaluation", 0.0)
+    if last == 1 and of_start > 30 * minutes:
+        return (
+            f"warning: {start} loading and the first evaluation took {of_start / 60:.1f} minutes, so the run ends "
+            "after one iteration. Give it more time, or lower --num_eval_prompts or --output_max_length"
+        )
     used = f"{min(num_prompts, progress.cursor)} of {num_prompts} prompts"
     if last == config.raft.num_raft_iteration:
         return f"{start} all {last} iterations were started in time, with {used}"

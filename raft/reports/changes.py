@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from raft.functional.statistics import describe_interval, describe_number, mean_interval, plausible_range
-from raft.rewards.discard_rules import WRONG
+from raft.rewards.discard_rules import NO_EOS, WRONG
 from raft.rollout.samples import Row, Sample, as_sample
 
 Change = dict[str, Any]
@@ -170,6 +170,9 @@ def causes_of_no_change(metrics: Sequence[Mapping[str, Any]]) -> Iterator[tuple[
     def values(key: str) -> list[float]:
         return [row[key] for row in metrics if row.get(key) is not None]
 
+    if sum(values(f"reward_discarded/{NO_EOS}")) > sum(values("samples/num")) / 2:
+        yield "probe", "Most responses were cut off, and not trained on: raise --output_max_length."
+        return
     if (accuracies := values("samples/accuracy")) and not any(accuracies) and not any(values("samples/num_selected")):
         yield "probe", "No training sample was correct: raft probe with the same flags shows why, and what would help."
         return

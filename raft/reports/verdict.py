@@ -128,7 +128,7 @@ def decide_verdict(
         "fallen_judges": result.fallen_judges,
         "finding": finding if result.change["num_prompts"] else "",
         "notes": [*notes, *causes],
-        "warning": _warning(result, use),
+        "warning": _warning(result, use) or _suspicion(result, metrics),
     }
 
 
@@ -246,6 +246,17 @@ def _warning(result: _Comparison, use: str) -> str | None:
     return " ".join([opening, *evidence, *instead[use]])
 
 
+def _suspicion(result: _Comparison, metrics: Mapping[int, Mapping[str, Any]]) -> str | None:
+    """Describe a loss that too few held-out prompts show, if the training samples show it too."""
+    if not (result.outcome == _UNKNOWN and result.change["difference"] < 0 and training_warning(metrics)):
+        return None
+    course = describe_course(result.change, _form(result.metric))
+    return (
+        f"Training has probably made the model worse. Its training samples got worse, and the held-out {result.metric} "
+        f"{course} on {result.change['num_prompts']} prompts. Use the model that the run started from."
+    )
+
+
 def _next_step(
     result: _Comparison, use: str, metrics: Mapping[int, Mapping[str, Any]], stopped_by: str | None
 ) -> tuple[str, list[str]]:
@@ -253,7 +264,7 @@ def _next_step(
     if use != "initial":
         return "chat", []
     if result.outcome == _UNKNOWN:
-        return ("drift" if result.lost_scores else "chat"), []
+        return ("smaller_steps" if training_warning(metrics) else "drift"), []
     if result.outcome == _WORSE:
         return ("smaller_steps" if _direction(result.change) < 0 else "drift"), []
     if training_warning(metrics):

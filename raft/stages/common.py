@@ -20,6 +20,7 @@ from raft.core import distributed, gpu, json_file, signals
 from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, StageConfig
 from raft.core.errors import UserError
+from raft.core.origins import origin_of
 from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
 from raft.core.yaml_file import load_yaml
@@ -30,6 +31,7 @@ from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.onpolicy.step_size_config import describe_step_size
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import formats, provenance, resume_policy
 from raft.runs.nodes import check_nodes, other_input, refuse_difference
@@ -208,6 +210,8 @@ def unused_flags(config: Any) -> Iterator[str]:
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
+        if target_step := config.step.target_step:
+            yield describe_step_size(target_step, training.learning_rate, origin_of(config, "learning_rate"))
         if config.needs.pairs and config.discard.discard_unfinished:
             yield (
                 "--discard_unfinished with online-dpo: truncated responses are never the rejected ones, so responses "

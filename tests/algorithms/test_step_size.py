@@ -78,9 +78,9 @@ def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensit
     assert 4 * log(4) / 4 < logged("sensitive", "step_size/kl")[-1] < 4 * log(4) * 2
     assert rates("sensitive")[-1] < 5e-5
 
-    assert cli.main(command("fixed", f"{sensitive} --learning_rate 1e-2")) == 0
-    assert {*rates("fixed")} == {1e-2}
-    assert logged("fixed", "step_size/kl")[0] > 8 * log(4)
+    assert cli.main(command("fixed", "--learning_rate 0.3 --output_min_length 10 --num_samples_per_prompt 2")) == 0
+    assert {*rates("fixed")} == {0.3}
+    assert logged("fixed", "step_size/kl")[0] > 8 * log(2)
     assert capsys.readouterr().out.count(WARNING) == 1
 
 
@@ -166,6 +166,12 @@ def test_a_given_rate_is_obeyed(flags, expected, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("stored.yaml").write_text(to_yaml(parse(AlignConfig, ["--reward", "rule:math"], prog="")))
     assert settings(flags) == expected
+
+
+def test_a_rate_that_is_edited_into_a_stored_config_is_not_overruled_in_silence(command, capsys):
+    Path("edited.yaml").write_text("learning_rate: 1.0e-5\ntarget_step: 4\n")
+    assert cli.main(command("edited", "--config edited.yaml --raft_batch_size 2 --num_raft_iteration 1")) == 0
+    assert "warning: with --target_step 4, --learning_rate 1e-05 is only the first rate" in capsys.readouterr().out
 
 
 def test_other_algorithms_refuse_the_flag():

@@ -69,7 +69,7 @@ def page_of(path):
         ([rewarded(0, a=1), rewarded(2, a=0), rewarded(-1, a=0)], 1, ("worse", "initial", "smaller_steps", True)),
         # Too few prompts, and responses that have lost their score.
         ([checked(0, num=9), checked(9, num=9)], 1, ("unknown", "final", "chat", False)),
-        ([checked(9, num=9), checked(0, num=9)], 0, ("unknown", "initial", "chat", False)),
+        ([checked(9, num=9), checked(0, num=9)], 0, ("unknown", "initial", "drift", False)),
         ([rewarded(0), [*rewarded(1)[:17], *rewarded(None)[17:]]], 0, ("unknown", "initial", "drift", False)),
         ([rewarded(0), [*rewarded(1)[:18], *rewarded(None)[18:]]], 1, ("better", "final", "chat", False)),
     ],
