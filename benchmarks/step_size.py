@@ -58,7 +58,6 @@ CASES = {
     "wikisql-granite-long": Case("wikisql", GRANITE, 1024, 300, "--use_lora --seed 3"),
     "wikisql-granite": Case("wikisql", GRANITE, 128, 150),
     "wikisql-smol": Case("wikisql", SMOL_360M, 128, 150),
-    "wikisql-olmo": Case("wikisql", OLMO, 96, 100),
     "words-granite": Case("word_problems", GRANITE, 128, 120),
     "words-smol": Case("word_problems", SMOL_360M, 128, 120),
     "sql-smol": Case("sql", SMOL_360M, 192, 96),
@@ -66,6 +65,7 @@ CASES = {
     "banking77-smol": Case("banking77", SMOL_360M, 192, 160),
     "banking77-granite": Case("banking77", GRANITE, 192, 160),
     "banking77-granite-full": Case("banking77", GRANITE, 192, 160, ""),
+    "banking77-olmo": Case("banking77", OLMO, 128, 96),
 }
 PROMPTS_PER_ITERATION = 32  # the default with a checker
 SQL_SYSTEM = (
