@@ -514,8 +514,8 @@ class AlignConfig(OnPolicyConfig):
         """Defaults that depend on other flags."""
         defaults = OnPolicyConfig.defaults_for(given) | defaults_of(given) | AlignConfig.checker_defaults_for(given)
         is_default_run = not given.keys() & set(AlignConfig.replaces_default_run)
-        if is_default_run and not given.get("use_lora"):  # raft:default has a rate for full fine-tuning
-            return defaults
+        if is_default_run and not given.keys() & {"model_name_or_path", "use_lora", "target_step"}:
+            return defaults  # raft:default has a measured rate for its own model
         return defaults | step_size_defaults(given)
 
     @staticmethod

@@ -24,7 +24,7 @@ from raft.engine.engine import Engine
 from raft.models.movement import Record, kl_since, record_of, rounding_kl
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.progress import Progress
-from raft.onpolicy.step_size_config import highest_rate
+from raft.onpolicy.step_size_config import TARGET_STEP, highest_rate
 
 T = TypeVar("T")
 _MEMORY = "step_size"  # the key of the state in the run's progress
@@ -147,7 +147,7 @@ class StepSize:
     def end(self) -> tuple[dict[str, float], str]:
         """Measure the whole iteration if that is due. Return its metrics, and a warning or ""."""
         state = self._state
-        metrics = {"step_size/justified": self._justified(1.0)}
+        metrics = {"step_size/justified": self._justified(1.0) * self._num_repeated}
         if state.rates:
             metrics["step_size/learning_rate"] = fmean(state.rates)
         if self._adapts and any(state.peaks):  # the schedule lowers the target with the rate
@@ -169,10 +169,17 @@ class StepSize:
     def _target(self) -> float:
         """The KL per response that the iteration should reach at the peak of the schedule.
 
-        It is never below the KL of bf16's rounding, which would hide a smaller step.
+        With the default ``--target_step``, it is at least the KL of bf16's rounding, which would hide a smaller step.
         """
-        justified = self._weight_of_evidence * self._justified(self._config.step.target_step)
-        return max(justified, (self._state.rounding_kl or 0.0) * self._evidence.num_tokens)
+        factor = self._config.step.target_step
+        justified = self._weight_of_evidence * self._justified(factor) * self._num_repeated
+        of_rounding = (self._state.rounding_kl or 0.0) * self._evidence.num_tokens
+        return max(justified, of_rounding * factor / TARGET_STEP)
+
+    @property
+    def _num_repeated(self) -> int:
+        """The iterations whose steps this one must take: all so far, if it restarts from the first weights."""
+        return self._progress.iteration if self._config.pool.restart_from_initial else 1
 
     def _justified(self, factor: float) -> float:
         """Add the KL per response that comes from the selection, times a factor, to that which comes with each token.
@@ -183,10 +190,7 @@ class StepSize:
         of_selection = max(evidence.selection_kl, _LEAST_JUSTIFIED)
         of_own_tokens = evidence.own_tokens * min(self._state.sampling_kl, _MOST_PER_TOKEN)
         of_other_tokens = evidence.other_tokens * _MOST_PER_TOKEN
-        justified = factor * (of_selection + of_other_tokens) + of_own_tokens
-        if self._config.pool.restart_from_initial:  # the step starts at the first weights, so it repeats earlier ones
-            return justified * self._progress.iteration
-        return justified
+        return factor * (of_selection + of_other_tokens) + of_own_tokens
 
     def _measure(self) -> float | None:
         """Return the KL per response since the record, and update the sensitivity. None if nothing can be measured."""
@@ -211,7 +215,7 @@ class StepSize:
 
     def _warning(self, moved: float) -> str:
         """Warn once if the user's learning rate moves the policy much further than the selection justifies."""
-        justified = self._justified(1.0)
+        justified = self._justified(1.0) * self._num_repeated
         if self._adapts or self._state.has_warned or moved <= _FAR_TOO_LARGE * max(justified, 0.5):
             return ""
         self._state.has_warned = True

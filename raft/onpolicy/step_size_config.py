@@ -24,7 +24,7 @@ class StepSizeConfig:
         0.0,
         "Adapt RAFT's learning rate, so that an iteration moves the policy this many times as far as its selection "
         "justifies (docs/rejection_sampling.md). --learning_rate is then only the first rate. 0: a fixed rate. "
-        "Default: 4, and 0 if --learning_rate is set.",
+        "Default: 4, and 0 if --learning_rate is set, as raft:default does for its own model.",
         on_resume="next_iteration",
     )
 

@@ -14,6 +14,7 @@ from transformers import AutoModelForCausalLM
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.origins import is_given, with_derived
+from raft.core.terminal import warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.split import spread
@@ -78,6 +79,7 @@ def fitted_to_longest_responses(config: C, longest_prompt: int, fit: Callable[[C
             return fit(config)
         except UserError:  # on all ranks
             config = with_derived(config, output_max_length=max(least, longest // 4))
+            warn_once(f"memory: responses of {longest} tokens do not fit; trying {config.sampling.output_max_length}")
     return fit(config)
 
 

@@ -49,7 +49,7 @@ def describe_budget(config: OnPolicyConfig, progress: Progress, num_prompts: int
         return f"{start} enough for about {last} iterations, with {num_reached} of {num_prompts} prompts"
     seconds = progress.seconds
     of_start = seconds.get("loading", 0.0) + seconds.get("evaluation", 0.0)
-    if last == 1 and of_start > 30 * minutes:
+    if last == 1 < config.raft.num_raft_iteration and of_start > 30 * minutes:
         return (
             f"warning: {start} loading and the first evaluation took {of_start / 60:.1f} minutes, so the run ends "
             "after one iteration. Give it more time, or lower --num_eval_prompts or --output_max_length"

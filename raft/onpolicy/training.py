@@ -129,7 +129,8 @@ class Trainer:
 def _assumed_evidence(config: AlignConfig, rows: Sequence[Any]) -> Evidence | None:
     """Treat the rows of a user's own update, which runs with RAFT's settings, as the best of k responses."""
     if not isinstance(rows[0], TokenRow):
-        warn_once(f"these rows cannot be measured, so the learning rate stays at {config.training.learning_rate:g}")
+        rate = config.training.learning_rate
+        warn_once(f"a step on these rows cannot be measured, so the rate stays at {rate:g}. Set --learning_rate")
         return None
     return Evidence(math.log(config.raft.k), own_tokens=fmean(row.num_targets for row in rows), other_tokens=0.0)
 

@@ -170,7 +170,8 @@ def causes_of_no_change(metrics: Sequence[Mapping[str, Any]]) -> Iterator[tuple[
     def values(key: str) -> list[float]:
         return [row[key] for row in metrics if row.get(key) is not None]
 
-    if sum(values(f"reward_discarded/{NO_EOS}")) > sum(values("samples/num")) / 2:
+    is_mostly_discarded = sum(values("samples/num_discarded")) > sum(values("samples/num")) / 2
+    if is_mostly_discarded and any(values(f"reward_discarded/{NO_EOS}")) and fmean(values("response/eos_share")) < 0.5:
         yield "probe", "Most responses were cut off, and not trained on: raise --output_max_length."
         return
     if (accuracies := values("samples/accuracy")) and not any(accuracies) and not any(values("samples/num_selected")):

@@ -128,7 +128,7 @@ def decide_verdict(
         "fallen_judges": result.fallen_judges,
         "finding": finding if result.change["num_prompts"] else "",
         "notes": [*notes, *causes],
-        "warning": _warning(result, use) or _suspicion(result, metrics),
+        "warning": _warning(result, use) or (_suspicion(result, metrics) if use == "initial" else None),
     }
 
 
@@ -252,7 +252,7 @@ def _suspicion(result: _Comparison, metrics: Mapping[int, Mapping[str, Any]]) ->
         return None
     course = describe_course(result.change, _form(result.metric))
     return (
-        f"Training has probably made the model worse. Its training samples got worse, and the held-out {result.metric} "
+        f"Training made the model worse, it seems. Its training samples got worse, and the held-out {result.metric} "
         f"{course} on {result.change['num_prompts']} prompts. Use the model that the run started from."
     )
 

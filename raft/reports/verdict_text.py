@@ -50,6 +50,8 @@ def screen_verdict(run: Path, summary: Mapping[str, Any]) -> str:
 
 def short_warning(verdict: Verdict, final: str) -> str:
     """Warn of a loss next to the verdict, which has the figures; ``final`` names the last model."""
+    if verdict["outcome"] == "unknown" and not verdict.get("fallen_judges"):
+        return f"{final} seems to be worse than {_INITIAL}"
     respect = "" if verdict["outcome"] == "worse" else "in one respect, "
     return f"{respect}{final} is worse than {_INITIAL}"
 
@@ -127,8 +129,8 @@ def _longer_run(
     if number(settings.get("max_steps")) > 0:
         flags += ["--max_steps", 2 * settings["max_steps"]]
     if number(settings.get("max_minutes")) > 0:
-        if summary["num_iterations"] < settings["num_raft_iteration"]:  # the time has ended it
-            flags = []
+        if summary["num_iterations"] < settings["num_raft_iteration"]:  # it has iterations left
+            flags = flags[2:]
         flags += ["--max_minutes", f"{2 * settings['max_minutes']:g}"]
     if (run / f"checkpoints/{summary['num_iterations']:06d}").is_dir() and not summary.get("stopped"):
         return "continue for twice as long", [command, "--output_dir", run, "--resume", *flags]

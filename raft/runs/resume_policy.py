@@ -14,7 +14,7 @@ from raft.core.argument import with_settings
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.core.moves import renamed
-from raft.core.origins import is_given
+from raft.core.origins import is_given, with_derived
 from raft.core.resources import located
 
 C = TypeVar("C")
@@ -30,6 +30,7 @@ _CHOSEN_BY_THE_RUN = (
 def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]) -> C:
     """The config with what the first start resolved in place of ``auto`` and none."""
     resolved: dict[str, dict[str, Any]] = defaultdict(dict)
+    chosen: dict[str, Any] = {}
     for group, name, value, declared in _flags(config):
         if declared["resolved_at_start"] and value in ("auto", None) and recorded:
             resolved[group][name] = _group(recorded, group).get(name, declared["legacy_value"] or value)
@@ -39,8 +40,8 @@ def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]
             older_than_the_flag = 0.0 if name == "target_step" else declared["legacy_value"] or value
             stored = _group(recorded, group).get(name, older_than_the_flag)
             if _is_comparable(stored, value):  # otherwise the file is corrupt, and the comparison refuses it
-                resolved[group][name] = stored
-    return with_settings(config, **resolved)
+                chosen[name] = stored
+    return with_derived(with_settings(config, **resolved), **chosen)
 
 
 def _is_comparable(stored: Any, default: Any) -> bool:

@@ -151,6 +151,7 @@ def settings(flags):
     [
         ("--reward rule:math", (4, 2e-6)),
         ("", (0, 3e-6)),
+        ("--model_name_or_path other", (4, 2e-6)),
         ("--use_lora --reward rule:math", (4, 2e-5)),
         ("--reward rule:math --algorithm raft,grpo --switch_when 2", (4, 2e-6)),
         ("--use_lora --learning_rate 2e-5", (0, 2e-5)),

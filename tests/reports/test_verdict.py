@@ -17,6 +17,7 @@ from raft.reports.alignment import iteration_text
 from raft.reports.decline import prompt_metrics, training_warning
 from raft.reports.model_card import write_card
 from raft.reports.page.page import write_page
+from raft.reports.verdict_text import card_warning, loss_warning
 from raft.runs.files import write_json, write_jsonl
 from tests.reports.page_runs import data_of, write_config
 from tests.reports.test_alignment import sample
@@ -93,6 +94,16 @@ def test_no_change_names_the_gain_that_could_have_shown(tmp_path):
     # 8 prompts are lost and 8 gained: 1.96 standard errors are 1.96 * sqrt(16) / 100, or 8 prompts.
     assert verdict["smallest_gain"] == pytest.approx(0.08)
     assert verdict["notes"] == ["These 100 prompts can only show gains of more than about 8.0 points."]
+
+
+def test_few_held_out_prompts_warn_of_a_loss_if_the_training_samples_show_it_too(tmp_path):
+    run = stored_run(tmp_path / "run", checked(5, num=5), checked(3, num=5), checked(0, num=5))
+    scores = [{"prompts/num_scored": 32, "prompts/score_mean": mean, "prompts/score_std": 0.2} for mean in (0.6, 0.0)]
+    with (run.path / "metrics.jsonl").open("a") as log:
+        log.writelines(json.dumps({"iteration": i, **row}) + "\n" for i, row in enumerate(scores, start=1))
+    assert (run.verdict["outcome"], run.verdict["next_step"]) == ("unknown", "smaller_steps")
+    (tmp_path / "README.md").write_text(card_warning(run.verdict["warning"]))
+    assert loss_warning(tmp_path).startswith("Training made the model worse, it seems.")
 
 
 def test_a_run_that_adapts_its_rate_is_repeated_with_a_smaller_target(tmp_path, monkeypatch):

@@ -34,7 +34,7 @@ def main(config: SelectConfig) -> str:
     lines = [line for file in files for line in json_file.read_lines(file)]
     with following(min(map(rules_of_samples, files))):
         samples = [_judged(row, where, config) for where, row in lines]
-    _discard_cut_off(samples, config)
+    _discard_cut_off(samples, [row for _, row in lines], config)
     # A run may draw a prompt twice in an iteration; several files number their prompts differently.
     # An environment may add another text to each episode of a prompt.
     asked = [(one.episode and one.prompt.prompt_id) or one.prompt.messages for one in samples]
@@ -62,12 +62,16 @@ def main(config: SelectConfig) -> str:
     return str(output)
 
 
-def _discard_cut_off(samples: Sequence[Sample], config: SelectConfig) -> None:
-    """Apply the default of ``--discard_unfinished``, as the first iteration of a run does."""
-    cut_off = [sample for sample in samples if sample.finish_reason == "length"]
-    ends = ends_responses(len(samples) - len(cut_off), len(samples), is_raw=False)
-    if config.discard.discard_unfinished is None and ends:
-        for sample in cut_off:
+def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]], config: SelectConfig) -> None:
+    """Apply the default of ``--discard_unfinished``. The samples of a run keep that run's decision."""
+    if config.discard.discard_unfinished is not None:
+        return
+    cut_off = [sample.finish_reason == "length" and sample.turns[-1].role != "user" for sample in samples]
+    ends = ends_responses(cut_off.count(False), len(samples), is_raw=False)
+    for sample, row, is_cut_off in zip(samples, rows, cut_off, strict=True):
+        is_of_a_run = "score" not in row
+        discards = row.get("discarded") == NO_EOS if is_of_a_run else is_cut_off and ends
+        if discards:
             sample.discarded, sample.reward = sample.discarded or NO_EOS, None
 
 
