@@ -108,7 +108,8 @@ def solved(case: Case, folder: Path, model: str, name: str) -> str:
     output = folder / f"evaluation-{name}"
     flags = ["--eval_dataset_path=validation.jsonl", "--eval_temperature=0", "--dtype=fp32", f"--output_dir={output}"]
     raft(folder, "evaluate", model, *TASK_FLAGS[case.task], "--dataset_path=train.jsonl", *flags)
-    return "".join(str(int(row.get("verdict") == "correct")) for row in read_jsonl(output / "responses.jsonl"))
+    rows = read_jsonl(output / "responses.jsonl")[-case.num_rows :]  # for a run's model, the initial one comes first
+    return "".join(str(int(row.get("verdict") == "correct")) for row in rows)
 
 
 def measure(case: Case, folder: Path, setting: str) -> dict[str, Any]:

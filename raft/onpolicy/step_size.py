@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from raft.core import distributed
 from raft.data.tokens.batching import Batching
@@ -233,8 +233,7 @@ class StepSize:
     def _with_policy(self, compute: Callable[[Any], T]) -> T:
         """Compute on rank 0, since so few rows would not keep several ranks busy, and return the result on all."""
         with self._progress.timed("measuring"), self._engine.generating(by_layer=True) as policy:
-            result: T = distributed.broadcast(compute(policy) if distributed.is_main() else None)
-            return result
+            return cast(T, distributed.broadcast(compute(policy) if distributed.is_main() else None))
 
     def _save(self) -> None:
         self._progress.memory[_MEMORY] = dict(vars(self._state))
