@@ -207,8 +207,9 @@ class StepSize:
 
         sensitivity = moved / (self._justified(1.0) * squared_rates)
         # Adam's first steps are its largest. Later the sensitivity changes slowly, and a mean lowers the noise.
+        # Most of the KL comes from a few rows, so a measurement near 0 proves little. It only halves the mean.
         if state.sensitivity is not None and state.num_iterations > 3:
-            sensitivity = math.sqrt(sensitivity * state.sensitivity)
+            sensitivity = (sensitivity + state.sensitivity) / 2
         state.sensitivity = sensitivity
         state.allowed = state.peaks[-1] * (_FIRST_GROWTH if state.num_iterations == 1 else _LATER_GROWTH)
         return moved

@@ -84,6 +84,18 @@ def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensit
     assert capsys.readouterr().out.count(WARNING) == 1
 
 
+def test_one_measurement_on_easy_rows_does_not_triple_the_rate(command, monkeypatch):
+    """Each measurement finds the KL of the target, except that of the fifth iteration, which finds none."""
+    per_token = iter([1 / 8, 1, 1, 1, 0])  # the first is that of one step of eight
+    target = 4 * log(2)
+    monkeypatch.setattr(
+        "raft.onpolicy.step_size.kl_since", lambda record, model, rows, batching: next(per_token) * target * len(rows)
+    )
+    flags = "--num_samples_per_prompt 2 --num_raft_iteration 6 --output_max_length 1"
+    assert cli.main(command("easy", flags)) == 0
+    assert logged("easy", "step_size/learning_rate") == pytest.approx([2e-6] * 5 + [2e-6 * 2**0.5])
+
+
 def test_the_measured_step_is_the_kl_between_the_models(command, talkative_model):
     assert cli.main(command("one", "--raft_batch_size 4 --num_raft_iteration 1 --learning_rate 3e-3")) == 0
     tokenizer = AutoTokenizer.from_pretrained(talkative_model)
