@@ -89,6 +89,7 @@ nav:
       - benchmarks/published.md
       - benchmarks/examples.md
       - benchmarks/algorithms.md
+      - benchmarks/step_size.md
       - benchmarks/equal_time.md
       - benchmarks/sentiment.md
       - benchmarks/methods.md

@@ -50,6 +50,7 @@ EXCLUDED = {
     "benchmarks/teacher.py": "a teacher that solves questions; tests/commands/test_endpoints.py has its steps",
     "benchmarks/tricks.py": "a tiny model learns neither the tricks nor a correct response",
     "benchmarks/soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
+    "benchmarks/step_size.py": "each of its cases names a real model and public data",
     "raft watch": "a server that runs until it is stopped; tests/commands/test_watch.py",
     "--gguf": "llama.cpp and vLLM, which are optional",
     "vllm serve": "vLLM, which is optional",

@@ -424,6 +424,7 @@ def test_batches_are_halved_when_memory_runs_out(
         rows = zip(read_jsonl(whole / name), read_jsonl(tmp_path / "run" / name), strict=True)
         for expected, found in rows:
             assert found.pop("reward") == pytest.approx(expected.pop("reward"), abs=1e-5)
+            assert found.pop("low_reward") == pytest.approx(expected.pop("low_reward"), abs=1e-5)
             assert found.pop("scores") == pytest.approx(expected.pop("scores"), abs=1e-5)
             assert found == expected
 
