@@ -16,7 +16,7 @@ from raft.functional.step_size import sampling_kl, top_k_kl
 from raft.models.forward import target_logits
 from raft.models.logprobs import TARGETS_AT_ONCE
 
-_NUM_RECORDED = 8  # tokens per position; on WikiSQL they hold 83% to 100% of the exact KL
+_NUM_RECORDED = 8  # tokens per position
 _TOKENS_PER_PASS = 1024  # a longer row gets a pass of its own
 
 

@@ -1,6 +1,6 @@
 """Measure how far an iteration of RAFT moves the policy, and choose the learning rate that moves it far enough.
 
-The same rate moves one model a hundred times as far as another, so no constant suits them all. A run therefore records
+The same rate moves one model much further than another, so no constant suits them all. A run therefore records
 the policy's predictions on a few rows before training, and compares them afterwards. It assumes that
 
     KL per response = sensitivity * (the KL that the selection justifies) * (sum of the steps' squared learning rates)

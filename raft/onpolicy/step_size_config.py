@@ -12,7 +12,7 @@ from raft.core.config import require
 from raft.core.origins import Origin, origin_of
 
 TARGET_STEP = 4.0
-_FIRST_RATE = {"lora": 2e-5, "full": 2e-6}  # low enough for any model, since the first step is not measured in advance
+_FIRST_RATE = {"lora": 2e-5, "full": 2e-6}  # low, since nothing is measured before the first step
 _HIGHEST_RATE = {"lora": 1e-3, "full": 1e-4}
 
 
