@@ -43,15 +43,15 @@ EXCLUDED = {
     "output_models/judged": "the same",
     "reasoning-gym:": "reasoning-gym, which is optional; tests/rewards/test_task_libraries.py",
     "# inspect_reward.py": "Inspect, which is optional; tests/rewards/test_task_libraries.py",
-    "bash benchmarks/peers.sh": "the Internet: installs TRL",
+    "bash benchmarks/speed/peers.sh": "the Internet: installs TRL",
     "hf download": "the Internet",
     "tensorboard --logdir": "a server that runs until it is stopped",
-    "bash benchmarks/dpo.sh": "three full runs of commands that docs/dpo.md has",
-    "benchmarks/teacher.py": "a teacher that solves questions; tests/commands/test_endpoints.py has its steps",
-    "benchmarks/guards.py": "it reads files of four public repositories",
-    "benchmarks/tricks.py": "a tiny model learns neither the tricks nor a correct response",
-    "benchmarks/soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
-    "benchmarks/step_size.py": "each of its cases names a real model and public data",
+    "bash benchmarks/tasks/dpo.sh": "three full runs of commands that docs/dpo.md has",
+    "benchmarks/tasks/teacher.py": "a teacher that solves questions; tests/commands/test_endpoints.py has its steps",
+    "benchmarks/checks/guards.py": "it reads files of four public repositories",
+    "benchmarks/checks/tricks.py": "a tiny model learns neither the tricks nor a correct response",
+    "benchmarks/speed/soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
+    "benchmarks/tasks/step_size.py": "each of its cases names a real model and public data",
     "raft watch": "a server that runs until it is stopped; tests/commands/test_watch.py",
     "--gguf": "llama.cpp and vLLM, which are optional",
     "vllm serve": "vLLM, which is optional",
@@ -191,8 +191,8 @@ def printed() -> list[Printed]:
 
 
 def benchmark_of(line: str) -> str | None:
-    """The benchmark file that a command line runs, or None."""
-    match = re.search(r"benchmarks/(\w+\.(?:py|sh))", line)
+    """The name of the benchmark file that a command line runs, or None."""
+    match = re.search(r"benchmarks/(?:\w+/)?(\w+\.(?:py|sh))", line)
     return match[1] if match else None
 
 

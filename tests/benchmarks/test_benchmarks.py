@@ -22,8 +22,11 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, LlamaConfig, LlamaForCausalLM
 
-from benchmarks import drift_watch, gpu, iteration, phases, plain_loop, sentiment_report
+from benchmarks import phases
+from benchmarks.checks import drift_watch
 from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
+from benchmarks.speed import gpu, iteration, plain_loop
+from benchmarks.tasks import sentiment_report
 from raft.core.argument import with_settings
 from tests import documented
 from tests.documented import BENCHMARKS, Printed, benchmark_of
@@ -126,7 +129,7 @@ def test_without_trl_it_is_skipped_with_a_hint_how_to_install_it(
     config = with_settings(iteration.BenchmarkConfig(), measuring=measuring)
     result: dict[str, Any] = iteration.main(config)
     assert list(result["peers"]) == ["raft"]
-    assert "bash benchmarks/peers.sh" in capsys.readouterr().out
+    assert "bash benchmarks/speed/peers.sh" in capsys.readouterr().out
     written = (tmp_path / "iteration-here.json").read_text()
     assert str(Path.home()) not in written
     assert result["work"]["model_name_or_path"] == "SmolLM2-135M-Instruct"
@@ -167,6 +170,8 @@ NOT_RUN = {
     "tricks.py": "a tiny model learns neither the tricks nor a correct response",
 }
 README = BENCHMARKS / "README.md"
+FILES = {path.name: path for pattern in ("*.py", "*/*.py", "*/*.sh") for path in BENCHMARKS.glob(pattern)}
+"""Scripts and modules by name. A script in a group replaces the file that forwards to it."""
 
 
 def commands() -> list[Printed]:
@@ -193,25 +198,26 @@ def imports(path: Path) -> set[str]:
     found: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.ImportFrom) and node.module and node.module.partition(".")[0] == "benchmarks":
-            names = [node.module.partition(".")[2]] if "." in node.module else [alias.name for alias in node.names]
+            is_folder = (BENCHMARKS.parent / node.module.replace(".", "/")).is_dir()
+            names = [alias.name for alias in node.names] if is_folder else [node.module.rpartition(".")[2]]
             found |= {f"{name}.py" for name in names}
     return found
 
 
 def test_every_file_is_run_here_or_imported_by_a_file_that_is() -> None:
-    files = {path.name: path for path in BENCHMARKS.iterdir() if path.suffix in (".py", ".sh")}
     run = {benchmark_of(one.text) for one in commands()} | set(RUN_ELSEWHERE) | set(NOT_RUN)
-    assert {name for name, path in files.items() if has_main(path)} == run
+    assert {name for name, path in FILES.items() if has_main(path)} == run
     reached, todo = set(run), {name for name in run if name and name.endswith(".py")}
     while todo:
-        todo = imports(files[todo.pop()]) - reached | todo
+        todo = imports(FILES[todo.pop()]) - reached | todo
         reached |= todo
-    assert reached == set(files), f"no command uses {set(files) - reached}"
+    assert reached == set(FILES), f"no command uses {set(FILES) - reached}"
 
 
 def test_other_tests_cover_the_benchmarks_that_are_not_run_here() -> None:
     for benchmark, test in RUN_ELSEWHERE.items():
-        assert f"benchmarks.{Path(benchmark).stem}" in (Path(__file__).parent / test).read_text(encoding="utf-8")
+        module = f"benchmarks.{FILES[benchmark].parent.name}.{Path(benchmark).stem}"
+        assert module in (Path(__file__).parent / test).read_text(encoding="utf-8")
 
 
 def test_every_flag_of_a_printed_command_exists() -> None:
@@ -219,8 +225,8 @@ def test_every_flag_of_a_printed_command_exists() -> None:
     lines = {one.text: name for one in pages if (name := benchmark_of(one.text)) and name.endswith(".py")}
     assert len(lines) > 15
     for line, name in lines.items():
-        source = (BENCHMARKS / name).read_text(encoding="utf-8")
-        source += "".join((BENCHMARKS / other).read_text(encoding="utf-8") for other in imports(BENCHMARKS / name))
+        source = FILES[name].read_text(encoding="utf-8")
+        source += "".join(FILES[other].read_text(encoding="utf-8") for other in imports(FILES[name]))
         for flag in re.findall(r"--(?:no_)?(\w+)", " ".join(shlex.split(line))):
             assert flag == "help" or re.search(rf"^    {flag}: |\"--{flag}\"", source, re.M), f"{line}: --{flag}"
 
@@ -304,7 +310,7 @@ def test_an_iteration_of_every_peer_is_measured(session: Session) -> None:
     assert {"loading", "evaluation", "checkpoints", "saving"} <= set(ours["apart"])
     assert not set(ours["apart"]) & set(ours["iterations"][0])
     assert ours["iterations"][0]["total"] < 60
-    output = session.output("benchmarks/iteration.py")
+    output = session.output("benchmarks/speed/iteration.py")
     assert re.search(r"sampling +scoring +training +other +total +min-max +ratio +tokens +peak MiB", output)
     assert "plain takes" in output
 
@@ -365,6 +371,6 @@ def test_invalid_input_is_counted_by_target(session: Session) -> None:
     written = session.written("fuzz.json")
     assert written["violations"] == 0
     assert "pairs" in [one["name"] for one in written["targets"]]
-    output = session.output("python benchmarks/fuzz.py")
+    output = session.output("python benchmarks/checks/fuzz.py")
     assert re.search(r"target +cases +accepted +refused +violations +seconds", output)
     assert all(re.search(rf"^{name} ", output, re.M) for name in ("pairs", "config files", "raft plot", "all"))

@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from benchmarks.compare_commits import DIMENSIONS, find_tree, make_cases, require_modules_of
+from benchmarks.checks.compare_commits import DIMENSIONS, find_tree, make_cases, require_modules_of
 from benchmarks.same_run import differences, first_difference
 from tests.conftest import ROOT
 from tests.processes import Forked
@@ -106,7 +106,7 @@ def test_only_the_changed_result_of_two_trees_differs(tmp_path: Path) -> None:
     module.write_text(module.read_text().replace("if __name__", change))
     trees = ["--before", ".", "--after", module.parent.parent]
     cases = ["--cases", "align-local-kl-full-zero0-1p-whole", "sft-lora-zero2-2p-killed"]
-    program, environment = ("", "benchmarks/compare_commits.py"), {**os.environ, "TMPDIR": str(tmp_path)}
+    program, environment = ("", "benchmarks/checks/compare_commits.py"), {**os.environ, "TMPDIR": str(tmp_path)}
     with closing(Forked(program, ["--quick", *trees, *cases], environment=environment, before=ONLY_LIBRARIES)) as run:
         code, (output, errors) = run.wait(300), run.printed()
     assert code == 1, output + errors[-3000:]

@@ -5,8 +5,9 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-import benchmarks.equal_time
-from benchmarks import learning, timed_runs
+import benchmarks.tasks.equal_time
+from benchmarks import learning
+from benchmarks.tasks import timed_runs
 
 
 def test_a_mark_gets_the_last_model_before_it_and_saving_takes_no_time(monkeypatch, tmp_path):
@@ -37,7 +38,7 @@ def test_a_whole_run_is_trained_counted_and_tested(talkative_model, monkeypatch,
     course = replace(timed_runs.COURSES["banking77"], model=talkative_model, num_rows=2, max_tokens=1)
     monkeypatch.setitem(timed_runs.COURSES, "banking77", course)
     folders = [f"--{name}={tmp_path}" for name in ("data", "runs_dir", "results_dir")]
-    benchmarks.equal_time.main([*folders, "--tasks=banking77", "--seeds=0", "--settings", "fixed sampling"])
+    benchmarks.tasks.equal_time.main([*folders, "--tasks=banking77", "--seeds=0", "--settings", "fixed sampling"])
     ((run,),) = json.loads(Path(tmp_path, "settings-banking77.json").read_text())["runs"].values()
     assert (run["right"], run["counts"][0]["tokens"]) == (["00"], 6 * 32 * 4)
     assert "| 768 | 0 | 0.0% |" in capsys.readouterr().out

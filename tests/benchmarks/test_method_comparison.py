@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from benchmarks.commands import Commands
 from benchmarks.common import command_line
-from benchmarks.comparison import METHODS, TASKS, Comparing, Comparison, Job, next_rate
-from benchmarks.comparison_records import best_of_n, expected_best, figure, lead_of_raft
+from benchmarks.tasks.commands import Commands
+from benchmarks.tasks.comparison import METHODS, TASKS, Comparing, Comparison, Job, next_rate
+from benchmarks.tasks.comparison_records import best_of_n, expected_best, figure, lead_of_raft
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.registry import algorithm_of
 from raft.cli.arguments import parse

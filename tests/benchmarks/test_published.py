@@ -1,4 +1,4 @@
-"""The configs of published tasks read files in their own columns, and benchmarks.published runs."""
+"""The configs of published tasks read files in their own columns, and benchmarks.tasks.published runs."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import published
+from benchmarks.tasks import published
 from raft.cli.main import main
 from raft.runs.files import read_jsonl, write_jsonl
 

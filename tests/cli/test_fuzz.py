@@ -1,4 +1,4 @@
-"""A few hundred wrong inputs of every kind; `python benchmarks/fuzz.py` tries ten thousand."""
+"""A few hundred wrong inputs of every kind; `python benchmarks/checks/fuzz.py` tries ten thousand."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from hypothesis import strategies as st
 
-from benchmarks import fuzz
-from benchmarks.fuzz import Target, run_target
-from benchmarks.fuzz_data import naming
-from benchmarks.fuzz_targets import all_targets
+from benchmarks.checks import fuzz
+from benchmarks.checks.fuzz import Target, run_target
+from benchmarks.checks.fuzz_data import naming
+from benchmarks.checks.fuzz_targets import all_targets
 from raft.core.errors import UserError
 
 SLOW = {"raft plot": 3, "model": 3, "before training": 6, "parquet": 6, "config files": 25}

@@ -170,7 +170,7 @@ def test_every_page_is_linked_from_the_readme() -> None:
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_named_file_of_the_repository_exists(page: Path) -> None:
     text = _LINK.sub("", page.read_text(encoding="utf-8"))
-    for path in re.findall(r"(?<![\w/])(?:scripts|docs|tests|raft)/[\w/]+\.\w+", text):
+    for path in re.findall(r"(?<![\w/])(?:scripts|docs|tests|raft|benchmarks)/[\w/]+\.\w+", text):
         assert (ROOT / path).exists(), f"{name_of(page)} names {path}, which does not exist"
 
 

@@ -7,7 +7,7 @@ import torch
 from torch.nn.attention import varlen as kernels
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
-from benchmarks.counts import count, draw_rows
+from benchmarks.speed.counts import count, draw_rows
 from raft.data.tokens.batching import PACKED, of_pairs, padded, shard_rows
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair

@@ -1,4 +1,4 @@
-"""The work beside training is bounded. benchmarks/long_run.py measures it at full size; here the budgets are small."""
+"""The work beside training is bounded: here with small budgets, in benchmarks/speed/long_run.py at full size."""
 
 from __future__ import annotations
 

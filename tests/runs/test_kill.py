@@ -12,7 +12,7 @@ from tests.processes import run_forked
 
 
 def test_killed_and_resumed_runs_match_uninterrupted_ones(tmp_path: Path) -> None:
-    program = ("-m", "benchmarks.kill_test")
+    program = ("-m", "benchmarks.checks.kill_test")
     done = run_forked(program, "--quick", "--output", tmp_path / "result.json", timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
     result = json.loads((tmp_path / "result.json").read_text())

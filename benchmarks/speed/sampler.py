@@ -1,0 +1,199 @@
+"""Tokens per second on a CPU: the built-in sampler, the matrix products of its decode steps, vLLM and llama.cpp.
+
+    python benchmarks/speed/sampler.py
+    .venv-vllm/bin/python benchmarks/speed/sampler.py --vllm eager compiled    # `bash tests/vllm.sh` installs it
+    python benchmarks/speed/sampler.py --dtype bf16 --gguf bf16.gguf --num_tokens 48 512
+
+Each of 16 sums gets 8 responses of exactly 48 tokens, on one thread. All rows take turns, and the best turn counts.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext
+from copy import deepcopy
+from functools import partial
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+ROOT = Path(__file__).resolve().parents[2]
+if str(ROOT) not in sys.path:  # run as a script
+    sys.path.insert(0, str(ROOT))
+os.environ.update(OMP_NUM_THREADS="1", THP_MEM_ALLOC_ENABLE="1")  # the second is what the raft command sets
+
+import torch  # noqa: E402
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer  # noqa: E402
+
+from benchmarks.learning import print_table  # noqa: E402
+from raft.internals.of_torch import linear_with  # noqa: E402
+from raft.models.kv_cache import cache_bytes  # noqa: E402
+from raft.rollout.decoding.backend import NativeBackend  # noqa: E402
+from raft.rollout.parameters import SamplingParams  # noqa: E402
+from raft.runs.files import read_jsonl  # noqa: E402
+
+K = 8
+OWN, PRODUCTS = "the built-in sampler", "the decode steps' matrix products alone"
+DTYPES = {"fp32": "float32", "bf16": "bfloat16"}
+VLLM = {"eager": {"enforce_eager": True}, "compiled": {"enforce_eager": False}}
+MAX_PROMPT = 128  # tokens
+Prompts = list[list[int]]
+Row = Callable[[int], object]  # does the work for responses of that many tokens
+_engines: list[Any] = []  # of a process of vLLM
+
+
+def built_in(model: Any, tokenizer: Any, prompts: Prompts, *, merges: bool = False) -> Row:
+    """Sample as an iteration does, which includes packing the weights and encoding the prompts."""
+    backend, numbers = NativeBackend(tokenizer, merges=merges), range(K * len(prompts))
+
+    def sample(length: int) -> None:
+        params = SamplingParams(max_tokens=length, min_tokens=length)
+        with backend.sampling_from(nullcontext(model)):
+            backend.generate(prompts, [i // K for i in numbers], [[i] for i in numbers], params)
+
+    return sample
+
+
+def with_adapter(model: Any) -> Any:
+    """Copy the model, and add the adapter of ``--use_lora``."""
+    from peft import LoraConfig, get_peft_model
+
+    return get_peft_model(deepcopy(model), LoraConfig(r=16, target_modules="all-linear")).eval()
+
+
+def products(model: Any, num_rows: int) -> Row:
+    """Multiply by every linear layer's weights once for each token but the first, which the prefill gives."""
+    layers = [one for one in model.modules() if isinstance(one, torch.nn.Linear)]
+    inputs = {one.in_features: torch.randn(num_rows, one.in_features, dtype=model.dtype) for one in layers}
+    pairs = [(linear_with(one.weight.detach(), None), inputs[one.in_features]) for one in layers]
+
+    def multiply(length: int) -> None:
+        for linear, rows in pairs * (length - 1):
+            linear(rows)
+
+    return multiply
+
+
+@contextmanager
+def vllm(name: str, settings: dict[str, Any], prompts: Prompts) -> Iterator[Row]:
+    """Start vLLM in a process of its own."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+        pool.submit(_start_vllm, name, settings, K * len(prompts)).result()
+        yield lambda length: pool.submit(_ask_vllm, prompts, length).result()
+
+
+def _start_vllm(name: str, settings: dict[str, Any], num_rows: int) -> None:
+    os.environ.update(VLLM_ENABLE_V1_MULTIPROCESSING="0", VLLM_LOGGING_LEVEL="ERROR", VLLM_NO_USAGE_STATS="1")
+    config = AutoConfig.from_pretrained(name)
+    needed = num_rows * cache_bytes(config, settings["max_model_len"], getattr(torch, settings["dtype"]))
+    os.environ.update(VLLM_CPU_OMP_THREADS_BIND="nobind", VLLM_CPU_KVCACHE_SPACE=str(1 + needed // 2**30))
+    from vllm import LLM
+
+    options = {"max_num_seqs": num_rows, "enable_prefix_caching": True, "block_size": 32}
+    _engines.append(LLM(name, distributed_executor_backend="uni", **options, **settings))
+    torch.set_num_threads(1)
+
+
+def _ask_vllm(prompts: Prompts, length: int) -> None:
+    from vllm import SamplingParams as Params
+
+    _engines[0].reset_prefix_cache()  # an iteration has new weights
+    params = Params(n=K, max_tokens=length, ignore_eos=True, detokenize=False)
+    _engines[0].generate([{"prompt_token_ids": one} for one in prompts], params, use_tqdm=False)
+
+
+@contextmanager
+def llama_cpp(gguf: str, prompts: Prompts, width: int) -> Iterator[Row]:
+    """Start ``llama-server`` with a slot for every response, each of ``width`` tokens."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    address, slots = f"http://127.0.0.1:{port}", K * len(prompts)
+    flags = f"--host 127.0.0.1 --port {port} --parallel {slots} --ctx-size {slots * width} --threads 1 --cache-ram 0"
+
+    def ask(length: int, prompt: list[int]) -> None:
+        request = {"prompt": prompt, "n_cmpl": K, "n_predict": length, "ignore_eos": True, "cache_prompt": False}
+        request |= {"temperature": 1, "top_k": 0, "top_p": 1, "min_p": 0, "samplers": ["temperature"]}
+        with urlopen(f"{address}/completion", json.dumps(request).encode()) as reply:
+            assert [one["tokens_predicted"] for one in json.load(reply)] == [length] * K
+
+    command = ["llama-server", "--model", gguf, *flags.split()]
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as server, ThreadPoolExecutor(len(prompts)) as pool:
+        try:
+            while not _answers(f"{address}/health"):
+                if server.poll() is not None:
+                    raise RuntimeError(f"this has failed: {' '.join(command)}")
+                time.sleep(0.2)
+            yield lambda length: [*pool.map(partial(ask, length), prompts)]
+        finally:
+            server.kill()
+
+
+def _answers(address: str) -> bool:
+    try:
+        urlopen(address).close()
+    except OSError:
+        return False
+    return True
+
+
+def fastest(rows: dict[str, Row], num_responses: int, length: int, turns: int) -> dict[str, float]:
+    """Let the rows take turns, and return the tokens per second of each one's best turn."""
+    speeds = dict.fromkeys(rows, 0.0)
+    for name in [*rows] * turns:
+        start = time.perf_counter()
+        rows[name](length)
+        speed = num_responses * length / (time.perf_counter() - start)
+        speeds[name] = max(speeds[name], speed)
+        print(f"{name}, {length} tokens: {speed:.0f} tokens/s", file=sys.stderr)
+    return speeds
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Measure, and print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--vllm", nargs="*", default=[], choices=VLLM, help="settings of vLLM to compare with")
+    parser.add_argument("--gguf", help="the model in the same dtype, for llama.cpp's llama-server")
+    parser.add_argument("--lora", action="store_true", help="also sample from an adapter, merged and not")
+    parser.add_argument("--dtype", choices=DTYPES, default="fp32")
+    parser.add_argument("--num_tokens", type=int, nargs="+", default=[48])
+    parser.add_argument("--num_prompts", type=int, default=16)
+    parser.add_argument("--turns", type=int, default=3)
+    options = parser.parse_args(arguments)
+    tokenizer = AutoTokenizer.from_pretrained(options.model)
+    model = AutoModelForCausalLM.from_pretrained(options.model, dtype=DTYPES[options.dtype]).eval()
+    rows_of_sums = read_jsonl(ROOT / "data/arithmetic/held_out.jsonl")
+    chats = [[{"role": "user", "content": row["prompt"]}] for row in rows_of_sums]
+    prompts: Any = tokenizer.apply_chat_template(
+        chats[: options.num_prompts], add_generation_prompt=True, return_dict=False
+    )
+    width, num_responses = MAX_PROMPT + max(options.num_tokens), K * len(prompts)
+    with ExitStack() as stack:
+        rows = {OWN: built_in(model, tokenizer, prompts), PRODUCTS: products(model, num_responses)}
+        for name in options.vllm:
+            settings = {**VLLM[name], "dtype": DTYPES[options.dtype], "max_model_len": width}
+            rows[f"vLLM, {name}"] = stack.enter_context(vllm(options.model, settings, prompts))
+        if options.gguf:
+            rows["llama.cpp"] = stack.enter_context(llama_cpp(options.gguf, prompts, width))
+        if options.lora:
+            adapted = with_adapter(model)
+            rows[f"{OWN}, LoRA"] = built_in(adapted, tokenizer, prompts)
+            rows[f"{OWN}, LoRA merged"] = built_in(adapted, tokenizer, prompts, merges=True)
+        for row in rows.values():
+            row(2)  # compiles kernels
+        speeds = [fastest(rows, num_responses, length, options.turns) for length in options.num_tokens]
+    head = ("tokens/s, and relative to the first row", *(f"{length} new tokens" for length in options.num_tokens))
+    print_table(head, *((name, *(f"{one[name]:.0f} ({one[name] / one[OWN]:.2f})" for one in speeds)) for name in rows))
+
+
+if __name__ == "__main__":
+    main()
