@@ -9,9 +9,12 @@ from __future__ import annotations
 import ast
 import importlib
 import json
+import os
 import re
 import shlex
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -229,6 +232,15 @@ def test_every_flag_of_a_printed_command_exists() -> None:
         source += "".join(FILES[other].read_text(encoding="utf-8") for other in imports(FILES[name]))
         for flag in re.findall(r"--(?:no_)?(\w+)", " ".join(shlex.split(line))):
             assert flag == "help" or re.search(rf"^    {flag}: |\"--{flag}\"", source, re.M), f"{line}: --{flag}"
+
+
+def test_the_released_commands_that_measure_a_gpu_still_work(tmp_path: Path) -> None:
+    def output(*command: str | Path) -> str:
+        environment = os.environ | {"PYTHON": "echo", "SMALL": "1", "RUN": str(tmp_path)}  # gpu.sh only prints
+        return subprocess.check_output(command, cwd=tmp_path, env=environment, text=True)
+
+    assert "--results_file" in output(sys.executable, BENCHMARKS / "gpu.py", "--help")
+    assert output("bash", BENCHMARKS / "gpu.sh").startswith("benchmarks/speed/gpu.py --parts")
 
 
 @pytest.mark.parametrize("place", [*phases.PHASES, *phases.ITERATION], ids=".".join)
