@@ -29,6 +29,7 @@ from raft.engine.precision import at_risk_in_bf16
 from raft.engine.state import host_copy
 from raft.functional.rounding import narrow
 from raft.internals.of_deepspeed import import_silently
+from raft.models._task import ModelTask, shared_by
 from raft.models.lora import write_base_record
 from raft.models.modelfile import write_modelfile
 from raft.models.portable import complete_config
@@ -44,11 +45,16 @@ from raft.runs.run_directory import RunDirectory
 def adopt_template(
     template: ConversationTemplate, conversations: Iterable[Sequence[Message]], run: RunDirectory | None
 ) -> None:
-    """Give a run's models the template that lays out its conversations, and record that for ``raft export``."""
+    """Give a run's models the template that lays out its conversations, and record that for ``raft export``.
+
+    Also record what all conversations share, such as a system message, for the task of the run's models.
+    """
+    conversations = [*conversations]
     if is_used := template.is_markup_of(conversations):
         template.add_to_tokenizer()
     if run is not None:
         run.exports_template = is_used
+        run.shared_by_prompts = shared_by(conversations, template)
 
 
 def export(
@@ -215,7 +221,8 @@ def _write(
         original = getattr(model, "raft_original_fingerprint", None)
         write_base_record(directory, model.raft_base_fingerprint, model.raft_base_bits, original)
         if settings := getattr(model, "generation_config", None):
-            write_json(directory / GENERATION, {"eos_token_id": settings.eos_token_id})
+            decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
+            write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})
     else:
         import_silently()
         model.save_pretrained(directory, state_dict=state and dict(state))
@@ -274,7 +281,7 @@ def set_generation_eos(model: Any, tokenizer: Any) -> list[str]:
     """Make ``generate`` stop at every token that ends a response: EOS, and the chat template's end of turn.
 
     Also sets the tokenizer's pad token, so that no program takes EOS for padding, and fixes generation settings that
-    ``transformers`` would refuse to save after this change.
+    ``transformers`` would refuse to save after this change. A model with a task gets the decoding of that task.
 
     Returns:
         The other changes, one sentence each.
@@ -286,7 +293,11 @@ def set_generation_eos(model: Any, tokenizer: Any) -> list[str]:
     settings.eos_token_id = ends[0] if len(ends) == 1 else ends
     text, pad = model.config.get_text_config(), tokenizer.pad_token_id
     text.pad_token_id = settings.pad_token_id = pad if pad is not None and pad < text.vocab_size else None
-    return list(_make_consistent(settings))
+    task = ModelTask.of_tokenizer(tokenizer)
+    changes = [] if task and task.generate_options else list(_make_consistent(settings))
+    if task and (removed := task.configure(settings)):
+        changes.append(f"generation_config.json: removed settings that evaluation ignores: {', '.join(removed)}")
+    return [*changes, *_make_consistent(settings)]
 
 
 def _make_consistent(settings: Any) -> Iterator[str]:

@@ -18,6 +18,7 @@ from raft.core.errors import UserError
 from raft.data.chat.probes import PROBE
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import SYSTEM, stop_strings
+from raft.models._task import ModelTask
 
 FILE, GGUF = "Modelfile", "model.gguf"
 _SYSTEM, _USER, _ANSWER, _NEXT = (PROBE + letter for letter in "SUAN")
@@ -100,6 +101,14 @@ def _lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> It
         else:
             yield f"# Send this stop string, which a Modelfile cannot express: {json.dumps(text)}"
     yield "PARAMETER repeat_penalty 1"
+    task = ModelTask.of_tokenizer(tokenizer)
+    if task is None:
+        return
+    yield f"PARAMETER top_p {task.top_p}"
+    yield f"PARAMETER top_k {task.top_k}"
+    if task.temperature is not None:
+        yield f"PARAMETER temperature {task.temperature}"
+        yield f"PARAMETER num_predict {task.max_new_tokens}"
 
 
 def _is_trimmed(system: str, template: ConversationTemplate) -> bool:

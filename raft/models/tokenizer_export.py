@@ -9,6 +9,7 @@ from typing import Any
 from raft.core import json_file
 from raft.core.terminal import warn_once
 from raft.data.chat.turns import SAMPLING
+from raft.models._task import TASK
 from raft.models.tokenizer_files import PROBES, SETTINGS, save_tokenizer
 from raft.runs.files import write_json
 
@@ -17,7 +18,7 @@ GENERIC = "PreTrainedTokenizerFast"
 
 
 def export_tokenizer(tokenizer: Any, directory: Path) -> None:
-    """Add a tokenizer to the directory of a saved model, with the template and stop strings of its training."""
+    """Add a tokenizer to the directory of a saved model, with the template, stop strings and task of its training."""
     tokenizer = copy(tokenizer)
     tokenizer.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
     save_tokenizer(tokenizer, directory)
@@ -42,11 +43,12 @@ def export_tokenizer(tokenizer: Any, directory: Path) -> None:
 
 
 def _with_usage(settings: dict[str, Any], tokenizer: Any) -> dict[str, Any]:
-    """Replace the original's chat template, stop strings and system message in tokenizer_config.json."""
-    settings = {key: value for key, value in settings.items() if key not in SAMPLING}
+    """Replace the original's chat template, stop strings, system message and task in tokenizer_config.json."""
+    keys = (*SAMPLING, TASK)
+    settings = {key: value for key, value in settings.items() if key not in keys}
     if "chat_template" in settings and isinstance(tokenizer.chat_template, str):  # older programs read only this one
         settings["chat_template"] = tokenizer.chat_template
-    return settings | {key: value for key, value in getattr(tokenizer, "init_kwargs", {}).items() if key in SAMPLING}
+    return settings | {key: value for key, value in getattr(tokenizer, "init_kwargs", {}).items() if key in keys}
 
 
 def _write_settings(directory: Path, settings: dict[str, Any]) -> None:

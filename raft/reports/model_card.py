@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from raft.core import hub, json_file
 from raft.core.precision import EXACT
 from raft.core.shared_files import flattened
 from raft.core.yaml_file import load_yaml
+from raft.models._task import ModelTask
 from raft.models.usage import answering_example, public
 from raft.reports.alignment import describe, summarize
 from raft.reports.verdict import verdict_of_run
@@ -36,6 +38,7 @@ ADAPTER_IN_BF16 = (
     "In bf16, peft rounds away much of a lightly trained adapter's output. Load the base model in fp32, or use the "
     "result of `raft merge --dtype bf16`."
 )
+_WITH_TOOLS = "The results were measured with tools, an environment or replies, which this code does not run."
 _HUB_NAME = re.compile(r"[\w.-]+/[\w.-]+")
 
 
@@ -69,7 +72,8 @@ def model_card(run: Path, name: str, *, published_as: str, figure: str | None = 
         iteration = summary[iteration_key(name)]
         about += f" This is iteration {iteration} of {config['raft']['num_raft_iteration']}."
         about += f" The reward is {', '.join(map(public, rewards))}."
-    verdict = verdict_of_run(run, summary)
+    verdict, settings = verdict_of_run(run, summary), flattened(config)
+    command = textwrap.indent(f"raft {command_line(arguments)}", "    ")  # a template may have several lines
     sections = [
         front_matter(base, tags=[tag], datasets=data.split(","), is_adapter=is_adapter) + f"# {run.name}",
         about,
@@ -79,10 +83,11 @@ def model_card(run: Path, name: str, *, published_as: str, figure: str | None = 
         *([f"![Curve of the run]({figure})"] if figure else []),
         "\n".join(f"- {text}" for key, text in LIMITS.items() if key in ("data", *config)),
         "## Use",
-        answering_example(run / name, published_as, system=flattened(config).get("system")),
+        answering_example(run / name, published_as, system=settings.get("system"), task=ModelTask.of_run(settings, {})),
+        *([_WITH_TOOLS] if any(map(settings.get, ("tools", "environment", "reply"))) else []),
         *([ADAPTER_IN_BF16] if is_adapter else [ROUNDED] if (run / name / EXACT).is_dir() else []),
         "## Training",
-        *([f"    raft {command_line(arguments)}"] if arguments[:1] and arguments[0] in COMMANDS else []),
+        *([command] if arguments[:1] and arguments[0] in COMMANDS else []),
         ", ".join(f"{name} {version}" for name, version in environment["packages"].items() if version),
     ]
     return "\n\n".join(sections) + "\n"

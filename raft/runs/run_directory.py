@@ -78,6 +78,7 @@ class RunDirectory:
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.provenance
         self.time: str | None = None  # of the first start, ISO 8601, local: seen by chat templates
         self.exports_template = False  # whether the run's models get --template as their chat template
+        self.shared_by_prompts: dict[str, Any] = {}  # a system message or prefill, which the run's models take along
         self.accepts_changed_inputs = False  # when resumed
         self.moved_inputs: dict[str, str] = {}  # old key of a digest -> new one
         self.has_old_journal = False  # of a format whose units this version cannot find
@@ -149,7 +150,7 @@ class RunDirectory:
         self._drop_partial_line()
         provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules()}
         provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
-        provenance["exports_template"] = self.exports_template
+        provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
         write_json(self.path / ENVIRONMENT, environment() | provenance)
         write_text(self.path / "config.yaml", config_yaml)
 

@@ -15,8 +15,10 @@ from raft.core import distributed
 from raft.core.config import StageConfig
 from raft.core.errors import UserError
 from raft.core.requirements import install_libraries
+from raft.core.shared_files import flattened
 from raft.engine.engine import Engine
 from raft.engine.export import try_saving
+from raft.models._task import record_task
 from raft.models.pretrained import MODEL_FLAG
 from raft.planning.machine import format_bytes, free_disk
 from raft.runs.files import disk_full_as_oserror, existing_part
@@ -26,6 +28,8 @@ from raft.runs.run_directory import TRIAL, RunDirectory
 def try_ending(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageConfig, disk: Mapping[str, int]) -> None:
     """Try the steps at the end of a run, in a temporary directory on rank 0.
 
+    The settings are final here, so a language model's tokenizer first receives the task that all exports will have.
+
     Args:
         run: not yet claimed; may not exist.
         disk: bytes that the run writes, by kind of file.
@@ -33,6 +37,9 @@ def try_ending(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageC
     Raises:
         UserError: on all ranks, if one of the steps fails.
     """
+    if getattr(engine.module, "generation_config", None) is not None:
+        settings = flattened({name: vars(group) for name, group in vars(config).items()})
+        record_task(tokenizer, settings, run.shared_by_prompts)
     problem: str | None = None
     if distributed.is_main():
         try:

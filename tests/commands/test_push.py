@@ -113,6 +113,7 @@ def test_a_loss_is_repeated_by_merge_and_push(hub: Hub, tmp_path: Path, capsys: 
     assert main(["push", merged, "me/aligned"]) == 0
     assert f"warning: {merged}: {warning}" in capsys.readouterr().err
     assert f"> **Warning:** {warning}" in hub.files["README.md"]
+    assert 'pipeline("text-generation", "me/aligned")' in hub.files["README.md"]
 
 
 def test_a_reward_model_is_uploaded_without_the_pairs_of_its_self_test(hub: Hub, tmp_path: Path) -> None:

@@ -99,6 +99,17 @@ def test_an_adapter_for_a_model_of_the_hub(tmp_path: Path) -> None:
     assert r'{"role": "system", "content": "Say \"no\"."},  # as in training' in card.text
 
 
+def test_texts_in_the_command_stay_text(tmp_path: Path) -> None:
+    """The run is of an earlier release: only its config.yaml has the prompt template."""
+    run = finished_run(tmp_path / "run", reading={"prompt_template": "{q}\n```"})
+    (run / "final/chat_template.jinja").touch()
+    arguments = ["align", "--system", "/no_think", "--prompt_template", "{q}\n```"]
+    write_json(run / "environment.json", {"arguments": arguments, "packages": {}})
+    text = write_card(run).read_text()
+    assert "\n    raft align --system /no_think --prompt_template '{q}\n    ```'\n" in text
+    assert r'prompt = (row["q"] + "\n\x60\x60\x60").strip()' in text
+
+
 @pytest.mark.parametrize("text", ["", "# no metadata", "---\n[\n---\n", "---\n- a\n---\n", "---\nlicense: [x]\n---\n"])
 def test_any_card_of_a_base_model_is_accepted(tmp_path: Path, text: str) -> None:
     (tmp_path / "README.md").write_text(text)

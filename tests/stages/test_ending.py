@@ -221,7 +221,7 @@ def test_the_trial_is_quick_and_leaves_nothing(tiny_model: str, tmp_path: Path) 
 def test_sampling_settings_without_do_sample_and_another_turn_end(
     flags: dict[str, list[str]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """As in published models: they are kept by training and merging."""
+    """As in published models. Training and merging keep the temperature, but not what evaluation ignores."""
     from transformers import AutoModelForCausalLM
 
     model = tmp_path / "model"
@@ -239,4 +239,4 @@ def test_sampling_settings_without_do_sample_and_another_turn_end(
     assert cli.main(["merge", *merged]) == 0
     for directory in ("out/run/final", "merged"):
         found = AutoModelForCausalLM.from_pretrained(tmp_path / directory).generation_config
-        assert (found.do_sample, found.temperature, found.top_p, found.eos_token_id) == (True, 0.6, 0.9, [0, 2])
+        assert (found.do_sample, found.temperature, found.top_p, found.eos_token_id) == (True, 0.6, None, [0, 2])

@@ -17,6 +17,7 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.precision import resolve_dtype
 from raft.core.resources import located
+from raft.core.shared_files import flattened
 from raft.core.versions import FORMAT, following
 from raft.core.yaml_file import load_yaml
 from raft.data.chat import clock
@@ -27,6 +28,7 @@ from raft.engine.engine import initial_weights_of
 from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
 from raft.internals.of_deepspeed import read_trained_weights
+from raft.models._task import record_task
 from raft.models.end_token import end_to_train
 from raft.models.loading import DTYPES, cast
 from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer, silence_libraries
@@ -86,8 +88,8 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     has_turns = saved.environment.get("exports_template", source.template != "raw")
     if has_turns:
         template.add_to_tokenizer()
-    sampling = settings.get("sampling", settings["reading"])
-    record_sampling(tokenizer, sampling.get("stop", ()), sampling.get("system"))
+    record_sampling(tokenizer, settings.get("sampling", {}).get("stop", ()))
+    record_task(tokenizer, flattened(settings), saved.environment.get("shared_by_prompts", {}))
     end = partial(end_to_train, lora=lora, template=template, has_turns=has_turns)
     trains_end = any("trainable_tokens" in name for name in saved.weights)
     module = load_trainable(source, lora, seed=0, tokens=end if trains_end else lambda model: ())

@@ -66,10 +66,12 @@ def main(config: PushConfig) -> None:
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HfHubHTTPError, HFValidationError
 
+    from raft.models.usage import _renamed
     from raft.reports.model_card import write_card
     from raft.reports.verdict_text import loss_warning
     from raft.rewards.models.contract import FILE as CONTRACT
     from raft.rewards.models.contract import RewardContract
+    from raft.runs.files import write_text
 
     path, repository = config.push.source
     run = Path(path)
@@ -82,6 +84,10 @@ def main(config: PushConfig) -> None:
         hub.create_repo(repository, private=config.push.private or None, exist_ok=True)
         if (run / "summary.json").is_file() and not (directory / CONTRACT).is_file():
             write_card(run, config.push.model, published_as=repository)
+        elif (card := directory / "README.md").is_file():
+            text = card.read_text(encoding="utf-8")
+            if (renamed := _renamed(text, repository)) != text:
+                write_text(card, renamed)
         message, contract = "Upload by raft push", RewardContract.load(str(directory))
         ignored = [
             f"{EXACT}/*",

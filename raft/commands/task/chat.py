@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from raft.commands.task._chat_task import ChatTask
 from raft.commands.task.chat_config import ChatConfig
 from raft.core import distributed
 from raft.core.config import require
@@ -66,6 +67,8 @@ class Chat:
         self.config, self.responders = config, responders
         self.sampling, self.system = sampling_of(config.answers), config.answers.system
         self.turns: list[list[Message]] = [[] for _ in responders]
+        self._tasks = [ChatTask(responder, config.answers) for responder in responders]
+        self._message = ""  # the last one, as it was entered
         self.attempt = 0  # earlier answers to the last message
         self.is_terminal = sys.stdout.isatty()
         self.is_interactive = sys.stdin.isatty() and self.is_terminal
@@ -76,9 +79,12 @@ class Chat:
         if self.is_interactive:
             names = ", ".join(responder.name for responder in self.responders)
             self.say(f"chatting with {names}; /help lists the commands")
+        for task in self._tasks:
+            for line in task.describe():
+                self.say(visible(line))
         self.warn_system_ignored()
         for line in read_lines(self.is_interactive):
-            before = [list(turns) for turns in self.turns], self.attempt
+            before = [list(turns) for turns in self.turns], self.attempt, self._message
             try:
                 if line.startswith("/") and not line.startswith("//"):
                     if not self.run_command(line):
@@ -88,16 +94,16 @@ class Chat:
             except UserError as error:
                 if not self.is_interactive:
                     raise
-                self.turns, self.attempt = before  # as if the line had not been entered
+                self.turns, self.attempt, self._message = before  # as if the line had not been entered
                 self.say(str(error))
 
     # ---------------------------------------------------------------- messages
 
     def handle_message(self, message: str) -> None:
         """Answer a user message."""
-        for turns in self.turns:
-            turns.append({"role": "user", "content": message})
-        self.attempt = 0
+        for turns, task in zip(self.turns, self._tasks, strict=True):
+            turns.append({"role": "user", "content": task.prompt(message, is_first=not turns)})
+        self.attempt, self._message = 0, message
         self.answer(message)
 
     def answer(self, message: str) -> None:
@@ -110,8 +116,8 @@ class Chat:
             answers.append(self.answer_of(number, silently=at_once))
             if at_once and self.is_interactive:
                 print("\r\x1b[K", end="", flush=True)
-        for turns, answer in zip(self.turns, answers, strict=True):
-            turns += answer.turns or [{"role": "assistant", "content": remembered(answer)}]
+        for turns, task, answer in zip(self.turns, self._tasks, answers, strict=True):
+            turns += answer.turns or [{"role": "assistant", "content": task.completed(answer) or remembered(answer)}]
         names = [responder.name for responder in self.responders]
         if self.config.models.json:
             by_name = {
@@ -126,7 +132,7 @@ class Chat:
 
     def answer_of(self, number: int, *, silently: bool) -> Answer:
         """Generate one model's answer, streamed unless ``silently``. In a terminal, Ctrl-C ends it."""
-        responder, pieces = self.responders[number], list[str]()
+        responder, task, pieces = self.responders[number], self._tasks[number], list[str]()
 
         def show(piece: str) -> None:
             pieces.append(piece)
@@ -138,7 +144,7 @@ class Chat:
         turn = sum(message["role"] == "user" for message in self.turns[number])
         seed = (self.config.answers.seed, turn, self.attempt)
         try:
-            answer = responder.answer(self.conversation(number), self.sampling, seed, show)
+            answer = responder.answer(task.started(self.conversation(number)), task.sampling(self.sampling), seed, show)
         except KeyboardInterrupt:
             if not self.is_interactive:
                 raise
@@ -153,7 +159,8 @@ class Chat:
 
     def conversation(self, number: int) -> list[Message]:
         """A model's messages, the system message first."""
-        system = [{"role": "system", "content": self.system}] if self.system else []
+        text = self.system or self._tasks[number].system
+        system = [{"role": "system", "content": text}] if text else []
         return system + self.turns[number]
 
     # ---------------------------------------------------------------- commands
@@ -189,7 +196,7 @@ class Chat:
             while turns[-1]["role"] != "user":  # calls and their results
                 turns.pop()
         self.attempt += 1
-        self.answer(self.turns[0][-1]["content"])
+        self.answer(self._message)
 
     def reset(self) -> None:
         """Clear the conversation, but not the system message."""
@@ -201,7 +208,11 @@ class Chat:
         """Set or show the system message."""
         if text:
             self.system = None if text.lower() == "none" else text
-        self.say(f"system message: {visible(self.system)}" if self.system else "no system message")
+            for task in self._tasks:
+                task.system = None
+        shown = dict.fromkeys(self.system or task.system for task in self._tasks)
+        for system in shown:
+            self.say(f"system message: {visible(system)}" if system else "no system message")
         self.warn_system_ignored()
 
     def warn_system_ignored(self) -> None:
