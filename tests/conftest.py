@@ -6,6 +6,7 @@ import gc
 import importlib.metadata
 import json
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,7 @@ from filelock import FileLock
 if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/second_device/test_gpu.py needs a GPU
     os.environ |= {"CUDA_VISIBLE_DEVICES": "", "DS_ACCELERATOR": "cpu"}
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+os.environ.setdefault("USE_HUB_KERNELS", "0")  # for the models that tests load themselves
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or every new process compiles the package again
 os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # as the commands do
 os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # threads load tiny weights more slowly
@@ -42,6 +44,10 @@ def pytest_collection():
 
 
 def pytest_collection_finish() -> None:
+    if "peft" in sys.modules or "raft.internals.of_peft" in sys.modules:
+        from raft.internals.of_peft import import_bitsandbytes
+
+        import_bitsandbytes()  # before a test imports it with its download
     spare_time()
 
 

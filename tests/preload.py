@@ -56,8 +56,10 @@ def load_once() -> None:
     import peft
     from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
+    from raft.internals.of_peft import prepare_peft
     from tests.conftest import build_model
 
+    prepare_peft()
     assert deepspeed.ops.__compatible_ops__  # runs the C compiler
     logging.disable_progress_bar()  # it has a thread
     with tempfile.TemporaryDirectory() as folder:

@@ -21,6 +21,7 @@ from raft.cli.commands import COMMANDS, Command, listed
 from raft.cli.help_page import help_page
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
+from raft.core._kernels import hub_kernels_off
 from raft.core.errors import AlreadyComplete, UserError, nearest, place
 from raft.core.terminal import escape_unprintable, visible, without_passwords
 from raft.core.token_usage import showing_usage
@@ -61,6 +62,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     return code
 
 
+@hub_kernels_off()
 def _run(argv: Sequence[str] | None) -> int:
     environment.set_defaults()
     escape_unprintable()

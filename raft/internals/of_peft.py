@@ -3,28 +3,53 @@
 * ``lora.Linear`` and its dictionaries by adapter name are needed to add an adapter's output before rounding to bf16.
 * The classes of peft's wrappers are needed to merge sharded weights layer by layer, and to see which of two tied
   embeddings has an adapter.
+* ``is_torchao_available`` caches its answer.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib.util import find_spec
 from types import MethodType
 from typing import Any
 
 import torch
 from torch import nn
 
+from raft.core._kernels import wants_hub_kernels
 from raft.functional.frozen_linear import frozen_linear
 from raft.functional.rounding import narrow
 from raft.internals.of_torch import linear_with
-from raft.internals.patching import patched
+from raft.internals.patching import hidden, patched
 
 QUANTIZED_LAYERS = {"Linear4bit", "Ragged4bit", "Linear8bit"}
 # These classes compute a matrix product and nothing else. Their subclasses may not, such as the routers of some
 # mixtures of experts.
 _PLAIN_LAYERS = {"Linear", "FalconLinear", "Conv1D", *QUANTIZED_LAYERS}
+
+
+def prepare_peft() -> None:
+    """Check the optional packages that peft looks at for any adapter. Call this before creating or loading one."""
+    from peft.import_utils import is_torchao_available
+
+    import_bitsandbytes()
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Found an incompatible version of torchao")
+            is_torchao_available()
+    except ImportError:  # peft 0.21 refuses an old torchao, such as Colab's, although nothing uses it
+        with hidden("torchao"):
+            is_torchao_available()
+
+
+def import_bitsandbytes() -> None:
+    """Import bitsandbytes, if it is installed. On CPUs with AVX512-BF16, its import would download a kernel."""
+    if find_spec("bitsandbytes") and not wants_hub_kernels():
+        with hidden("kernels"):
+            import bitsandbytes  # noqa: F401
 
 
 def add_adapters_before_rounding(model: nn.Module) -> None:

@@ -10,15 +10,20 @@
 * ``use_gqa_in_sdpa`` passes grouped keys to torch even where only the kernel with quadratic memory accepts them.
 * If a tokenizer does not override ``_encode_plus``, its backend gives the same IDs in two thirds of the time.
 * ``chat_template_utils.datetime`` gives templates the date, which must stay the same when a run resumes.
+* ``is_kernels_available`` caches its answer, and ``config._experts_implementation`` has no public getter.
 """
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
+
+from raft.core._kernels import hub_kernels_off, wants_hub_kernels
+from raft.internals.patching import hidden
 
 
 def attention_name(config: Any) -> str:
@@ -41,6 +46,43 @@ def attention_replaced(config: Any, name: str, function: Callable[..., Any]) -> 
         config._attn_implementation = previous_name
         # The registry is global. It would keep the function alive, and with it any KV cache that it refers to.
         AttentionInterface.register(name, previous_function)
+
+
+@contextmanager
+def without_downloaded_kernels(attention: str | None = None) -> Iterator[None]:
+    """Build or load models in this block as if the package ``kernels`` were missing, unless the user wants it.
+
+    transformers requires that package, and some of its downloads ignore ``USE_HUB_KERNELS``: those for a missing
+    FlashAttention, for RWKV, and for several formats of quantised weights.
+
+    Args:
+        attention: as requested. The name of a repository asks for that kernel.
+    """
+    # A first import without the package would also disable it for the user's own models.
+    can_hide = "transformers.integrations.hub_kernels" in sys.modules
+    with hub_kernels_off():
+        if wants_hub_kernels() or "/" in (attention or "") or not can_hide:
+            yield
+            return
+        from transformers.utils import is_kernels_available
+
+        forget = getattr(is_kernels_available, "cache_clear", lambda: None)
+        forget()
+        try:
+            with hidden("kernels"):
+                yield
+        finally:
+            forget()
+
+
+def keep_grouped_experts(model: Any) -> None:
+    """Keep the experts' kernel that the memory plan counts.
+
+    On a GPU, the default of transformers 5.27 may copy an expert's weights for each token, as in every CUDA graph on
+    cards before Hopper.
+    """
+    if getattr(model.config, "_experts_implementation", None) == "auto":
+        model.set_experts_implementation("grouped_mm")
 
 
 CACHE_NAMES = ("cache", "past_key_values", "cache_params", "state")

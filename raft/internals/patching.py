@@ -1,7 +1,8 @@
-"""Replace the methods of a library's object for a while."""
+"""Replace the methods of a library's object, or hide a package, for a while."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -18,3 +19,16 @@ def patched(instance: Any, attributes: dict[str, Any]) -> Iterator[None]:
         for name in attributes:
             del vars(instance)[name]
         vars(instance).update(before)
+
+
+@contextmanager
+def hidden(package: str) -> Iterator[None]:
+    """Make a package look as if it were not installed, inside the ``with`` block."""
+    modules: dict[str, Any] = sys.modules
+    before = {package: modules[package]} if package in modules else {}
+    modules[package] = None
+    try:
+        yield
+    finally:
+        del modules[package]
+        modules.update(before)

@@ -13,6 +13,7 @@ from transformers import PreTrainedModel
 
 from raft.core.errors import UserError
 from raft.internals.of_peft import innermost, splits_tied
+from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models.adapter_settings import ADAPTER_WEIGHTS, PREFIX, read_settings
 from raft.models.classes import model_class
 from raft.models.weights import shapes
@@ -30,7 +31,7 @@ def fit_vocabulary(model: PreTrainedModel, adapter: str) -> None:
 def fit_config(config: Any, adapter: str, auto_class: Any, *, trust_remote_code: bool = False) -> None:
     """Change a base model's configuration in place as :func:`fit_vocabulary` changes the model."""
     if (Path(adapter) / ADAPTER_WEIGHTS).is_file() and outside_layers(adapter):
-        with torch.device("meta"):
+        with torch.device("meta"), without_downloaded_kernels():
             model = model_class(auto_class, config).from_config(config, trust_remote_code=trust_remote_code)
         config.get_text_config().vocab_size = adapter_vocab_size(model, adapter)
 

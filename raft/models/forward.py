@@ -13,6 +13,7 @@ from raft.data.tokens.batching import Batch, collate
 from raft.data.tokens.encoding import pack
 from raft.internals.of_deepspeed import is_partitioned
 from raft.internals.of_transformers import accepted, attention_name, unwrapped
+from raft.models._probes import ordinary
 from raft.models.kv_cache import is_recurrent
 from raft.models.packed_attention import attention_along
 
@@ -111,6 +112,7 @@ def supports_packing(model: Any, *, num_rows: int) -> bool:
         return False
     device = model.get_input_embeddings().weight.device
     documents = [[[4, 5, 6, 7, 8], [9, 10, 11, 12]], [[13, 14, 15, 16], [17, 18, 19]]][:num_rows]
+    documents = [ordinary(model, row) for row in documents]
     batch = collate([packed for row in documents for packed in pack(row, 9)], pad_token_id=0).to(device)
     batch = replace(batch, columns=torch.arange(batch.input_ids.shape[1] - 1, device=device))
     flash = "flash" in attention_name(model.config)  # does not support fp32

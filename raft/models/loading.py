@@ -19,7 +19,13 @@ from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.functional.rounding import NUM_LANDMARKS, evenly_spaced, narrow
 from raft.internals.of_deepspeed import shard_of
-from raft.internals.of_transformers import attention_name, avoid_quadratic_attention, has_attached_adapter, is_stateful
+from raft.internals.of_transformers import (
+    attention_name,
+    avoid_quadratic_attention,
+    has_attached_adapter,
+    is_stateful,
+    keep_grouped_experts,
+)
 from raft.models.classes import model_class, text_trainable
 from raft.models.flash_attention import widen
 from raft.models.pretrained import MODEL_FLAG, load_config, load_pretrained
@@ -93,6 +99,7 @@ def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
     """Set up a loaded model, and name the tensors in its files that it does not use."""
     text_trainable(model)
     avoid_quadratic_attention()
+    keep_grouped_experts(model)
     keep_4bit_layout(model)
     if (attention := attention_name(model.config)).startswith("flash_attention"):
         widen(attention)

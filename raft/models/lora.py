@@ -20,7 +20,7 @@ from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.functional.rounding import narrow
 from raft.internals.of_deepspeed import full_shape
-from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, set_dropout, splits_tied
+from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
 from raft.models.adapter_settings import (
@@ -41,7 +41,7 @@ from raft.models.classes import other_modalities
 from raft.models.experts import FUSED, add_dense_matrices, fused_targets, has_fused_experts
 from raft.models.loading import fingerprint, max_context_length, unquantised_fingerprint
 from raft.models.pretrained import MODEL_FLAG, is_adapter, load_config
-from raft.models.quantization import dequantized, is_published_quantised, quantize
+from raft.models.quantization import dequantized, is_published_quantised, quantize, shown_in_fp32
 from raft.models.sharding import full_weights, is_sharded, layer_by_layer
 from raft.models.usage import GENERATION
 from raft.models.weights import refuse_pickled, shapes
@@ -78,7 +78,8 @@ def attach(
     """
     base = fingerprint(model)
     original = unquantised_fingerprint(model) if is_published_quantised(model) else None
-    adapted = adapt(model, config, task=task, modules_to_save=modules_to_save, tokens=tokens)
+    with shown_in_fp32(model):
+        adapted = adapt(model, config, task=task, modules_to_save=modules_to_save, tokens=tokens)
     adapted.raft_original_fingerprint = original
     if config.bits and not original:
         quantize(adapted, config.bits)
@@ -97,6 +98,7 @@ def adapt(
     """Do what :func:`attach` does, without recording the base model's fingerprint."""
     import peft
 
+    prepare_peft()
     names = config.lora_target_modules
     targets: str | list[str] = "all-linear" if names == ["all-linear"] else names
     layers = {
@@ -226,6 +228,7 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
     """
     import peft
 
+    prepare_peft()
     if read_settings(adapter).get("trainable_token_indices") and is_sharded(model):
         raise UserError(
             f"{adapter}: trainable_token_indices cannot be merged under ZeRO-3. Run `raft merge --adapter {adapter} "

@@ -18,10 +18,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.nn import functional
 
-from raft.core.memory import is_out_of_memory
 from raft.data.tokens.prefix_tree import Segment
 from raft.internals.of_transformers import attention_name, attention_replaced
 from raft.models import varlen
+from raft.models._probes import NoKernel, difference, ordinary, passes
 from raft.models.loading import has_full_attention
 
 TREE_ATTENTION = "raft_tree"
@@ -57,7 +57,7 @@ def tree_attention(
     if paths and varlen.runs_on(query.device) and not dropout:
         heads = tuple((tensor.shape[1], tensor.shape[3]) for tensor in (query, key, value))
         if not varlen.is_proven(heads, query.dtype, query.device):
-            raise RuntimeError("this device has no kernel for packed rows")
+            raise NoKernel("this device has no kernel for packed rows")
         return varlen.attend(query, key, value, paths(query.device), scaling), None
     if query.is_cuda:  # its memory-efficient kernel takes no groups
         key, value = (tensor.repeat_interleave(query.shape[1] // key.shape[1], 1) for tensor in (key, value))
@@ -141,24 +141,23 @@ def may_pack(config: Any) -> bool:
 def supports_packed_attention(model: Any) -> bool:
     """Test whether a language model or a decoder with a score head, in eval mode, reads a tree like separate rows.
 
-    A forward pass finds what the configuration does not show, such as positions that the model counts itself.
+    A forward pass finds what the configuration does not show, such as positions that the model counts itself. A
+    model that fails gets a warning.
     """
-    if not may_pack(model.config):
-        return False
+    return may_pack(model.config) and passes(model, "packed rows", partial(_tree_difference, model))
+
+
+def _tree_difference(model: Any) -> str:
     device = model.get_input_embeddings().weight.device
     # Two sequences that start with the first segment, and one that does not.
     tree = [Segment(2), Segment(1, parent=0), Segment(2, parent=0), Segment(2)]
-    packed, positions = torch.tensor([[4, 5, 6, 9, 10, 7, 8], [0, 1, 2, 2, 3, 0, 1]], device=device)[:, None]
-    try:
-        with attention_along(model, tree):
-            logits = _outputs(model, input_ids=packed, position_ids=positions)[0]
-    except (RuntimeError, TypeError, ValueError) as error:  # the model takes no position_ids
-        if is_out_of_memory(error):
-            raise
-        return False
-    texts = torch.tensor([[4, 5, 6, 4], [4, 5, 9, 10], [7, 8, 4, 4]], device=device)  # no token sees the fill after it
-    first, second, third = _outputs(model, input_ids=texts)
-    return is_close(logits, torch.cat([first[:3], second[2:], third[:2]]))
+    packed = torch.tensor(ordinary(model, [[4, 5, 6, 9, 10, 7, 8]]), device=device)
+    positions = torch.tensor([[0, 1, 2, 2, 3, 0, 1]], device=device)
+    with attention_along(model, tree):
+        logits = _outputs(model, input_ids=packed, position_ids=positions)[0]
+    texts = ordinary(model, [[4, 5, 6, 4], [4, 5, 9, 10], [7, 8, 4, 4]])  # no token sees the fill after it
+    first, second, third = _outputs(model, input_ids=torch.tensor(texts, device=device))
+    return difference(logits, torch.cat([first[:3], second[2:], third[:2]]))
 
 
 def _outputs(model: Any, **inputs: torch.Tensor) -> torch.Tensor:
@@ -170,5 +169,4 @@ def _outputs(model: Any, **inputs: torch.Tensor) -> torch.Tensor:
 
 def is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
     """Whether two model outputs are equal up to the rounding of their dtype."""
-    tolerance = 1e-3 if actual.dtype == torch.float32 else 5e-2
-    return bool((actual - expected).float().norm() <= tolerance * expected.float().norm())
+    return not difference(actual, expected)

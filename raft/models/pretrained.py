@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raft.core import hub, json_file
+from raft.core._kernels import wants_hub_kernels
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError, reason_of
 from raft.core.folders import entries
 from raft.core.resources import named
 from raft.data.chat.template_settings import set_defaults
+from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models import earlier, tokenizer_files
 
 if TYPE_CHECKING:
@@ -110,7 +112,8 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
     if options.get("trust_remote_code"):
         _announce_code(name)
     try:
-        return auto_class.from_pretrained(name, **options)
+        with without_downloaded_kernels(options.get("attn_implementation")):
+            return auto_class.from_pretrained(name, **options)
     except MemoryError:
         raise
     except Exception as error:  # libraries raise unrelated types for invalid files
@@ -216,7 +219,10 @@ def refuse_attention(error: Exception, requested: str | None, name: str) -> None
         ) from error
     if requested and ("attn_implementation" in str(error) or "FlashAttention" in str(error)):
         reason = " ".join(str(error).split()).partition(". ")[0][:300]
-        raise UserError(f"--attn_implementation: got {requested}, expected sdpa, eager or auto ({reason}).") from error
+        message = f"--attn_implementation: got {requested}, expected sdpa, eager or auto ({reason})."
+        if requested.startswith("flash_attention") and not wants_hub_kernels():
+            message += " With USE_HUB_KERNELS=1, transformers downloads a missing FlashAttention for a GPU."
+        raise UserError(message) from error
 
 
 def refuse_architecture(error: Exception, auto_class: Any, name: str, flag: str) -> None:

@@ -15,11 +15,11 @@ from weakref import WeakKeyDictionary
 import torch
 from transformers import Cache
 
-from raft.core.memory import is_out_of_memory
 from raft.internals.of_torch import attention_with_mass
 from raft.internals.of_transformers import attention_replaced, cache_argument
+from raft.models._probes import difference, ordinary, passes
 from raft.models.kv_cache import PreallocatedLayer, is_plain_kv
-from raft.models.packed_attention import is_close, packs
+from raft.models.packed_attention import packs
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.steps import has_usual_heads
 
@@ -119,15 +119,14 @@ _CAN_SHARE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 
 @torch.no_grad()
 def _matches_plain_pass(model: Any) -> bool:
-    text = torch.tensor([[4, 5, 6, 7, 8]])
-    _, cache, mask = prefill(model, [[4, 5, 6], [9, 10, 11, 12]], 0)
+    text, other = ordinary(model, [[4, 5, 6, 7, 8], [9, 10, 11, 12]])
+    _, cache, mask = prefill(model, [text[:3], other], 0)
     if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
         return False
     decoder = SharedPromptDecoder(model, cache, torch.tensor([1, 0, 0]), mask, 2)
-    try:
-        logits = [decoder.step(torch.tensor([9, 10, token]))[-1] for token in (7, 8)]
-    except (RuntimeError, TypeError, ValueError, IndexError, StopIteration, AttributeError) as error:  # another cache
-        if is_out_of_memory(error):
-            raise
-        return False
-    return is_close(torch.stack(logits), model(input_ids=text, use_cache=False).logits[0, -2:])
+
+    def test() -> str:
+        logits = [decoder.step(torch.tensor([*other[:2], token]))[-1] for token in text[3:]]
+        return difference(torch.stack(logits), model(input_ids=torch.tensor([text]), use_cache=False).logits[0, -2:])
+
+    return passes(model, "sampling with shared prompts", test)

@@ -17,14 +17,14 @@ from typing import Any
 import torch
 from transformers import Cache
 
-from raft.core.memory import is_out_of_memory
 from raft.data.chat.tokenizing import vocabulary_size
 from raft.data.chat.turns import end_tokens
 from raft.data.tokens.batching import pad_left
 from raft.functional.sampling import draw_tokens
 from raft.internals.of_transformers import cache_argument
+from raft.models._probes import difference, ordinary, passes
 from raft.models.kv_cache import StaticLayer, has_kv_cache, is_plain_kv
-from raft.models.packed_attention import is_close, may_pack
+from raft.models.packed_attention import may_pack
 from raft.rollout.decoding.generate import StopStrings, check_drawn, uniforms_of
 from raft.rollout.decoding.prefill import Encoded, prefill
 from raft.rollout.decoding.steps import WIDTH_STEP, CudaGraphs, grouped_attention, has_usual_heads
@@ -122,23 +122,23 @@ def takes_slots(model: Any) -> bool:
     """Test whether a language model in eval mode gives rows of different ages the logits of a plain pass."""
     if not (may_pack(model.config) and has_kv_cache(model)):
         return False
-    rows = [[4, 5, 6, 7, 8], [9, 10]]
+    rows = ordinary(model, [[4, 5, 6, 7, 8], [9, 10]])
     logits, cache, _ = prefill(model, [row[:-1] for row in rows], 0)
     if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
         return False
     slots = Slots(model)
     slots.allocate(len(rows), WIDTH_STEP)
-    try:
+
+    def test() -> str:
         for i, row in enumerate(rows):
             slots.put([i], cache, i, len(row) - 1)
         found = slots.advance([row[-1] for row in rows], [len(row) - 1 for row in rows])
         extended = slots.extend([0, 1], [rows[0][2:], rows[1][1:]], [2, 1])
-    except (RuntimeError, TypeError, ValueError, IndexError) as error:  # no such mask or cache
-        if is_out_of_memory(error):
-            raise
-        return False
-    plain = [model(input_ids=torch.tensor([row], device=logits.device), use_cache=False).logits[0, -1] for row in rows]
-    return is_close(found, torch.stack(plain)) and is_close(extended, torch.stack(plain))
+        texts = [torch.tensor([row], device=logits.device) for row in rows]
+        plain = torch.stack([model(input_ids=text, use_cache=False).logits[0, -1] for text in texts])
+        return difference(found, plain) or difference(extended, plain)
+
+    return passes(model, "sampling in slots", test)
 
 
 @dataclass
