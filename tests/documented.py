@@ -28,7 +28,7 @@ EXCLUDED = {
     "sbatch ": "a SLURM cluster; tests/cluster/test_slurm.py runs the first of these",
     "kubectl ": "a Kubernetes cluster",
     "RAFT_TEST_GPU=1": "a GPU",
-    "raft doctor --gpu": "a GPU; tests/second_device/test_second_device.py runs it on the stand-in",
+    "raft doctor": "the hub, or a GPU; tests/commands/test_doctor.py and tests/second_device/test_second_device.py",
     "raft:minimal_rl": "models and data from the hub; tests/stages/test_recipes.py",
     "raft:verl_gsm8k": "a model and data from the hub; tests/stages/test_recipes.py",
     "pip install": "the Internet",

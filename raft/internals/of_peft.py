@@ -146,6 +146,15 @@ def adapted_layers(model: nn.Module) -> dict[str, Any]:
     return {name: layer for name, layer in model.named_modules() if isinstance(layer, BaseTunerLayer)}
 
 
+def lora_matrices(adapted: Any) -> dict[str, tuple[Any, Any, float]]:
+    """Return A, B and the scaling of the active adapter, by the name of the layer in the base model."""
+    active = adapted.active_adapter
+    return {
+        name: (layer.lora_A[active].weight, layer.lora_B[active].weight, layer.scaling[active])
+        for name, layer in adapted_layers(adapted.get_base_model()).items()
+    }
+
+
 def set_dropout(adapted: Any, rate: float) -> bool:
     """Add dropout to a new adapter, and return whether all its layers have got it.
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -87,6 +89,7 @@ def test_without_a_package_the_command_to_install_it_is_all(
     assert packages == "fail  packages       pip install 'torch>=2.10'"
 
 
+@pytest.mark.usefixtures("hub")
 def test_every_check_runs_and_shows_no_token(raft: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_API_KEY", "very-secret")
     done = raft("doctor", "--json", "--output_dir", "/dev/null/runs")
@@ -96,6 +99,7 @@ def test_every_check_runs_and_shows_no_token(raft: Callable[..., Any], monkeypat
     assert rows["processes"] == {"check": "processes", "status": "ok", "text": "gloo works"}
     assert rows["deepspeed"]["text"].startswith("runs on cpu")
     assert rows["disk"]["status"] == "warn"
+    assert re.fullmatch(r"http://127\.0\.0\.1:\d+ answers", rows["hub"]["text"])
     assert "WANDB_API_KEY set" in rows["tokens"]["text"]
     assert "very-secret" not in done.stdout + done.stderr
 
@@ -129,6 +133,9 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int], None]]:
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{server.server_port}")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    # Forked commands have imported the library too, so they would ignore HF_ENDPOINT.
+    settings = f"hub.ENDPOINT, hub.HF_HUB_OFFLINE = 'http://127.0.0.1:{server.server_port}', False"
+    monkeypatch.setattr("tests.processes.PRELUDE", f"import huggingface_hub.constants as hub; {settings}")
     yield codes.append
     server.shutdown()
     server.server_close()
@@ -138,8 +145,10 @@ def test_the_hub(hub: Callable[[int], None], monkeypatch: pytest.MonkeyPatch) ->
     assert doctor._hub().status == "ok"
     hub(403)
     assert "answers with 403" in doctor._hub().text
-    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://127.0.0.1:1")
-    assert "does not answer: only local and cached models" in doctor._hub().text
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        assert "does not answer: only local and cached models" in doctor._hub().text
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     assert doctor._hub().status == "ok"
 

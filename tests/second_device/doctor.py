@@ -23,7 +23,8 @@ LASTING = ExitStack()
 
 def faults():
     """Map the name of a check to a fault that it must find."""
-    from raft.models import varlen
+    from raft.internals import of_peft
+    from raft.models import quantization, varlen
     from tests.rollout.fake_vllm import LLM
     from tests.second_device.graphs import Graph
 
@@ -32,6 +33,9 @@ def faults():
     def lose_gradient_of_values(query, key, value, paths, scaling):
         is_self_test = scaling == 0.1
         return attend(query, key, value if is_self_test else value.detach(), paths, scaling)
+
+    def restore_wrongly_on_gpu(layer):
+        return layer.values * (layer.scale.flip(0) if layer.values.is_cuda else layer.scale)
 
     def keep_first_weights(llm, method, *, kwargs):
         if not first_weights:
@@ -43,6 +47,8 @@ def faults():
         "packed rows": patch.object(varlen, "attend", lose_gradient_of_values),
         "CUDA graphs": patch.object(Graph, "replay"),
         "bf16 updates": patch("raft.engine.precision.dither_master_weights"),
+        "LoRA": patch.object(of_peft, "_merged_weight", lambda layer: layer.base_layer.weight),
+        "LoRA 8-bit": patch.object(quantization.Linear8bit, "weight", property(restore_wrongly_on_gpu)),
         "vLLM": patch.object(LLM, "collective_rpc", keep_first_weights),
     }
 
@@ -71,7 +77,9 @@ def prepare(case: str) -> None:
         running.FAST_PATHS = {"ZeRO-3": checks["ZeRO-3"]}
         running._measurements = list
     elif case == "doctor-fp32":
-        running.FAST_PATHS = {name: checks[name] for name in ("padded rows", "packed rows", "bf16 updates")}
+        running.FAST_PATHS = {
+            name: checks[name] for name in ("padded rows", "packed rows", "bf16 updates", "LoRA 4-bit")
+        }
         running._measurements = list
 
 

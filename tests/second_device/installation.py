@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, nullcontext
 
 import torch.distributed as dist
 from torch.utils import checkpoint
@@ -66,8 +66,9 @@ def install(capability: tuple[int, int] = (9, 0), memory: int = 80 << 30) -> Non
     """Give this process a GPU, until it ends."""
     import torch.nn.attention.varlen
 
-    with suppress(ImportError):
-        import bitsandbytes  # noqa: F401  # later it would load its CUDA kernels
+    from raft.internals.of_peft import import_bitsandbytes
+
+    import_bitsandbytes()  # later it would load its CUDA kernels
     (card.major, card.minor), card.total_memory = capability, memory
     answers = {
         "is_available": lambda: True,

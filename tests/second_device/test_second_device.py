@@ -121,6 +121,8 @@ def test_the_doctor_uses_the_fast_paths_that_a_card_has(card, result):
     assert counts["graph replays"] > 0 < counts["varlen_attn"]
     for name in ("packed rows", "CUDA graphs", "slots", "bf16 updates", "ZeRO-1", "ZeRO-2", "ZeRO-3", "vLLM"):
         assert "error" in checks[name]["ranks"][0]["details"], name
+    for name in ("LoRA", "LoRA 8-bit", "LoRA 4-bit"):
+        assert {"error", "gradient"} <= checks[name]["ranks"][0]["details"].keys(), name
     for phase in ("training", "sampling"):
         measured = checks[phase]["ranks"][0]["details"]
         assert measured["tokens_per_second"] > 0
@@ -134,7 +136,7 @@ def test_the_doctor_finds_planted_faults_and_continues_after_each(card, result):
     checks = doctor_report(found)
     assert found["code"] == 1
     assert "no kernel image" in checks["padded rows"]["ranks"][0]["details"]["traceback"]
-    for name in ("packed rows", "CUDA graphs", "bf16 updates"):
+    for name in ("packed rows", "CUDA graphs", "bf16 updates", "LoRA", "LoRA 8-bit"):
         details = checks[name]["ranks"][0]["details"]
         assert checks[name]["status"] == "fail"
         assert details["error"] > 2 * details["limit"], name

@@ -13,8 +13,10 @@ from transformers import AutoModelForCausalLM, LlamaConfig, PreTrainedTokenizerF
 
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.precision import resolve_dtype
-from raft.engine.build import build_policy
+from raft.engine.build import build_policy, load_trainable
 from raft.engine.engine import Engine
+from raft.internals.of_peft import lora_matrices
+from raft.models.lora import merged_weights
 
 EOS = 2
 
@@ -79,9 +81,11 @@ class Subject:
         self.tokenizer.save_pretrained(folder)
         self.settings = ModelConfig(str(folder), dtype=resolve_dtype("auto"))
 
-    def engine(self, training: TrainingConfig, settings: ModelConfig | None = None) -> Engine:
+    def engine(
+        self, training: TrainingConfig, settings: ModelConfig | None = None, lora: LoraConfig | None = None
+    ) -> Engine:
         """Load the policy on the GPU."""
-        return build_policy(settings or self.settings, LoraConfig(), training, seed=0, total_steps=100)
+        return build_policy(settings or self.settings, lora or LoraConfig(), training, seed=0, total_steps=100)
 
     def reference(self, weights: dict[str, torch.Tensor] | None = None) -> Any:
         """Load the model with transformers only: on the CPU, in fp32, with eager attention."""
@@ -89,6 +93,15 @@ class Subject:
         model = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32, attn_implementation="eager")
         if weights is not None:
             model.load_state_dict(weights)
+        return model
+
+    @torch.no_grad()
+    def _adapted_reference(self, engine: Engine, lora: LoraConfig) -> Any:
+        """Load the reference with an engine's adapter added to its weights, which the CPU quantises and restores."""
+        on_cpu = load_trainable(self.settings, lora, seed=0)
+        model = self.reference(dict(merged_weights(on_cpu, base_only=True)))
+        for name, (down, up, scaling) in lora_matrices(engine.module).items():
+            model.get_submodule(name).weight += scaling * up.cpu().float() @ down.cpu().float()
         return model
 
 

@@ -16,6 +16,7 @@ import torch
 
 from raft.commands.before.finding import Finding
 from raft.commands.before.gpu_checks import sampling, training
+from raft.commands.before.gpu_checks._lora import lora
 from raft.commands.before.gpu_checks.models import Subject
 from raft.commands.before.gpu_checks.outcome import Outcome
 from raft.commands.before.gpu_checks.report import Report
@@ -31,6 +32,9 @@ FAST_PATHS: dict[str, Callable[[Subject], Outcome]] = {
     "CUDA graphs": sampling.cuda_graphs,
     "slots": sampling.slots,
     "bf16 updates": training.small_updates,
+    "LoRA": lora,
+    "LoRA 8-bit": partial(lora, bits=8),
+    "LoRA 4-bit": partial(lora, bits=4),
     "ZeRO-1": partial(training.zero, name="raft:zero1"),
     "ZeRO-2": partial(training.zero, name="raft:zero2"),
     "ZeRO-2 offload": partial(training.zero, name="raft:zero2_offload"),

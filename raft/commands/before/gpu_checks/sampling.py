@@ -7,6 +7,7 @@ measure how much less likely each token is than the reference's best one at the 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
@@ -16,11 +17,14 @@ from raft.commands.before.gpu_checks.models import Subject, random_tokens, weigh
 from raft.commands.before.gpu_checks.outcome import Outcome, judged
 from raft.commands.before.gpu_checks.training import train
 from raft.core import distributed
-from raft.core.config import TrainingConfig
+from raft.core.config import LoraConfig, TrainingConfig
 from raft.engine.engine import Engine
+from raft.models.loading import DTYPES
+from raft.onpolicy.sampler_setup import room_for_sampling
 from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.backend_interface import Backend
+from raft.rollout.decoding.capacity import with_vllm_memory
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.parameters import SamplingParams
 
@@ -30,6 +34,7 @@ NUM_SAMPLES = 2  # per prompt; they share its prefill
 SAMPLING = SamplingParams(temperature=0.0, max_tokens=24, max_tokens_from=4)  # rows end at different steps
 BATCH_SIZE = 6  # of 12 responses, so that the second half reuses graphs and slots
 TRAINING = TrainingConfig(learning_rate=1e-2)  # large, so that the old weights give other responses
+LORA_TRAINING = TrainingConfig(learning_rate=5e-2)  # the same for an adapter, which starts at zero
 WITH_EAGER = "Try --attn_implementation eager, which decodes without graphs and slots."
 
 
@@ -53,30 +58,35 @@ def slots(subject: Subject) -> Outcome:
 
 
 def vllm(subject: Subject) -> Outcome:
-    """Check that vLLM samples from the policy, and from its new weights after an update."""
+    """Check that vLLM samples from a LoRA policy before and after an update, with the memory that a run gives it."""
     if find_spec("vllm") is None:
         return Outcome("ok", "not used: it is not installed")
-    engine = subject.engine(TRAINING)
-    config = BackendConfig("vllm", vllm_options=[f"kv_cache_memory_bytes={64 << 20}"])
+    lora = LoraConfig(use_lora=True)
+    engine, config = subject.engine(LORA_TRAINING, lora=lora), BackendConfig("vllm")
+    if room := room_for_sampling([engine]):
+        config = with_vllm_memory(config, room, engine.module, DTYPES[subject.settings.dtype])
     width = max(PROMPT_LENGTHS) + SAMPLING.max_tokens
     backend = load_backend(config, subject.settings, subject.tokenizer, width=width, num_rows=BATCH_SIZE)
-    remedy = "Use --rollout_backend native."
-    before = _check_responses(subject, engine, backend, remedy, in_slots=True)
+    check = partial(_check_responses, subject, engine, backend, "Use --rollout_backend native.", in_slots=True)
+    before = check(reference=subject.reference())
     train(subject, engine)
-    after = _check_responses(subject, engine, backend, remedy, in_slots=True)
+    after = check(reference=subject._adapted_reference(engine, lora))
     if before.status == "fail":
         return before
     return Outcome(after.status, f"after an update, {after.text}", after.details)
 
 
-def _check_responses(subject: Subject, engine: Engine, backend: Backend, remedy: str, *, in_slots: bool) -> Outcome:
+def _check_responses(
+    subject: Subject, engine: Engine, backend: Backend, remedy: str, *, in_slots: bool, reference: Any = None
+) -> Outcome:
     prompts = [random_tokens(length, seed=length) for length in PROMPT_LENGTHS]
     with backend.sampling_from(engine.generating()), distributed.alone():  # so that every GPU samples all responses
         responses = rollout(
             backend, prompts, num_samples=NUM_SAMPLES, sampling=SAMPLING, rollout_batch_size=BATCH_SIZE,
             seed=0, iteration=0, may_stream=in_slots,
         )  # fmt: skip
-    reference = subject.reference(weights_of(engine))
+    if reference is None:
+        reference = subject.reference(weights_of(engine))
     shortfalls = torch.cat(
         [_shortfalls(reference, prompts[i // NUM_SAMPLES], response.tokens) for i, response in enumerate(responses)]
     )
