@@ -171,6 +171,7 @@ set_up_environment() {
     local wanted="$1" stamp="$RAFT_VENV/.raft-ready" started=$SECONDS extras
     environment_is_ready "$@" && return
     shift
+    check_mac
     extras="$(printf '%s\n' "$@" && { sed 1d "$stamp" 2>/dev/null || true; })"
     make_venv
     rm -f "$stamp"
@@ -189,6 +190,22 @@ set_up_environment() {
     printf '%s\n' "$wanted" ${extras:+"$extras"} >"$stamp.part"
     mv "$stamp.part" "$stamp"
     say "the environment is ready ($((SECONDS - started)) s)"
+}
+
+# pip would find no torch on these Macs, and its message does not say why.
+check_mac() {
+    [ "$(uname -s)" = Darwin ] || return 0
+    local base machine version
+    base="$(find_python)"
+    machine="$("$base" -c 'import platform; print(platform.machine())')"
+    version="$(sw_vers -productVersion)"
+    if [ "$machine" != arm64 ]; then
+        die "$base is built for $machine, but torch for macOS needs arm64. On Apple silicon, set RAFT_PYTHON to a" \
+            "Python for arm64; on an Intel Mac, use Docker (docs/install.md)"
+    elif [ "${version%%.*}" -lt 14 ]; then
+        die "found macOS $version, but the tested torch needs 14 or later. Update macOS, or activate a virtual" \
+            "environment of your own and run: pip install -e '.[dev]' (which takes an older torch)"
+    fi
 }
 
 # After an interrupted pip, packages can look installed but be incomplete, so the environment is recreated. The marker
@@ -212,7 +229,7 @@ make_venv() {
 }
 
 find_python() {
-    local candidate
+    local candidate advice="Debian, Ubuntu: apt install python3-venv"
     local test='import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 10))'
     if [ -n "${RAFT_PYTHON:-}" ]; then
         "$RAFT_PYTHON" -c "$test" 2>/dev/null || die "RAFT_PYTHON: $RAFT_PYTHON is not Python >= 3.10 with venv"
@@ -225,8 +242,8 @@ find_python() {
             return
         fi
     done
-    die "no Python >= 3.10 with the venv module found (Debian, Ubuntu: apt install python3-venv);" \
-        "set RAFT_PYTHON=/path/to/python to name one"
+    [ "$(uname -s)" != Darwin ] || advice="brew install python@3.11"
+    die "no Python >= 3.10 with the venv module found ($advice); set RAFT_PYTHON=/path/to/python to name one"
 }
 
 # The default torch on PyPI includes gigabytes of CUDA libraries. So try the CPU build first, from pip's configured

@@ -35,6 +35,7 @@ COMMANDS = {
 FAKE = """#!/usr/bin/env bash
 case "$1 $2 $3" in
     "-m raft doctor") printf '%s' "${LACKING-nothing is here}"; [ -z "${LACKING-missing}" ]; exit ;;
+    "-c import platform"*) echo "${MACHINE:-arm64}" ;;
     "-c "*) exit 0 ;;
     "-m venv "*)
         echo "venv ${*:3}" >>"$LOG"
@@ -419,6 +420,22 @@ def test_torch_is_installed_in_the_build_that_fits_driver_and_card(repository: R
     else:
         assert repository.done("pip")[0] == f"pip -c constraints.txt {build}"
         assert f"pip install {build}" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("machine", "version", "refusal"),
+    [("arm64", "14.0", ""), ("arm64", "13.7.1", "found macOS 13.7.1"), ("x86_64", "15.1", "is built for x86_64")],
+)
+def test_a_mac_without_a_torch_is_refused_before_pip(
+    repository: Repository, machine: str, version: str, refusal: str
+) -> None:
+    for program, answer in (("uname", "Darwin"), ("sw_vers", version)):
+        (fake := repository.python.with_name(program)).write_text(f"#!/bin/sh\necho {answer}\n")
+        fake.chmod(0o755)
+    path = f"{repository.python.parent}:{repository.env['PATH']}"
+    result = repository.run("run_raft_align.sh", PATH=path, MACHINE=machine, DS_ACCELERATOR="")
+    assert refusal in result.stderr
+    assert (result.returncode, len(installs(repository))) == ((1, 0) if refusal else (0, 1))
 
 
 def test_changed_requirements_are_installed(repository: Repository) -> None:

@@ -379,6 +379,9 @@ def test_a_killed_start_can_be_repeated(tmp_path: Path, monkeypatch: pytest.Monk
     assert (tmp_path / "config.yaml").read_text() == "third"
 
 
+HAS_PROC = pytest.mark.skipif(not Path("/proc").is_dir(), reason="needs the /proc of Linux")
+
+
 @pytest.mark.parametrize(
     ("path", "is_file", "reason"),
     [
@@ -388,8 +391,8 @@ def test_a_killed_start_can_be_repeated(tmp_path: Path, monkeypatch: pytest.Monk
         ("{here}/file", False, "is a file, expected a directory"),
         ("{here}/link", False, "is a broken link, expected a directory"),
         ("{here}/directory", True, "is a directory, expected a file name"),
-        ("/proc/none/below", False, "cannot be written to (No such file or directory)"),
-        ("/proc/none/below.json", True, "cannot be written to (No such file or directory)"),
+        pytest.param("/proc/none/below", False, "cannot be written to (No such file or directory)", marks=HAS_PROC),
+        pytest.param("/proc/none/below.json", True, "cannot be written to (No such file or directory)", marks=HAS_PROC),
     ],
 )
 def test_outputs_that_cannot_be_created(path: str, is_file: bool, reason: str, tmp_path: Path) -> None:

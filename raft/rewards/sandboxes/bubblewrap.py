@@ -42,12 +42,17 @@ SYSTEM_CALLS = {
 CLONE3, CLONE_THREAD = 435, 0x10000
 
 
+def _is_supported() -> bool:
+    return platform.system() == "Linux" and platform.machine() in SYSTEM_CALLS
+
+
 class Bubblewrap:
     """Runs each job in new namespaces, as many at a time as there are cores. Raises SandboxError without bwrap."""
 
     def __init__(self) -> None:
-        if sys.platform != "linux" or platform.machine() not in SYSTEM_CALLS:
-            raise SandboxError(f"it needs Linux on {' or '.join(SYSTEM_CALLS)}")
+        if not _is_supported():
+            found = f"{platform.system()} on {platform.machine()}"
+            raise SandboxError(f"it needs Linux on {' or '.join(SYSTEM_CALLS)}, found {found}")
         if not (program := shutil.which("bwrap")):
             raise SandboxError("the program bwrap is not installed")
         of_user = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from raft.core.errors import UserError, brief
 from raft.endpoints.http_client import check_reachable
-from raft.rewards.sandboxes.bubblewrap import Bubblewrap
+from raft.rewards.sandboxes.bubblewrap import Bubblewrap, _is_supported
 from raft.rewards.sandboxes.fusion import Fusion
 from raft.rewards.sandboxes.jobs import Job, Sandbox, SandboxError, Unsupported
 from raft.rewards.sandboxes.monty import Monty
@@ -26,6 +26,10 @@ REMEDY = (
 OTHER_PYTHON = "Try another installation of Python, and report this with the output of raft doctor"
 ALTERNATIVES = (
     "Or add sandbox=URL for a SandboxFusion server, or sandbox=monty, which needs only pip and runs a part of Python: "
+    "docs/checkers.md"
+)
+_WITHOUT_LINUX = (
+    "Add sandbox=URL for a SandboxFusion server, or sandbox=monty, which needs only pip and runs a part of Python: "
     "docs/checkers.md"
 )
 _STARTING = threading.Lock()
@@ -55,8 +59,10 @@ def _load(name: str) -> Sandbox:
         prove(sandbox, is_here=host in (None, "localhost", "127.0.0.1", "::1"))
     except SandboxError as error:
         message = f"the sandbox {name} cannot be used: {error}."
-        if name == DEFAULT:
-            message += f" {REMEDY if 'bwrap' in str(error) or 'Linux' in str(error) else OTHER_PYTHON}. {ALTERNATIVES}."
+        if name == DEFAULT and not _is_supported():
+            message += f" {_WITHOUT_LINUX}."
+        elif name == DEFAULT:
+            message += f" {REMEDY if 'bwrap' in str(error) else OTHER_PYTHON}. {ALTERNATIVES}."
         raise UserError(message) from error
     return sandbox
 
