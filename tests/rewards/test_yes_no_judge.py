@@ -90,6 +90,25 @@ def test_a_server_that_limits_probabilities(server, tmp_path, capsys, status, me
     assert ("yes scores 1 and no scores 0" in capsys.readouterr().err) == (expected == 1)
 
 
+def test_a_judge_that_thinks_by_default_is_told_not_to(server, tmp_path, capsys):  # noqa: F811
+    def reply(body):
+        if body.get("reasoning_effort") == "none":
+            return answer("Yes", ("Yes", {"Yes": 0.6, "No": 0.4}))
+        if "logprobs" in body:
+            return 400, {"error": {"message": "logprobs are not supported with reasoning"}}, {}
+        return answer("Yes" if body["max_tokens"] > 100 else "")
+
+    (tmp_path / "question.txt").write_text("{response}")
+    server.answer, advice = reply, 'extra_body={"reasoning_effort": "none"}'
+    spec = f"llm:{server.url},model=m,prompt={tmp_path}/question.txt,format=yes_no"
+    with pytest.raises(UserError, match=advice):
+        source(spec)
+    source(f"{spec},max_tokens=4096")
+    assert advice in capsys.readouterr().err
+    judge = source(f"{spec},{advice}")
+    assert judge.score([Candidate.of_text("A", question="Q")], name="test", progress=None) == [pytest.approx(0.6)]
+
+
 @pytest.mark.parametrize("text", ["Nothing is", "The text is", "<think>Yes"])
 def test_another_word_gives_no_score(ask, text):
     score = ask(answer(text))

@@ -24,6 +24,7 @@ from raft.rewards.spec import RewardSpec
 MAX_TOKENS = 4  # the word may follow a line break or asterisks
 NUM_ALTERNATIVES = (20, 5)  # the limits that servers have
 _ROUNDING = 1e-7  # of probabilities in fp32
+_WITHOUT_THINKING = 'extra_body={"reasoning_effort": "none"}'
 _ANSWER = re.compile(r"\W*(yes|no)\b", re.IGNORECASE)
 
 
@@ -53,7 +54,10 @@ class YesNoJudge(Judge):
             self._chat = ChatEndpoint(self.client, self.model, self._chat.extra_body)  # forgets what was refused
         self._wanted = {}
         super().check()
-        note(f"{self.flag}: this judge gives no probability of its answer, so yes scores 1 and no scores 0")
+        note(
+            f"{self.flag}: this judge gives no probability of its answer, so yes scores 1 and no scores 0. A judge "
+            f"that thinks may give one with {_WITHOUT_THINKING}"
+        )
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Ask about each response in a request of its own; raise UserError if the server does not work."""
@@ -69,7 +73,10 @@ def _score(reply: Reply) -> float | NoScore:
         return NoScore("was refused by the endpoint", reply.lost)
     answer = _answer_in(after_thoughts(reply.text))
     if not answer:
-        remedy = 'end the prompt with "Answer Yes or No.", and give a judge that thinks a higher max_tokens'
+        remedy = (
+            f'end the prompt with "Answer Yes or No.", and give a judge that thinks {_WITHOUT_THINKING} or a higher '
+            "max_tokens"
+        )
         return NoScore("gave neither yes nor no", f"the reply is {reply.text[-100:]!r}; {remedy}")
     first_word = next((token for token in reply.tokens if re.search(r"\w", token.text)), None)
     has_thoughts = reply.thoughts.strip() or "</think>" in reply.text  # then the first word is not the answer
