@@ -38,7 +38,7 @@ REQUIREMENTS = [
 ]
 EXTRAS = {
     "serve": ["starlette>=0.41", "uvicorn>=0.30"],  # raft serve-reward
-    "quant": ["bitsandbytes>=0.50,<0.51"],  # --load_in_4bit
+    "quant": ["bitsandbytes>=0.50,<0.52"],  # --load_in_4bit
     "language": ["py3langid>=0.4"],  # rule:language
     # Every installation has these three. They remain for existing commands, and for the advice if a package is missing.
     "math": ["math-verify[antlr4_13_2]>=0.9"],
@@ -59,7 +59,7 @@ EXTRAS = {
         "hypothesis>=6.100",
         "scipy>=1.13",  # the tests compare statistics with scipy and statsmodels
         "statsmodels>=0.14.4",
-        "bitsandbytes>=0.50,<0.51",
+        "bitsandbytes>=0.50,<0.52",
         "lm-eval>=0.4.10",  # reads a model of this toolkit in tests/other_programs/test_lm_eval.py
         "mkdocs-material>=9.6",  # scripts/build_docs.py
         "mkdocstrings-python>=1.12",

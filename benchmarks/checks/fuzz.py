@@ -158,7 +158,8 @@ def shared_out(targets: Sequence[Target], cases: int) -> list[int]:
 def table(outcomes: Sequence[Outcome]) -> str:
     """Format a row per target."""
     lines = [f"{'target':<18}{'cases':>8}{'accepted':>10}{'refused':>9}{'violations':>12}{'seconds':>9}"]
-    total = Outcome("all", *(sum(getattr(one, name) for one in outcomes) for name in ("cases", "accepted", "refused")))
+    counts: list[Any] = [sum(getattr(one, name) for one in outcomes) for name in ("cases", "accepted", "refused")]
+    total = Outcome("all", *counts)
     total.seconds = sum(one.seconds for one in outcomes)
     total.violations = {f"{one.name} {kind}": text for one in outcomes for kind, text in one.violations.items()}
     for one in (*outcomes, total):

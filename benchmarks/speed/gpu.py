@@ -105,8 +105,8 @@ def table_line(row: dict[str, Any]) -> str:
 
 def small(measuring: Measuring) -> Measuring:
     """Return the same options with tiny numbers."""
-    values = vars(measuring) | {"rows": [8], "output_max_length": 8, "sft_length": 64, "sft_rows": 2}
-    return Measuring(**{**values, "models": measuring.models[:1]})
+    values: dict[str, Any] = {"rows": [8], "output_max_length": 8, "sft_length": 64, "sft_rows": 2}
+    return Measuring(**{**vars(measuring), **values, "models": measuring.models[:1]})
 
 
 def measurements(

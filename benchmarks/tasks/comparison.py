@@ -230,7 +230,7 @@ class Comparison:
     def settings(self, job: Job) -> dict[str, Any]:
         """Flags of a run."""
         method, options = METHODS[job.method], self.options
-        settings = COMMON | TASKS[options.task] | (QUICK if options.quick else {})
+        settings: dict[str, Any] = {**COMMON, **TASKS[options.task], **(QUICK if options.quick else {})}
         settings |= {"model_name_or_path": options.model_name_or_path, "dtype": options.dtype}
         settings |= {"judge": [*settings.get("judge", []), *options.judge]}
         if job.seed is None:

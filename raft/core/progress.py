@@ -39,7 +39,7 @@ class tqdm(_tqdm):
 
     def update(self, n: float | None = 1) -> bool | None:
         """Advance. Only this prints a line to a file: a redraw after other output would show an outdated count."""
-        is_drawn: bool | None = super().update(n)
+        is_drawn: bool | None = super().update(1 if n is None else n)
         if not self.disable and not self._is_live and self.n != self.total and time.monotonic() >= self._next_line:
             self._next_line = time.monotonic() + SECONDS_PER_LINE
             print(self, file=self.fp, flush=True)

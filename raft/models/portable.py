@@ -16,6 +16,8 @@ AS_PUBLISHED = {"layer_types", "layers_block_type"}  # version 5 renames their v
 def complete_config(model: Any, directory: Path) -> None:
     """Add the keys of version 4 to the config.json of a model: those of its original file, else derived ones."""
     file, source = directory / "config.json", hub.folder_of(model.name_or_path or str(directory)) / "config.json"
+    saved: Any
+    original: Any
     saved, original = (
         json.loads(one.read_bytes(), object_hook=_number) if one.is_file() else {} for one in (file, source)
     )

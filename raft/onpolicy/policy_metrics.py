@@ -76,7 +76,7 @@ class PolicyMetrics:
         """
         metrics = {f"held_out/{key}": value for key, value in self._statistics(policy, samples).items()}
         if self.texts:
-            options = self.reading | {"batch_size": ROWS_AT_ONCE, "name": f"perplexity/{name}"}
+            options: dict[str, Any] = {**self.reading, "batch_size": ROWS_AT_ONCE, "name": f"perplexity/{name}"}
             metrics["held_out/perplexity"] = perplexity(policy, self.texts, **options)
         return metrics
 

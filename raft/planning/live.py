@@ -85,7 +85,8 @@ def _signature(value: Any) -> Hashable:
         return value.shape, value.stride(), value.dtype
     if isinstance(value, list | tuple):
         return tuple(map(_signature, value))
-    return type(value), value
+    kind: Any = type(value)
+    return kind, value
 
 
 def _fills_meta_storage(tensor: torch.Tensor) -> bool:

@@ -55,7 +55,8 @@ def draw_curves(
             "color": colour, "linewidth": 1.8, "marker": "" if is_long else "o", "markersize": 4, "zorder": 3,
         }  # fmt: skip
         if is_long and smooth:
-            axes.plot(x, y, label=label, **style | {"alpha": 0.3, "linewidth": 0.9, "zorder": 2})
+            faint: dict[str, Any] = {**style, "alpha": 0.3, "linewidth": 0.9, "zorder": 2}
+            axes.plot(x, y, label=label, **faint)
             axes.plot(x, _smoothed(y), label=f"_{label}, smoothed", **style)
         else:
             axes.plot(x, y, label=label, **style)

@@ -125,11 +125,21 @@ def test_supported_models(make: Callable[[], Any], expected: bool) -> None:
     assert supports_packed_attention(make().eval()) is expected
 
 
-def test_state_carried_across_documents_is_detected() -> None:
+def test_unstable_control_tokens_do_not_fail_the_test(capsys: pytest.CaptureFixture[str]) -> None:
+    model: Any = LlamaForCausalLM(LlamaConfig(**SIZES | {"vocab_size": 1024}, **HEADS)).eval()
+    model.get_input_embeddings().register_forward_hook(
+        lambda module, ids, embedded: embedded + (ids[0] < 32)[..., None] * torch.randn_like(embedded)
+    )
+    assert supports_packed_attention(model)
+    assert capsys.readouterr().err == ""
+
+
+def test_state_carried_across_documents_is_detected(capsys: pytest.CaptureFixture[str]) -> None:
     model: Any = LlamaForCausalLM(LlamaConfig(**SIZES, **HEADS)).eval()
     assert supports_packed_attention(model)
     model.get_input_embeddings().register_forward_hook(lambda module, ids, embedded: embedded.cumsum(1))
     assert not supports_packed_attention(model)
+    assert "failed the test of packed rows, so it runs more slowly (its output differs" in capsys.readouterr().err
 
 
 def test_the_attention_implementation_is_restored_after_an_error() -> None:

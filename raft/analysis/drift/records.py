@@ -49,7 +49,7 @@ class Records:
         """
         keys = ("response", "prompt_id", "finish_reason")
         stored = [(str(path), row) for row in written] or json_file.read_lines(path)
-        without_tokens = ((where, row | {"response_tokens": [], "response_mask": []}) for where, row in stored)
+        without_tokens = ((where, {**row, "response_tokens": [], "response_mask": []}) for where, row in stored)
         read = [Sample.from_json(row, where, keys) for where, row in without_tokens]
         rows = [row for row, sample in enumerate(read) if sample.source == POLICY and not sample.is_retry]
         if not rows:

@@ -157,7 +157,8 @@ class RewardContract:
             shown = ", ".join(map(quote, unknown[:5])) + (", ..." if len(unknown) > 5 else "")
             raise UserError(f"{path}: unknown fields {shown}, expected {', '.join(sorted(known))}.")
         try:
-            return cls(**{"format": 2} | values | {"examples": _pairs(values.get("examples") or ())})
+            values = {"format": 2, **values, "examples": _pairs(values.get("examples") or ())}
+            return cls(**values)
         except UserError as error:
             raise UserError(f"{path}: {error}") from error
 

@@ -1,0 +1,49 @@
+# What is too slow for every commit, or changes without one: other libraries, their newest releases, and a Mac.
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  libraries:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: reasoning-gym and Inspect
+            command: bash tests/task_libraries.sh
+          - name: vLLM
+            command: bash tests/vllm.sh
+          - name: newest allowed libraries
+            command: bash scripts/set_up.sh && .venv/bin/python -m tests.installed --all_tests
+          - name: newest libraries above the bounds
+            command: bash scripts/set_up.sh && .venv/bin/python -m tests.installed --above_bounds --all_tests
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # the builds for CUDA would fill the disk
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: ${{ matrix.command }}
+
+  macos:
+    name: the commands of the README on a Mac
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: bash scripts/run_raft_align.sh --config raft:sql_from_rows --output_dir output_models/sql
+      - run: bash scripts/run_tests.sh
+        if: ${{ !cancelled() }}
