@@ -18,6 +18,7 @@ from raft.environments.agent import Agent
 from raft.environments.play import PATIENCE, Play
 from raft.environments.playing import Playing, as_record, from_record, replayed
 from raft.environments.sessions import StartAgain
+from raft.models.kv_cache import crosses_rope_switch
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.rollout import Chunk, in_order, own_share, plan_chunks, shared_chunks
 from raft.rollout.decoding.turn_slots import TurnSlots
@@ -138,6 +139,8 @@ class Episodes(Sampler):
         if backend is None or not self.agent.features.uses_slots:
             return call
         if not all(distributed.all_gather(backend.has_slots_for_episodes())):
+            return call
+        if crosses_rope_switch(backend.model.config, call.limit + call.params.max_tokens):
             return call
         exceeds_slots = len(call.prompts) * call.k > call.stage.size
         # Reward functions that read the environments get those of a whole chunk.

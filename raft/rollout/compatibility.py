@@ -10,6 +10,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.data.chat.turns import end_tokens
+from raft.models.kv_cache import rope_switch
 
 
 def refuse_unknown_tokens(prompts: Iterable[Sequence[int]], num_ids: int, *, name: str, where: str) -> None:
@@ -42,25 +43,17 @@ def _check_id(token: int, what: str, num_ids: int, name: str, where: str) -> Non
 def rope_warning(config: Any, longest: int, *, name: str, flags: str) -> str | None:
     """Warn if rotary positions will depend on the longest sequence of a batch; else None.
 
-    Beyond its original context, a model with dynamic or LongRoPE scaling rotates every row of a batch by a factor of
-    the longest one. A response then depends on the other responses in its batch. Also, the KV cache keeps the
-    rotations from before that length, which no longer fit the new ones.
+    Beyond its original context, a model with LongRoPE rotates every row of a batch by the factors of the longest one.
+    The built-in sampler avoids that, but training and log-probabilities do not.
 
     Args:
         longest: maximum tokens of prompt and response, limited by ``flags``.
     """
-    settings = getattr(config.get_text_config(), "rope_parameters", None) or {}
-    by_layer_type = [value for value in settings.values() if isinstance(value, dict)]
-    limits = [
-        rope.get("original_max_position_embeddings")
-        for rope in (settings, *by_layer_type)
-        if rope.get("rope_type") in ("longrope", "dynamic")
-    ]
-    context = min((limit for limit in limits if limit), default=longest)
+    context = rope_switch(config) or longest
     if longest <= context:
         return None
     return (
         f"warning: sequences can reach {longest} tokens. Beyond {context}, the rotary positions of {name} depend on "
-        f"the longest sequence of a batch, and so do its responses. A response that crosses that length can turn into "
-        f"nonsense; lower {flags} to avoid this"
+        f"the longest sequence of a batch. That slows sampling, and changes the log-probabilities of shorter sequences "
+        f"in the same batch; lower {flags} to avoid this"
     )

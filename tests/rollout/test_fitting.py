@@ -144,10 +144,11 @@ def test_commands_refuse_unsupported_models_before_anything_runs(
 def test_commands_warn_of_rotary_positions_that_change(
     command: str, tiny_model: str, tiny_reward_model: str, prompts: str, tmp_path: Path
 ) -> None:
-    model = str(shutil.copytree(tiny_model, tmp_path / "dynamic"))
-    settings = json.loads((tmp_path / "dynamic/config.json").read_text())
-    settings["rope_parameters"] |= {"rope_type": "dynamic", "factor": 2.0, "original_max_position_embeddings": 8}
-    (tmp_path / "dynamic/config.json").write_text(json.dumps(settings))
+    model = str(shutil.copytree(tiny_model, tmp_path / "long"))
+    settings = json.loads((tmp_path / "long/config.json").read_text())
+    settings["rope_parameters"] |= {"rope_type": "longrope", "factor": 2.0, "original_max_position_embeddings": 8}
+    settings["rope_parameters"] |= {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4}
+    (tmp_path / "long/config.json").write_text(json.dumps(settings))
     flags = {
         "align": [
             *("--model_name_or_path", model, "--reward_model_or_path", tiny_reward_model, "--num_raft_iteration", 1),

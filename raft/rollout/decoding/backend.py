@@ -13,6 +13,7 @@ from raft.core.config import ModelConfig
 from raft.core.memory import half_after_oom, is_out_of_memory
 from raft.internals.of_peft import merged_copies
 from raft.internals.of_torch import packed_weights
+from raft.models.kv_cache import crosses_rope_switch
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.backend_interface import Backend as Backend
 from raft.rollout.decoding.generate import generate, uniforms_of
@@ -79,8 +80,14 @@ class NativeBackend(Backend):
         except (MemoryError, RuntimeError) as error:
             if len(rows) == 1 or not is_out_of_memory(error):
                 raise
-        self.max_rows = half_after_oom(len(rows), "responses")  # not above: the traceback holds the tensors
+        del arguments
+        self._halve(len(rows))  # not above: the traceback holds the tensors
         return self.generate(prompts, rows, random_keys, sampling, on_tokens)
+
+    def _halve(self, num_rows: int) -> None:
+        """Free the decoding buffers after an OOM, which a smaller batch would otherwise reuse, and halve the batch."""
+        self._graphs = CudaGraphs(self._model)
+        self.max_rows = half_after_oom(num_rows, "responses")
 
     def streams(self) -> bool:
         """See :class:`Backend`."""
@@ -102,7 +109,11 @@ class NativeBackend(Backend):
         on_tokens: Callable[[int], None] = lambda num_tokens: None,
     ) -> Iterator[dict[int, GeneratedResponse]]:
         """See :class:`Backend`. Halves the slots on OOM, for later calls too."""
+        if crosses_rope_switch(self._model.config, max(map(len, prompts), default=0) + sampling.max_tokens):
+            yield from self._in_chunks(prompts, random_keys, sampling, known, num_slots, on_tokens)
+            return
         known = dict(known)
+        stream: Stream | None
         while len(known) < len(prompts):
             size = min(num_slots, self.max_rows, len(prompts))
             try:
@@ -115,7 +126,27 @@ class NativeBackend(Backend):
             except (MemoryError, RuntimeError) as error:
                 if size == 1 or not is_out_of_memory(error):
                     raise
-            self.max_rows = half_after_oom(size, "responses")
+            stream = None  # it holds the KV cache that did not fit
+            self._halve(size)
+
+    def _in_chunks(
+        self,
+        prompts: Sequence[Sequence[int]],
+        random_keys: Sequence[Sequence[int]],
+        sampling: SamplingParams,
+        known: Mapping[int, GeneratedResponse],
+        size: int,
+        on_tokens: Callable[[int], None],
+    ) -> Iterator[dict[int, GeneratedResponse]]:
+        """Do the work of :meth:`stream` without slots. A chunk that was not journaled in full is repeated."""
+        first: dict[tuple[int, ...], int] = {}  # equal prompts share their prefill
+        rows = [first.setdefault(tuple(prompt), i) for i, prompt in enumerate(prompts)]
+        for start in range(0, len(prompts), size):
+            part = slice(start, start + size)
+            numbers = range(len(prompts))[part]
+            if any(i not in known for i in numbers):
+                responses = self.generate(prompts, rows[part], random_keys[part], sampling, on_tokens)
+                yield {i: response for i, response in zip(numbers, responses, strict=True) if i not in known}
 
 
 def load_backend(

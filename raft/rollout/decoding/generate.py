@@ -19,7 +19,8 @@ from raft.data.chat.sampled_text import sampled_texts
 from raft.data.chat.tokenizing import vocabulary_size
 from raft.data.chat.turns import end_tokens
 from raft.functional.sampling import draw_tokens
-from raft.models.kv_cache import has_kv_cache
+from raft.models.kv_cache import has_kv_cache, rope_switch
+from raft.rollout.decoding._long_rope import LongRopeDecoder
 from raft.rollout.decoding.branches import BranchingDecoder
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.recurrent import decoder_kind
@@ -137,6 +138,10 @@ def _start(
     if not has_kv_cache(model):
         decoder = decoder_kind(model)(model, prompts, rows)
         return decoder.logits, decoder
+    switch = rope_switch(model.config)
+    if switch and max(map(len, prompts)) + sampling.max_tokens > switch:
+        across = LongRopeDecoder(model, prompts, rows, switch, sampling.max_tokens)
+        return across.logits, across
     logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id)
     if can_graph(model, cache):
         return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
