@@ -7,14 +7,15 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import torch
 
 from raft.core.errors import UserError
 from raft.data.tokens.batching import Batch
 from raft.data.tokens.encoding import TokenRow
+from raft.engine.losses import read_in_chunks
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.logprobs import entropy
 from raft.functional.policy_loss import mean_metrics, policy_loss, policy_metrics
-from raft.models.forward import target_logits
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.run import OnPolicyRun
@@ -46,8 +47,13 @@ def clipped_loss(
     clips: dict[str, Any] = {"clip_low": clip_low, "clip_high": clip_high, "dual_clip": dual_clip}
 
     def loss_fn(model: Any, batch: Batch) -> LossSums:
-        logits, _ = target_logits(model, batch)
-        logprobs = source.logprobs(logits, batch)
+        def per_token(logits: torch.Tensor, part: Batch) -> torch.Tensor:
+            values = [source.logprobs(logits, part)]
+            if entropy_coefficient:
+                values.append(entropy(logits, source.temperature))
+            return torch.stack(values, -1)
+
+        logprobs, *entropies = read_in_chunks(model, batch, per_token).unbind(-1)
         old, advantages, weights = (batch.at_targets(name) for name in ("old_logprobs", "advantages", "weights"))
         loss = policy_loss(
             logprobs,
@@ -56,7 +62,7 @@ def clipped_loss(
             weights,
             reference_logprobs=batch.at_targets("reference_logprobs") if kl_loss_coefficient else None,
             kl_coefficient=kl_loss_coefficient,
-            entropies=entropy(logits, source.temperature) if entropy_coefficient else None,
+            entropies=entropies[0] if entropies else None,
             entropy_coefficient=entropy_coefficient,
             **clips,
         )

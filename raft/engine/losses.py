@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -14,8 +15,9 @@ from raft.engine.sums import LossSums
 from raft.functional.losses import sft_loss
 from raft.internals.of_deepspeed import full_shape, is_partitioned
 from raft.internals.patching import patched
-from raft.models.forward import head_inputs, target_logits
+from raft.models.forward import head_inputs, read, target_logits
 
+_Head = Callable[[torch.Tensor], torch.Tensor]
 MAX_LOGITS = 1 << 26
 """The most logits to compute together. They take 256 MiB in fp32, and the backward pass needs several times as much."""
 
@@ -26,31 +28,60 @@ def next_token_loss(model: Any, batch: Batch) -> LossSums:
     With a large batch and a large vocabulary, the logits would take more memory than everything else together. They are
     then computed for one chunk of positions at a time, if the model allows it.
     """
-    head = model.get_output_embeddings()
-    vocabulary_size = full_shape(head.weight)[0]
-    positions_per_chunk = max(1, MAX_LOGITS // vocabulary_size)
-    num_positions = len(batch.input_ids) * len(batch.columns)
-
-    if num_positions > positions_per_chunk:
-        loss_in_chunks = partial(_loss_in_chunks, targets=batch.targets, positions_per_chunk=positions_per_chunk)
-        # models.forward sets this attribute. It is false if the model changes the head's output, as Gemma 2 does.
-        head_gives_logits = getattr(head, "raft_gives_logits", False)
-        if is_partitioned(head.weight) and type(head) is torch.nn.Linear and head_gives_logits:
-            # ZeRO-3 gathers the head's weights at each call, which hangs if the ranks have different numbers of chunks.
-            # The chunks therefore run inside one call of the head, which returns the loss in place of the logits.
-            with patched(head, {"forward": partial(loss_in_chunks, head.forward)}):
-                loss, _ = target_logits(model, batch)
-                return LossSums(loss.sum())
-        hidden_states = head_inputs(model, batch)
-        if hidden_states is not None:
-            return LossSums(loss_in_chunks(head, hidden_states).sum())
+    positions_per_chunk = _positions_per_chunk(model)
+    if len(batch.input_ids) * len(batch.columns) > positions_per_chunk:
+        in_chunks = partial(_loss_in_chunks, targets=batch.targets, positions_per_chunk=positions_per_chunk)
+        if (loss := _in_place_of_head(model, batch, in_chunks)) is not None:
+            return LossSums(loss.sum())
 
     logits, targets = target_logits(model, batch)
     return LossSums(sft_loss(logits, targets))
 
 
+def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], torch.Tensor]) -> torch.Tensor:
+    """Do what ``raft.models.forward.read`` does, but keep no logits in fp32 for the backward pass of a large batch.
+
+    Args:
+        reader: maps the logits (B, K, V) at some columns to a few values for each, (B, K, N).
+    """
+    num_columns = max(1, _positions_per_chunk(model) // len(batch.input_ids))
+    if len(batch.columns) <= num_columns:
+        return read(model, batch, reader)
+
+    def in_chunks(head: _Head, inputs: torch.Tensor) -> torch.Tensor:
+        def values(chunk: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:
+            return reader(head(chunk), replace(batch, columns=columns))
+
+        chunks = zip(inputs.split(num_columns, 1), batch.columns.split(num_columns), strict=True)
+        return torch.cat([checkpoint(values, *chunk, use_reentrant=False) for chunk in chunks], 1)
+
+    found = _in_place_of_head(model, batch, in_chunks)
+    return in_chunks(lambda logits: logits, target_logits(model, batch)[0]) if found is None else found
+
+
+def _positions_per_chunk(model: Any) -> int:
+    vocabulary_size = full_shape(model.get_output_embeddings().weight)[0]
+    return max(1, MAX_LOGITS // vocabulary_size)
+
+
+def _in_place_of_head(
+    model: Any, batch: Batch, compute: Callable[[_Head, torch.Tensor], torch.Tensor]
+) -> torch.Tensor | None:
+    """Call ``compute`` with the output head and its inputs; None if the model must compute its logits itself."""
+    head = model.get_output_embeddings()
+    # models.forward sets this attribute. It is false if the model changes the head's output, as Gemma 2 does.
+    head_gives_logits = getattr(head, "raft_gives_logits", False)
+    if is_partitioned(head.weight) and type(head) is torch.nn.Linear and head_gives_logits:
+        # ZeRO-3 gathers the head's weights at each call, which hangs if the ranks have different numbers of chunks.
+        # The chunks therefore run inside one call of the head, which returns their result in place of the logits.
+        with patched(head, {"forward": partial(compute, head.forward)}):
+            return target_logits(model, batch)[0]
+    hidden_states = head_inputs(model, batch)
+    return None if hidden_states is None else compute(head, hidden_states)
+
+
 def _loss_in_chunks(
-    head: Callable[[torch.Tensor], torch.Tensor],
+    head: _Head,
     hidden_states: torch.Tensor,
     *,
     targets: torch.Tensor,

@@ -16,9 +16,9 @@ from raft.data.tokens.preferences import PreferencePair
 from raft.engine import earlier
 from raft.engine.build import reads_trees
 from raft.engine.engine import Engine
+from raft.engine.losses import read_in_chunks
 from raft.engine.sums import LossFn, LossSums
 from raft.functional.preference_losses import LOSSES, REFERENCE_FREE, PairLogprobs, preference_metrics, sft_term
-from raft.models.forward import read
 from raft.models.logprobs import PLAIN
 from raft.runs.journal import flatten_units, map_units
 
@@ -26,7 +26,8 @@ from raft.runs.journal import flatten_units, map_units
 def pair_logprobs(model: Any, batch: Batch) -> PairLogprobs:
     """Log-probabilities of both responses of each pair, with those of the reference policy if the batch has them."""
     batch = as_batch(batch)
-    logprobs, reference = read(model, batch, PLAIN.logprobs), batch.of_pairs.get("reference")
+    logprobs = read_in_chunks(model, batch, lambda logits, part: PLAIN.logprobs(logits, part)[..., None])[..., 0]
+    reference = batch.of_pairs.get("reference")
     sums, lengths = (batch.sum_by_row(values).chunk(2) for values in (logprobs, torch.ones_like(logprobs)))
     return PairLogprobs(*sums, *lengths, *(() if reference is None else reference.unbind(1)))
 

@@ -301,7 +301,7 @@ def _training(config: OnPolicyConfig, policy: Model, length: int, num_rows: int,
 
 
 def _clipped_pass(config: OnPolicyConfig, rows: Sequence[TokenRow], policy: Model, machine: Machine) -> Pass:
-    """Training with the clipped loss, which keeps the logits of the whole micro-batch in fp32."""
+    """Training with the clipped loss."""
     entropy_coefficient = config.algorithm.entropy_coefficient if isinstance(config, AlignConfig) else 0.0
     loss = clipped_loss(PLAIN, clip_low=0.2, clip_high=0.2, entropy_coefficient=entropy_coefficient)
     values = dict.fromkeys(("old_logprobs", "advantages", "weights"), [0.0] * len(rows[0].tokens))

@@ -146,12 +146,19 @@ assert step(first) == metrics and torch.equal(weights(first), weights(engine))
 assert all((move - moves[-1]).norm() < 0.1 * moves[-1].norm() for move in moves)
 """
 IN_CHUNKS = """
+from raft.models.logprobs import PLAIN
 whole, chunked, sizes, loss = start(3), start(3), [], losses.sft_loss
 expected = [step(whole) for _ in range(3)]
 losses.MAX_LOGITS = 8 * whole.module.config.vocab_size
 losses.sft_loss = lambda logits, labels: sizes.append(labels.numel()) or loss(logits, labels)
 torch.testing.assert_close([step(chunked) for _ in range(3)], expected, rtol=1e-4, atol=0)
 assert max(sizes) == (6, 8)[distributed.rank()]
+def by_token(model, batch):
+    logprobs = losses.read_in_chunks(model, batch, lambda logits, part: PLAIN.logprobs(logits, part)[..., None])
+    return losses.LossSums(-logprobs.sum())
+losses.next_token_loss = by_token
+by_chunks = start(3)
+torch.testing.assert_close([step(by_chunks) for _ in range(3)], expected, rtol=1e-4, atol=0)
 """
 
 
