@@ -5,13 +5,16 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import math
 import os
 import signal
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any
 
 from raft.api.run import Run
@@ -19,7 +22,9 @@ from raft.cli.arguments import from_dict
 from raft.cli.commands import COMMANDS
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
+from raft.core._kernels import hub_kernels_off
 from raft.core.errors import AlreadyComplete, UserError
+from raft.core.memory import free_after_oom
 from raft.core.origins import Given, given_settings
 from raft.core.token_usage import showing_usage
 from raft.data.files.values import in_memory
@@ -52,6 +57,7 @@ if TYPE_CHECKING:
 
 FUNCTIONS = ("reward", "judge", "discard_rule", "tools", "environment", "environment_factory", "reply")
 """Flags that take functions."""
+_HOLD_MODELS = ("raft", "torch", "transformers", "peft", "deepspeed", "vllm", "contextlib")
 
 
 def sft(config: SFTConfig | None = None, **flags: Unpack[SftKeywords]) -> Run:
@@ -159,6 +165,7 @@ def _with_skipped(scored: list[dict[str, Any]], sources: list[str]) -> list[dict
     return [by_source.get(source, skipped) for source in sources]
 
 
+@hub_kernels_off()
 def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:
     """Do what ``raft NAME`` does, with errors as exceptions; return what the command's ``main`` returns."""
     journal = sys.modules.get("raft.runs.journal")  # not imported yet: it imports torch
@@ -171,7 +178,7 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
 
     distributed.renew_counters()
     try:
-        with showing_usage():
+        with _freeing_models(), showing_usage():
             return importlib.import_module(COMMANDS[name].module).main(config, **options)
     except AlreadyComplete as complete:
         return complete.path
@@ -182,6 +189,33 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
         signals.forget()
         if runs := sys.modules.get("raft.runs.run_directory"):
             runs.close_all()
+
+
+@contextmanager
+def _freeing_models() -> Iterator[None]:
+    """Free the models of a command when it ends, also by an exception, whose traceback a notebook keeps."""
+    num_frozen = gc.get_freeze_count()
+    try:
+        yield
+    except BaseException as error:
+        _clear_frames(error)
+        raise
+    finally:
+        if gc.get_freeze_count() > num_frozen:  # vLLM exempts all objects from collection when it starts
+            gc.unfreeze()
+        free_after_oom()
+
+
+def _clear_frames(error: BaseException | None) -> None:
+    """Drop the local variables in the tracebacks of an error and its causes, except those of the user's own code."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        for frame, _ in walk_tb(error.__traceback__):
+            if frame.f_globals.get("__name__", "").partition(".")[0] in _HOLD_MODELS:
+                with suppress(RuntimeError):  # the frame is still running
+                    frame.clear()
+        error = error.__cause__ or error.__context__
 
 
 def _call_within_run(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import ctypes
 import gc
 import os
+import re
 import resource
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -16,6 +17,12 @@ if TYPE_CHECKING:
     import torch
 
 T = TypeVar("T")
+_ROOT = Path("/")
+# For cgroup v2 and v1: the folder, the files of the limit and of the usage, and the prefix of the file cache's entries.
+_CGROUPS = (
+    ("", "memory.max", "memory.current", ""),
+    ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
 
 
 def halve_on_oom(
@@ -74,12 +81,29 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def device_memory(device: torch.device, num_processes: int) -> int:
-    """Bytes available to one of ``num_processes`` on this host: its GPU's memory, or its share of the host's."""
+    """Total bytes for one of ``num_processes`` on this host: its GPU's memory, or its share of the host's.
+
+    Choices that change the rounding and are not recorded use this size, because it is the same at every start.
+    """
     if device.type == "cuda":
         import torch
 
         return torch.cuda.get_device_properties(device).total_memory
-    return host_memory() // max(1, int(os.environ.get("LOCAL_WORLD_SIZE", num_processes)))
+    return host_memory() // _num_local(num_processes)
+
+
+def free_memory(device: torch.device, num_processes: int) -> int:
+    """Bytes of :func:`device_memory` that neither this process nor another program uses now."""
+    if device.type == "cuda":
+        import torch
+
+        torch.cuda.empty_cache()
+        return torch.cuda.mem_get_info(device)[0]
+    return _free_host_memory() // _num_local(num_processes)
+
+
+def _num_local(num_processes: int) -> int:
+    return max(1, int(os.environ.get("LOCAL_WORLD_SIZE", num_processes)))
 
 
 def memory_in_use(device: torch.device) -> int:
@@ -114,11 +138,30 @@ def release_free_memory() -> None:
 def host_memory() -> int:
     """Bytes of host memory, or the limit of the container or job if that is lower."""
     total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    own = Path("/proc/self/cgroup")
+    return min([total, *(limit for limit, _ in _cgroup_limits())])
+
+
+def _free_host_memory() -> int:
+    """Bytes that the host and the limits of a container or job can still give. The file cache counts as free."""
+    sizes = [host_memory() - resident_memory(), *(limit - used for limit, used in _cgroup_limits())]
+    if available := _number_in(_ROOT / "proc/meminfo", "MemAvailable:"):  # only Linux reports it
+        sizes.append(1024 * available)
+    return max(0, min(sizes))
+
+
+def _cgroup_limits() -> Iterator[tuple[int, int]]:
+    """Yield each memory limit that applies to this process, with the bytes that are in use under it."""
+    own = _ROOT / "proc/self/cgroup"
     groups = [Path(line.rpartition(":/")[2]) for line in own.read_text().splitlines()] if own.is_file() else []
-    folders = {Path(), *groups, *(parent for group in groups for parent in group.parents)}  # SLURM nests its limit
-    for folder, (root, name) in product(folders, (("", "memory.max"), ("memory", "memory.limit_in_bytes"))):
-        limit = Path("/sys/fs/cgroup", root, folder, name)
-        if limit.is_file() and (text := limit.read_text().strip()).isdecimal():
-            total = min(total, int(text))
-    return total
+    paths = {Path(), *groups, *(parent for group in groups for parent in group.parents)}  # SLURM nests its limit
+    for path, (controller, limit_file, usage_file, prefix) in product(paths, _CGROUPS):
+        folder = _ROOT / "sys/fs/cgroup" / controller / path
+        if limit := _number_in(folder / limit_file):
+            cached = sum(_number_in(folder / "memory.stat", f"{prefix}{age}_file") for age in ("active", "inactive"))
+            yield limit, max(0, _number_in(folder / usage_file) - cached)
+
+
+def _number_in(path: Path, name: str = "") -> int:
+    """Read the number after ``name`` at the start of a line; 0 if there is none."""
+    found = re.search(rf"^{name}\s*(\d+)", path.read_text(), re.MULTILINE) if path.is_file() else None
+    return int(found[1]) if found else 0

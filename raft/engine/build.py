@@ -24,10 +24,11 @@ from raft.models.forward import probe_head, supports_packing
 from raft.models.loading import DTYPES, is_stored_in_fp32
 from raft.models.lora import ADAPTER_WEIGHTS, attach
 from raft.models.packed_attention import may_pack, packs, supports_packed_attention
-from raft.models.pretrained import MODEL_FLAG, is_adapter
-from raft.models.quantization import dequantized
+from raft.models.pretrained import MODEL_FLAG, is_adapter, load_config
+from raft.models.quantization import dequantized, linear_layers_in
 from raft.models.scoring import has_score_head
 from raft.models.sharding import layer_by_layer, sharded_loading
+from raft.models.weights import main_dtype
 from raft.runs import provenance
 
 Tokens = Callable[[Any], Sequence[int]]
@@ -94,11 +95,30 @@ def load_trainable(model: ModelConfig, lora: LoraConfig, *, seed: int, tokens: T
         tokens: gets the base model, and lists the tokens whose embeddings LoRA trains too.
     """
     # The engine would round to the same weights; loading in bf16 avoids an fp32 copy.
-    module: Any = load_causal_lm(model, dtype=torch.bfloat16 if model.dtype == "bf16" else torch.float32)
+    with linear_layers_in(narrow_dtype(model, lora)):
+        module: Any = load_causal_lm(model, dtype=torch.bfloat16 if model.dtype == "bf16" else torch.float32)
     torch.manual_seed(seed)
     if not lora.use_lora:
         return dequantized(module)
     return attach(module, lora, task="CAUSAL_LM", tokens=tokens(module))
+
+
+def narrow_dtype(model: ModelConfig, lora: LoraConfig) -> torch.dtype | None:
+    """Return the 16-bit dtype of a model's files, if its linear layers can stay in it until they are quantised.
+
+    A run in fp32 then never has all weights in fp32. DoRA, PiSSA and OLoRA read these weights, so they cannot wait.
+    """
+    name = model.model_name_or_path
+    if not (lora.use_lora and lora.bits) or model.dtype == "bf16" or lora.use_dora or lora.changes_base:
+        return None
+    if is_adapter(name):
+        return None
+    settings = load_config(name, trust_remote_code=model.trust_remote_code)
+    if getattr(settings, "quantization_config", None):
+        return None
+    if in_files := Path(name).is_dir() and main_dtype(Path(name), flag=MODEL_FLAG):
+        return {"BF16": torch.bfloat16, "F16": torch.float16}.get(in_files)
+    return settings.dtype if settings.dtype in (torch.bfloat16, torch.float16) else None
 
 
 def load_frozen(model: ModelConfig, training: TrainingConfig) -> Any:

@@ -105,12 +105,9 @@ def _all_checkpoints(checkpoints: Path) -> list[Path]:
 
 
 def latest_states(run: Path) -> list[dict[str, Any]]:
-    """Read the states that a run may resume from: of the last whole checkpoint, and of one inside an iteration."""
-    every = _all_checkpoints(run / "checkpoints")
-    inside = [path for path in every if "-" in path.name]
-    between = [path for path in every if path not in inside]
+    """Read the states that a run may resume from: of every checkpoint, because the later ones may be corrupt."""
     states = []
-    for path in [*between[-1:], *inside]:
+    for path in _all_checkpoints(run / "checkpoints"):
         with suppress(OSError, ValueError):  # a damaged checkpoint is never resumed
             states.append(json.loads((path / STATE).read_text(encoding="utf-8")))
     return states

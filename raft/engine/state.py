@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.folders import entries
-from raft.core.memory import device_memory, resident_memory
+from raft.core.memory import free_memory
 from raft.internals.of_deepspeed import has_other_stage, ignore_warnings, load_other_stage, resharded_load, saving_by
 from raft.runs.manifest import HashedFile
 
@@ -89,7 +89,7 @@ def host_copy(state: Any) -> Any:
     tensors = list(_tensors(state))
     # Tied weights are different tensor objects for the same memory. They are copied once, and so stay tied.
     distinct = {_location(tensor): tensor for tensor in tensors}
-    free_bytes = device_memory(torch.device("cpu"), distributed.world_size()) - resident_memory()
+    free_bytes = free_memory(torch.device("cpu"), distributed.world_size())
     if sum(tensor.nbytes for tensor in distinct.values()) > free_bytes / 2:
         return None
     copies = {location: tensor.detach().to("cpu", copy=True) for location, tensor in distinct.items()}

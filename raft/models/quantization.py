@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -41,7 +42,46 @@ def quantize(model: Any, bits: int) -> None:
     convert = _to_4bit if bits == 4 else Linear8bit
     for name in list(layers):
         owner, _, child = name.rpartition(".")
-        setattr(model.get_submodule(owner), child, convert(layers.pop(name)))  # frees one layer after another
+        setattr(model.get_submodule(owner), child, convert(_widened(layers.pop(name))))  # frees one after another
+    for layer in model.modules():  # such as an output head with another name
+        _widened(layer)
+
+
+@contextmanager
+def linear_layers_in(dtype: torch.dtype | None) -> Iterator[None]:
+    """Load the linear layers of an fp32 model in the 16-bit dtype of its files, until :func:`quantize` widens each.
+
+    transformers loads a weight in the dtype of its placeholder on the meta device. None changes nothing.
+    """
+
+    def narrow(owner: nn.Module, name: str, layer: Any) -> None:
+        if dtype and type(layer) is nn.Linear and layer.weight.is_meta and name not in _KEPT:
+            layer.weight = nn.Parameter(layer.weight.to(dtype))
+            layer.raft_is_narrow = True  # type: ignore[assignment]
+
+    with nn.modules.module.register_module_module_registration_hook(narrow):
+        yield
+
+
+@contextmanager
+def shown_in_fp32(model: nn.Module) -> Iterator[None]:
+    """Give the layers of :func:`linear_layers_in` fp32 stand-ins for weights, since peft rounds adapters to theirs."""
+    layers: list[Any] = [layer for layer in model.modules() if getattr(layer, "raft_is_narrow", False)]
+    weights = {layer.weight: layer.weight.data for layer in layers if layer.weight.dtype != torch.float32}
+    for parameter in weights:
+        parameter.data = torch.zeros(()).expand(parameter.shape)
+    try:
+        yield
+    finally:
+        for parameter, data in weights.items():
+            parameter.data = data
+
+
+def _widened(layer: Any) -> Any:
+    """Undo :func:`linear_layers_in` for one layer, in place."""
+    if vars(layer).pop("raft_is_narrow", False):
+        layer.weight.data = layer.weight.data.float()
+    return layer
 
 
 def quantizable_layers(model: Any) -> Iterator[tuple[str, nn.Linear]]:

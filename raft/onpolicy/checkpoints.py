@@ -232,7 +232,7 @@ class Checkpoints:
         distributed.barrier()
 
 
-# A new best policy replaces best/ without waiting for a checkpoint. A run that resumes from the last checkpoint expects
+# A new best policy replaces best/ without waiting for a checkpoint. A run that resumes from a checkpoint expects
 # the best policy of that time, so checkpoints/ITERATION.best keeps it while a run may resume from that checkpoint.
 
 

@@ -32,8 +32,17 @@ from raft.rollout.compatibility import (
     rope_warning,
 )
 from raft.rollout.decoding.backend import Backend, load_backend
-from raft.rollout.decoding.capacity import VLLM_OWN, Room, num_slots, slot_bytes, vllm_weights, with_vllm_memory
+from raft.rollout.decoding.capacity import (
+    MAX_SLOTS,
+    VLLM_OWN,
+    Room,
+    num_slots,
+    slot_bytes,
+    vllm_weights,
+    with_vllm_memory,
+)
 from raft.rollout.decoding.rollout import fitting_batch_size
+from raft.rollout.decoding.vllm_backend import REQUESTS_PER_SLOT
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 
@@ -115,10 +124,14 @@ def may_gain_from_vllm(config: OnPolicyConfig, engine: Engine, room: Room | None
 def probe_seconds(config: OnPolicyConfig, backend: Backend, engine: Engine, prompts: Sequence[Prompt]) -> float:
     """Estimate the seconds of a rollout from the weight transfer and one batch of responses of half the maximum length.
 
-    Shorter responses would hide the cost of reading the KV cache, in which the backends differ most.
+    Shorter responses would hide the cost of reading the KV cache, in which the backends differ most. vLLM decides
+    how many responses it decodes together, so it gets as many as in a run, up to ``MAX_SLOTS``.
     """
     length, k = ceil(config.sampling.output_max_length / 2), config.raft.samples_per_prompt
-    rows = [i // k % len(prompts) for i in range(min(config.sampling.rollout_batch_size, _own_samples(config)))]
+    num_rows = config.sampling.rollout_batch_size
+    if config.backend.rollout_backend == "vllm":
+        num_rows = max(num_rows, min(REQUESTS_PER_SLOT * num_rows, MAX_SLOTS))
+    rows = [i // k % len(prompts) for i in range(min(num_rows, _own_samples(config)))]
     texts, keys = [prompt.tokens for prompt in prompts[: max(rows) + 1]], [[i] for i in range(len(rows))]
     for num_tokens in (min(WARM_UP_TOKENS, length), length):
         start = time.perf_counter()
@@ -249,7 +262,8 @@ def resolve_sampling_weights(config: C, engine: Engine) -> C:
     if config.backend.sampling_weights != "auto" or engine.zero_stage < 3 or config.backend.rollout_backend == "vllm":
         return config
     device, full = distributed.device(), _weight_bytes(engine)
-    held, memory = memory_in_use(device), device_memory(device, distributed.world_size())
+    held = Room.measured().held if device.type == "cuda" else memory_in_use(device)
+    memory = device_memory(device, distributed.world_size())
     fits = not distributed.all_reduce_max(int(not gathers_whole(held, full, memory)))
     if distributed.is_main():
         sizes = ", ".join(f"{name} {size / 2**30:.1f} GiB" for name, size in (("weights", full), ("in use", held)))

@@ -42,7 +42,7 @@ def on_policy_disk(config: OnPolicyConfig, *modules: Any, num_held_out: int, num
     exports = raft.num_raft_iteration // raft.export_every_n_iterations if raft.export_every_n_iterations else 0
     minutes = minutes_between_checkpoints(raft, sum(Model("", module).num_trained for module in modules))
     keep = raft.save_total_limit if raft.save_every_n_iterations or minutes is not None else 0
-    exports += bool(minutes)  # the best policy of the last checkpoint
+    exports += max(0, keep - 1) + bool(minutes)  # the best policy of each checkpoint, if best/ is a later one
     return _models(config, modules, num_checkpoints=keep, num_exports=2 + exports) | {"samples": num_samples * size}
 
 

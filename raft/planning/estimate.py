@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 
 from raft.core.errors import UserError
+from raft.data.tokens.batching import Batch
 from raft.engine.settings import most_micro_batches
+from raft.internals.of_transformers import attention_name
 from raft.planning.live import LiveBytes, counting
 from raft.planning.machine import Machine
-from raft.planning.memo import remembered
+from raft.planning.memo import remembered, stored
 from raft.planning.parts import Model, Pass, RunParts
 
 TIGHT = 0.85
@@ -42,9 +45,22 @@ class ResourcePlan:
 
     def verdict(self, machine: Machine) -> str:
         """Whether a process has enough memory."""
-        if self.peak > machine.memory:
-            return "does not fit"
-        return "tight" if self.peak > TIGHT * machine.memory else "fits"
+        return _verdict(self.peak, machine.free)
+
+    @property
+    def host_peak(self) -> int:
+        """Host memory of one process with a GPU, at the peak of the run."""
+        return max(self.host.values(), default=0)
+
+    def host_verdict(self, machine: Machine) -> str | None:
+        """Whether a process with a GPU has enough host memory; None if that is unknown."""
+        return _verdict(self.host_peak, machine.host_memory) if machine.host_memory else None
+
+
+def _verdict(needed: int, free: int) -> str:
+    if needed > free:
+        return "does not fit"
+    return "tight" if needed > TIGHT * free else "fits"
 
 
 def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
@@ -58,7 +74,7 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
     counted = []
     for part in parts.passes:
         live = count(part, models[part.role], on_gpu=machine.on_gpu)
-        free = TIGHT * machine.memory - sum(held.values()) - engines[part.role].layer
+        free = TIGHT * machine.free - sum(held.values()) - engines[part.role].layer
         while machine.on_gpu and part.halved and 0 < free < live.peak:  # a CPU would be killed instead
             part = part.halved()
             live = count(part, models[part.role], on_gpu=True)
@@ -77,11 +93,11 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
 
 
 def host_bytes(parts: RunParts, machine: Machine) -> dict[str, int]:
-    """Bound the host memory of a process with a GPU: one model in fp32 while it loads, and all that is offloaded."""
+    """Bound the host memory of a process with a GPU: all that is offloaded, and a model while it loads."""
     loading = offloaded = 0
     for model in parts.models if machine.on_gpu else ():
         num_shares = machine.num_processes if model.is_sharded or model.zero_stage == 3 else 1
-        loading = max(loading, 4 * model.num_parameters // num_shares)
+        loading = max(loading, offloaded + model.loading_bytes // num_shares)
         if model.is_offloaded and not model.is_sharded:
             offloaded += model.width * model.num_parameters
         if (model.zero.get("offload_optimizer") or {}).get("device") == "cpu":
@@ -98,7 +114,35 @@ def count(part: Pass, model: Model, *, on_gpu: bool = False) -> LiveBytes:
     size = (part.batch.input_ids.shape, part.batch.weight)
     loss = getattr(part.forward, "__code__", part.forward)  # every plan makes its own closure of a loss
     key = (model.module, loss, size, num_passes, model.zero_stage >= 2, on_gpu)
-    return remembered(key, lambda: _count(part, model, num_passes=num_passes, on_gpu=on_gpu))
+    is_own = isinstance(part.batch, Batch) and getattr(part.forward, "__module__", "").startswith("raft.")
+    counter = _stored_count if is_own else _count  # the cache cannot notice changes in other code
+    return remembered(key, lambda: counter(part, model, num_passes=num_passes, on_gpu=on_gpu))
+
+
+def _stored_count(part: Pass, model: Model, *, num_passes: int, on_gpu: bool) -> LiveBytes:
+    """Count a training pass, unless an earlier command has counted the same one. The free memory does not matter."""
+
+    def sizes() -> list[int]:
+        counted = _count(part, model, num_passes=num_passes, on_gpu=on_gpu)
+        return [counted.peak, counted.kept]
+
+    loss: Any = part.forward
+    loss_settings = [cell.cell_contents for cell in getattr(loss, "__closure__", None) or ()]
+    batch = (part.batch.input_ids.shape, len(part.batch.columns), part.batch.tree)
+    device = (on_gpu, torch.cuda.is_available() and torch.cuda.get_device_capability())
+    described = (getattr(loss, "__qualname__", loss), loss_settings, batch, num_passes, model.zero_stage >= 2, device)
+    live = LiveBytes()
+    live.peak, live.kept = stored(repr((described, _structure(model.module))), sizes)
+    return live
+
+
+def _structure(module: Any) -> list[Any]:
+    """Describe everything about a model that decides which tensors its passes create."""
+    config = getattr(module, "classifier", module).config
+    settings = config.to_dict() | {"_name_or_path": "", "attention": attention_name(config)}
+    layers = [(type(one), getattr(one, "gradient_checkpointing", None)) for one in module.modules()]
+    weights = [(name, one.shape, one.dtype, one.requires_grad) for name, one in module.named_parameters()]
+    return [settings, layers, weights]
 
 
 def _count(part: Pass, model: Model, *, num_passes: int, on_gpu: bool) -> LiveBytes:

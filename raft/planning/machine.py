@@ -8,7 +8,8 @@ from pathlib import Path
 
 import torch
 
-from raft.core.memory import device_memory, resident_memory
+from raft.core import distributed
+from raft.core.memory import device_memory, free_memory, resident_memory
 from raft.runs.files import existing_part
 
 SET_UP = 130 << 20
@@ -20,12 +21,13 @@ class Machine:
     """The machine of a run, in bytes.
 
     Attributes:
-        memory: available to one process.
+        memory: of one process, whether it is free or not.
         libraries: of these, what a process needs besides its models.
         free_disk: in the output directory.
         num_processes: of the run.
         on_gpu: whether every process has a GPU; otherwise they share the host's memory.
-        host_memory: of one process with a GPU; 0: unknown.
+        host_memory: free for one process with a GPU; 0: unknown.
+        taken: of ``memory``, what is in use outside the run.
     """
 
     memory: int
@@ -34,17 +36,40 @@ class Machine:
     num_processes: int = 1
     on_gpu: bool = False
     host_memory: int = 0
+    taken: int = 0
+
+    @property
+    def free(self) -> int:
+        """The memory that one process of the run can have."""
+        return self.memory - self.taken
+
+    def describe_free(self) -> str:
+        """Format the free memory, with the total if some of it is in use."""
+        rest = f" free ({format_bytes(self.taken)} of {format_bytes(self.memory)} are in use)"
+        return format_bytes(self.free) + (rest if self.taken else "")
 
 
 def this_machine(output_dir: Path, num_processes: int, memory: int | None = None) -> Machine:
     """This machine; ``memory`` replaces the bytes of a process."""
-    host_memory, disk = device_memory(torch.device("cpu"), num_processes), free_disk(output_dir)
-    if not torch.cuda.is_available():
-        return Machine(memory or host_memory, resident_memory() + SET_UP, disk, num_processes)
+    host, disk, on_gpu = torch.device("cpu"), free_disk(output_dir), torch.cuda.is_available()
+    libraries = 0 if on_gpu else resident_memory() + SET_UP
     if memory:  # a plan for another machine
-        return Machine(memory, 0, disk, num_processes, on_gpu=True)
-    memory = device_memory(torch.device("cuda", 0), num_processes)
-    return Machine(memory, 0, disk, num_processes, on_gpu=True, host_memory=host_memory)
+        return Machine(memory, libraries, disk, num_processes, on_gpu)
+    if not on_gpu:
+        memory = device_memory(host, num_processes)
+        taken = memory - free_memory(host, num_processes) - resident_memory()  # the libraries count as needed
+        return Machine(memory, libraries, disk, num_processes, taken=max(0, taken))
+    free = {gpu: free_memory(gpu, num_processes) for gpu in _own_gpus(num_processes)}
+    fullest = min(free, key=free.__getitem__)
+    memory, host_memory = device_memory(fullest, num_processes), max(1, free_memory(host, num_processes))
+    return Machine(memory, 0, disk, num_processes, on_gpu=True, host_memory=host_memory, taken=memory - free[fullest])
+
+
+def _own_gpus(num_processes: int) -> list[torch.device]:
+    """List the GPUs that this process measures: its own if it is one of several ranks, else all that the run takes."""
+    if distributed.world_size() > 1:
+        return [distributed.device()]
+    return [torch.device("cuda", index) for index in range(min(num_processes, torch.cuda.device_count()))]
 
 
 def free_disk(directory: Path) -> int:

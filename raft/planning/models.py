@@ -16,9 +16,11 @@ from transformers.utils import is_flash_attn_2_available
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
+from raft.engine.build import narrow_dtype
+from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models.auto import has_saved_score_head
 from raft.models.classes import model_class, text_trainable
-from raft.models.loading import DTYPES, attention_of, cast, reward_model_error
+from raft.models.loading import DTYPES, attention_of, cast, is_stored_in_fp32, reward_model_error
 from raft.models.lora import adapt, check_not_adapter, load_merged_config
 from raft.models.packed_attention import enable_checkpointing
 from raft.models.pretrained import (
@@ -36,6 +38,8 @@ from raft.planning.memo import remembered
 from raft.rewards.models.compatibility import refuse_other_task
 from raft.runs.files import write_json
 
+_COPIES_TO_QUANTIZE = 4  # of one layer's weights, in fp32
+
 
 def language_model(config: ModelConfig, lora: LoraConfig | None = None) -> Any:
     """A policy as its engine holds it; without ``lora``, a frozen one.
@@ -45,10 +49,25 @@ def language_model(config: ModelConfig, lora: LoraConfig | None = None) -> Any:
     """
     if has_saved_score_head(config):
         raise reward_model_error(MODEL_FLAG, config.model_name_or_path)
-    return remembered(
-        repr(("language model", config, lora)),
-        lambda: _prepare(_build(AutoModelForCausalLM, config), config, lora, task="CAUSAL_LM"),
-    )
+    return remembered(repr(("language model", config, lora)), lambda: _language_model(config, lora))
+
+
+def _language_model(config: ModelConfig, lora: LoraConfig | None) -> Any:
+    model = _prepare(_build(AutoModelForCausalLM, config), config, lora, task="CAUSAL_LM")
+    model.raft_loading_bytes = _loading_bytes(model, config, lora or LoraConfig(use_lora=False))
+    return model
+
+
+def _loading_bytes(model: Any, config: ModelConfig, lora: LoraConfig) -> int:
+    """Bound the host memory in which ``raft.engine.build`` loads a language model."""
+    num_weights = sum(parameter.numel() for parameter in model.parameters())
+    quantized = [layer.weight.numel() for _, layer in quantizable_layers(model)] if lora.bits else []
+    # The quantised weights count in addition, because the allocator may keep the blocks of those that they replace.
+    copies = _COPIES_TO_QUANTIZE * 4 * max(quantized, default=0) + int(BYTES.get(lora.bits, 0) * sum(quantized))
+    if resolve_dtype(config.dtype) == "bf16":
+        is_wide = is_adapter(config.model_name_or_path) or is_stored_in_fp32(config)
+        return (4 if is_wide else 2) * num_weights + copies
+    return 4 * num_weights - (2 * sum(quantized) if narrow_dtype(config, lora) else 0) + copies
 
 
 def score_model(
@@ -104,7 +123,7 @@ def _build(
     shape.update(settings)
     shape.get_text_config().output_router_logits = False
     options: dict[str, Any] = {"attn_implementation": attention, "trust_remote_code": trust}
-    with torch.device("meta"):
+    with torch.device("meta"), without_downloaded_kernels(attention):
         try:
             return text_trainable(model_class(auto_class, shape).from_config(shape, dtype=torch.float32, **options))
         except (ValueError, ImportError) as error:

@@ -62,6 +62,13 @@ class Model:
         return self.num_trained if self.shares_base else sum(stored)
 
     @property
+    def loading_bytes(self) -> int:
+        """Bound the host memory that loading takes. Unless ``raft.planning.models`` says otherwise, it is in fp32."""
+        if self.shares_base:
+            return 4 * self.num_trained
+        return getattr(self.module, "raft_loading_bytes", None) or 4 * sum(map(numel, self.module.parameters()))
+
+    @property
     def width(self) -> int:
         """Bytes per parameter."""
         return int(next(self.module.parameters()).element_size())

@@ -7,12 +7,12 @@ The batches of sampling and scoring do not count, because these phases halve the
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raft.core import distributed
+from raft.core import distributed, json_file
 from raft.core.argument import with_flags
 from raft.core.config import StageConfig
 from raft.core.errors import UserError, reason_of
@@ -24,7 +24,8 @@ from raft.planning.estimate import TIGHT, estimate
 from raft.planning.machine import Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.parts import RunParts, numel
-from raft.runs.run_directory import RunDirectory
+from raft.runs.formats import ENVIRONMENT
+from raft.runs.run_directory import RunDirectory, environment
 from raft.stages import earlier
 from raft.stages.plans import parts_of
 from raft.stages.reward_config import RewardModelingConfig
@@ -47,12 +48,14 @@ class Choice:
         needed: the bytes of one GPU that the run needs with them, apart from batches that it can halve.
         longest: the tokens of the largest micro-batch.
         offloaded: the bytes that one process keeps in host memory.
+        on_host: the most bytes of host memory that one process needs, also while it loads.
     """
 
     flags: Mapping[str, Any]
     needed: int
     longest: int
     offloaded: int
+    on_host: int = 0
 
     def __str__(self) -> str:
         return " ".join(f"--{name} {str(value).lower()}" for name, value in self.flags.items())
@@ -70,18 +73,27 @@ def fit(config: C, run: RunDirectory, data: Any) -> C:
     machine = this_machine(Path(), distributed.world_size())
     if not (machine.on_gpu and earlier.chooses_memory()):
         return config
+    machines = distributed.all_gather(machine)
+    machine = min(machines, key=lambda one: one.free)
+    machine = replace(machine, host_memory=min(one.host_memory for one in machines))
     choice = None
     if distributed.is_main():
         try:
             with distributed.alone(), remembering():
-                choice = choose(config, machine, data)
+                choice = _kept_choice(config, run, machine, data) or choose(config, machine, data)
         except Exception as error:  # a model that cannot run without values; loading reports errors in the inputs
             warn_once(f"memory: nothing was chosen or checked, because planning failed: {reason_of(error)}")
-    choice, memory = distributed.broadcast((choice, machine.memory))
+    choice, memory = distributed.broadcast(choice), machine.free
     if choice is None:
         return config
 
-    needs = f"the run needs about {format_bytes(choice.needed)} of {format_bytes(memory)} per GPU"
+    if 0 < machine.host_memory < choice.on_host:
+        warn_once(
+            f"a process needs up to {format_bytes(choice.on_host)} of host memory, but "
+            f"{format_bytes(machine.host_memory)} are free, so the system may kill the run. Close other programs, or "
+            "choose a smaller model. See --dry_run."
+        )
+    needs = f"per GPU, the run needs about {format_bytes(choice.needed)} of {machine.describe_free()}"
     if choice.needed > memory:
         problem = f"{needs}, even with {choice}." if choice.flags else f"{needs}."
         problem += f" To save memory: {', '.join(remedies(config))}."
@@ -94,6 +106,30 @@ def fit(config: C, run: RunDirectory, data: Any) -> C:
     return with_flags(config, choice.flags)
 
 
+def _kept_choice(config: StageConfig, run: RunDirectory, machine: Machine, data: Any) -> Choice | None:
+    """Return the choice of a resumed run's last start, which keeps its rounding, if it fits on the same GPUs."""
+    if not run.resumes:
+        return None
+    before, now = json_file.read_object(run.path / ENVIRONMENT, "--resume"), environment()
+    if any(before.get(key) != now[key] for key in ("gpus", "world_size")):
+        return None
+    values = vars(config.model) | vars(config.training)
+    flags = {name: value for name, value in before.get("chosen", {}).items() if values[name] is None}
+    if not flags:
+        return None
+    choice = choose(with_flags(config, flags), machine, data)
+    kept = replace(choice, flags=flags | dict(choice.flags))
+    if kept.needed <= machine.free:
+        return kept
+    new = choose(config, machine, data)
+    if new.flags != kept.flags:
+        warn_once(
+            f"memory: the run's earlier choice, {kept}, needs {format_bytes(kept.needed)} of "
+            f"{machine.describe_free()}. Another choice changes the rounding of the following steps."
+        )
+    return new
+
+
 def _checks_memory(config: Any) -> bool:
     group = config.sharing if isinstance(config, OnPolicyConfig) else config.data
     return bool(group.check_memory)
@@ -104,7 +140,7 @@ def choose(config: StageConfig, machine: Machine, data: Any = None) -> Choice:
 
     Call it inside ``raft.planning.memo.remembering``, because it makes many plans.
     """
-    budget = TIGHT * machine.memory
+    budget = TIGHT * machine.free
     tried = []
     for flags in tqdm([*_engine_flags(config, machine)], "planning memory", unit="setting", leave=False):
         choice = _with_largest_micro_batches(config, machine, data, flags)
@@ -117,7 +153,7 @@ def choose(config: StageConfig, machine: Machine, data: Any = None) -> Choice:
     leanest = min(tried, key=lambda choice: choice.needed)
     if not leanest.flags.get("deepspeed", "").endswith(("zero3", "offload")):
         return leanest
-    nearly_as_lean = max(leanest.needed, min(leanest.needed + SMALL_SAVING * machine.memory, machine.memory))
+    nearly_as_lean = max(leanest.needed, min(leanest.needed + SMALL_SAVING * machine.free, machine.free))
     return next(choice for choice in tried if choice.needed <= nearly_as_lean)
 
 
@@ -159,7 +195,7 @@ def _with_largest_micro_batches(config: StageConfig, machine: Machine, data: Any
     def limited_to(num_tokens: int) -> Choice:
         return _planned(config, machine, data, {"micro_batch_tokens": num_tokens} | flags)
 
-    budget = TIGHT * machine.memory
+    budget = TIGHT * machine.free
     unlimited = limited_to(0)
     if unlimited.needed <= budget:
         return unlimited
@@ -186,7 +222,7 @@ def _planned(config: StageConfig, machine: Machine, data: Any, flags: Mapping[st
     parts = parts_of(with_flags(config, flags), machine, data, only_training=True)
     plan = estimate(parts, machine)
     other_phases = sum(plan.held.values()) + _temporary_weights(config, machine, parts)
-    return Choice(flags, max(plan.peak, other_phases), _longest(parts), plan.host.get("offloaded", 0))
+    return Choice(flags, max(plan.peak, other_phases), _longest(parts), plan.host.get("offloaded", 0), plan.host_peak)
 
 
 def _temporary_weights(config: StageConfig, machine: Machine, parts: RunParts) -> int:

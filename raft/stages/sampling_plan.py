@@ -72,7 +72,8 @@ def planned_slots(
 
 def _room(models: Sequence[Model], machine: Machine) -> Room:
     engines = [model.memory(machine) for model in models]
-    return Room(machine.memory, machine.libraries + sum(engine.weights + engine.optimizer for engine in engines))
+    held = machine.libraries + sum(engine.weights + engine.optimizer for engine in engines)
+    return Room(machine.memory, held + (machine.taken if machine.on_gpu else 0))  # as a run measures it
 
 
 def _gathers(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> bool:

@@ -61,7 +61,7 @@ def test_a_full_disk_stops_the_run_and_it_resumes_from_the_copy(flags, monkeypat
 @pytest.mark.parametrize("memory", [0, 2**40])
 def test_weights_are_not_read_back_with_or_without_room_for_a_copy(memory, monkeypatch):
     read, entry = [], manifest._entry
-    monkeypatch.setattr(state_module, "device_memory", lambda *_: memory)
+    monkeypatch.setattr(state_module, "free_memory", lambda *_: memory)
     monkeypatch.setattr(manifest, "_entry", lambda path: read.append(path.suffix) or entry(path))
     align(BESIDE)
     assert ".pt" not in read

@@ -2,6 +2,7 @@
 
 import json
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from transformers import AutoModelForCausalLM, Qwen2Config
 
 from raft.core.errors import UserError
 from raft.onpolicy import checkpoints, sampler_setup
-from raft.onpolicy.config import RaftConfig
+from raft.onpolicy.config import AlignConfig, RaftConfig, SamplingConfig
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.stopping import decide
 from raft.planning.hours import Slots, Speed, Timed
@@ -108,6 +109,42 @@ def test_auto_tries_vllm_for_a_small_model_if_the_run_is_long(num_iterations, is
 )
 def test_large_checkpoints_are_rare_by_default(flags, num_trained, minutes):
     assert checkpoints.minutes_between_checkpoints(RaftConfig(**flags), num_trained) == minutes
+
+
+def test_the_trial_gives_vllm_the_rows_that_a_run_gives_it():
+    def rows_of(name):
+        config = AlignConfig(
+            raft=RaftConfig(raft_batch_size=50, num_samples_per_prompt=4),
+            sampling=SamplingConfig(inference_batch_size_per_device=8),
+            backend=BackendConfig(rollout_backend=name),
+        )
+        calls = []
+        backend = SimpleNamespace(sampling_from=nullcontext, generate=lambda _, rows, *others: calls.append(len(rows)))
+        engine = SimpleNamespace(generating=lambda by_layer: None)
+        sampler_setup.probe_seconds(config, backend, engine, [SimpleNamespace(tokens=[5])])
+        return calls[-1]
+
+    assert (rows_of("native"), rows_of("vllm")) == (8, 16 * 8)
+
+
+def test_falling_back_from_a_corrupt_checkpoint_restores_the_best_policy_of_that_time(monkeypatch):
+    def bests_are(*iterations):
+        def deciding(config, evaluations):
+            best = max((i for i in iterations if i <= evaluations[-1].iteration), default=0)
+            return replace(decide(config, evaluations), best_iteration=best)
+
+        monkeypatch.setattr("raft.onpolicy.progress.decide", deciding)
+
+    flags = "--eval_every_n_iterations 1 --save_total_limit 2"
+    bests_are(1, 3)
+    align(flags, 2)
+    first = Path("run/best/model.safetensors").read_bytes()
+    align(f"{flags} --resume", 3)
+    assert Path("run/best/model.safetensors").read_bytes() != first
+    next(Path("run/checkpoints/000003").rglob("*.pt")).write_bytes(b"")
+    bests_are(1)
+    align(f"{flags} --resume", 4)
+    assert Path("run/best/model.safetensors").read_bytes() == first
 
 
 def test_a_new_best_policy_needs_no_checkpoint_and_a_resumed_run_gets_the_old_one_back(monkeypatch, capsys):

@@ -47,7 +47,7 @@ def chosen():
     return json.loads(Path("run/environment.json").read_text())["chosen"]
 
 
-def test_the_choice_changes_no_result_and_a_resumed_run_chooses_again(plan, gpu_of, capsys):
+def test_the_choice_changes_no_result_and_a_run_on_other_gpus_chooses_again(plan, gpu_of, capsys):
     assert raft(f"{LOOP} --num_raft_iteration 2 --output_dir plain") == 0
     assert "memory:" not in capsys.readouterr().out, "a CPU chooses nothing"
 
@@ -61,6 +61,8 @@ def test_the_choice_changes_no_result_and_a_resumed_run_chooses_again(plan, gpu_
     assert [(recorded["model"] | recorded["training"])[name] for name in NOTHING] == [None] * 3
 
     gpu_of(2**40)
+    stored = Path("run/environment.json")
+    stored.write_text(json.dumps(json.loads(stored.read_text()) | {"gpus": ["a smaller card"]}))
     assert raft("align --resume --output_dir run --num_raft_iteration 2") == 0
     assert chosen() == NOTHING
     assert_same("plain/final", "run/final", atol=2e-4)
@@ -120,12 +122,12 @@ def test_long_rows_get_smaller_micro_batches_before_checkpointing(plan):
     assert flags == NOTHING | {"micro_batch_tokens": pytest.approx(2 * 3000, abs=100)}
 
 
-def test_the_clipped_loss_is_planned_with_all_its_logits(plan):
+@pytest.mark.parametrize("algorithm", ["raft", "raft++ --entropy_coefficient 0.1", "online-dpo"])
+def test_no_loss_holds_all_its_logits(algorithm, plan):
     line = f"{LOOP} --model_shape num_hidden_layers=1 hidden_size=64 intermediate_size=64 vocab_size=100000"
     line += " --output_max_length 2000 --temperature 1"
     logits = 4 * 2000 * 100_000 * 4  # rows, tokens, vocabulary, fp32
-    assert plan(line)["peaks"]["training"] < logits / 2
-    assert plan(f"{line} --algorithm raft++")["peaks"]["training"] > 2 * logits
+    assert plan(f"{line} --algorithm {algorithm}")["peaks"]["training"] < logits
 
 
 def test_the_critic_is_in_the_checkpoints_on_disk(plan):

@@ -115,20 +115,23 @@ def as_json(plan: ResourcePlan, machine: Machine) -> dict[str, Any]:
     parts = {name: size for name, size in plan.held.items() if name != "libraries"}
     earlier = {"parts": parts, "disk_free": machine.free_disk, "seconds": {}, "facts": []}
     earlier["set_up"] = 0 if machine.on_gpu else SET_UP
-    return asdict(plan) | {"peak": plan.peak, "verdict": plan.verdict(machine)} | asdict(machine) | earlier
+    verdicts = {"peak": plan.peak, "verdict": plan.verdict(machine), "host_verdict": plan.host_verdict(machine)}
+    return asdict(plan) | verdicts | asdict(machine) | earlier
 
 
 def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] = ()) -> str:
     """Format the plan; ``for_training``: flags to recommend if training needs too much memory."""
     verdict, disk = plan.verdict(machine), sum(plan.disk.values())
     lines = ["memory of one process", *_rows(plan.held), "at the peak of each phase", *_rows(plan.peaks)]
-    lines.append(f"{verdict}: {format_bytes(plan.peak)} of {format_bytes(machine.memory)}")
+    lines.append(f"{verdict}: {format_bytes(plan.peak)} of {machine.describe_free()}")
     if verdict != "fits":
         phase = max(plan.peaks, key=lambda phase: plan.peaks[phase])
         advice = for_training if phase == "training" else [REMEDIES[phase]]
         lines.append(f"to save memory: {', '.join(advice)}")
     if plan.host:
         lines += ["", "host memory of one process", *_rows(plan.host)]
+        if on_host := plan.host_verdict(machine):
+            lines.append(f"{on_host}: {format_bytes(plan.host_peak)} of {format_bytes(machine.host_memory)} free")
     lines += ["", "disk", *_rows(plan.disk), "fits" if disk <= machine.free_disk else "does not fit"]
     lines[-1] += f": {format_bytes(disk)} of {format_bytes(machine.free_disk)} free"
     if disk > machine.free_disk:

@@ -1,0 +1,188 @@
+"""Plans and runs use the memory that is free, and give back what they no longer need. The machines are simulated."""
+
+import gc
+import json
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+import raft as api
+from raft.core import memory
+from raft.core.config import LoraConfig, ModelConfig
+from raft.engine import build
+from raft.planning import estimate, memo
+from tests.stages.test_fitting import LEANEST, LOOP, NOTHING, chosen, gpu_of, plan, raft  # noqa: F401
+from tests.stages.test_rejection_sampling import assert_same, work  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("no_reports")
+GIB = 2**30
+# Two layers of 4 x 4096^2 + 3 x 4096 x 16384 = 2^28 weights each, which take 1 GiB in bf16 and 2 GiB in fp32.
+WIDE = f"{LOOP} --use_lora --model_shape num_hidden_layers=2 hidden_size=4096 intermediate_size=16384 vocab_size=400"
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    """Give `raft plan` cards of 24 GiB with some free GiB each, and a host."""
+
+    def install(*free, host=64):
+        answers = {
+            "is_available": lambda: True,
+            "is_current_stream_capturing": lambda: False,
+            "device_count": lambda: len(free),
+            "get_device_capability": lambda *_: (8, 9),
+            "get_device_properties": lambda *_: SimpleNamespace(name="card", total_memory=24 * GIB),
+            "mem_get_info": lambda device: (int(free[device.index] * GIB), 24 * GIB),
+        }
+        for name, answer in answers.items():
+            monkeypatch.setattr(torch.cuda, name, answer)
+        monkeypatch.setattr(memory, "_free_host_memory", lambda: int(host * GIB), raising=False)
+
+    return install
+
+
+@pytest.mark.parametrize(
+    ("free", "verdict"),
+    [((24, 24), "of 24.00 GiB\n"), ((24, 0.5), "of 512.0 MiB free (23.50 GiB of 24.00 GiB are in use)\n")],
+)
+def test_a_plan_has_what_is_free_on_the_fullest_card(free, verdict, machine, capsys):
+    machine(*free)
+    assert raft(f"plan {WIDE} {LEANEST} --dtype bf16 --num_processes 2") == 0
+    out = capsys.readouterr().out
+    assert verdict in out
+    assert ("does not fit" in out) == (min(free) < 1)
+
+
+@pytest.mark.parametrize(
+    ("flags", "gib", "verdict"),
+    [
+        ("--dtype bf16", 1, "fits"),
+        ("--dtype fp32", 2, "fits"),
+        ("--dtype fp32 --load_in_8bit", 2 + 0.5 + 1, "does not fit"),  # in 8 bits too, and 4 x a layer of 256 MiB
+    ],
+)
+def test_a_plan_compares_the_weights_before_quantisation_with_the_host(flags, gib, verdict, machine, capsys):
+    machine(24, host=2.5)
+    assert raft(f"plan {WIDE} {LEANEST} {flags} --json") == 0
+    planned = json.loads(capsys.readouterr().out)
+    assert planned["host"]["loading, at most"] / GIB == pytest.approx(gib, rel=0.03)
+    assert planned["host_verdict"] == verdict
+
+
+def test_a_run_warns_of_too_little_host_memory_and_refuses_a_busy_card(gpu_of, capsys):  # noqa: F811
+    gpu_of(GIB, taken=GIB - 1000, host_memory=1000)
+    assert raft(f"{LOOP} {LEANEST} --output_dir run") == 2
+    error = capsys.readouterr().err
+    assert "of host memory, but 0.0 MiB are free" in error
+    assert "of 1.00 GiB are in use" in error
+
+
+V2 = {"job/memory.max": 8 * GIB, "job/memory.current": 7 * GIB, "job/step/memory.max": "max"}
+V1 = {"memory/job/memory.limit_in_bytes": 8 * GIB, "memory/job/memory.usage_in_bytes": 7 * GIB}
+
+
+@pytest.mark.parametrize(
+    ("files", "gib"),
+    [
+        ({}, 5),
+        (V2 | {"job/memory.stat": f"anon 5\ninactive_file {GIB}\nactive_file {GIB}\n"}, 3),
+        (V1 | {"memory/job/memory.stat": f"inactive_file 5\ntotal_inactive_file {GIB}\n"}, 2),
+    ],
+)
+def test_free_host_memory_is_the_least_of_the_system_and_its_limits(files, gib, tmp_path, monkeypatch):
+    files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    files |= {"proc/self/cgroup": "0::/job/step\n", "proc/meminfo": f"MemFree: 9 kB\nMemAvailable:  {5 << 20} kB\n"}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(str(text))
+    monkeypatch.setattr(memory, "_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "host_memory", lambda: 64 * GIB)
+    assert memory.free_memory(torch.device("cpu"), 2) == gib * GIB // 2
+
+
+@pytest.mark.parametrize("stored", [torch.bfloat16, torch.float16])
+def test_a_quantised_model_never_has_all_weights_in_fp32_and_is_the_same(stored, monkeypatch):
+    AutoModelForCausalLM.from_pretrained("tiny", dtype=stored).save_pretrained("narrow")
+    model, lora = ModelConfig("narrow", dtype="fp32"), LoraConfig(use_lora=True, load_in_8bit=True)
+    loaded, attach = [], build.attach
+
+    def noting(module, *arguments, **options):
+        loaded.append(module.model.layers[0].mlp.up_proj.weight.dtype)
+        return attach(module, *arguments, **options)
+
+    monkeypatch.setattr(build, "attach", noting)
+    lean = build.load_trainable(model, lora, seed=0)
+    assert loaded == [stored]
+    monkeypatch.setattr(build, "narrow_dtype", lambda *_: None)
+    plain = build.load_trainable(model, lora, seed=0)
+    assert loaded == [stored, torch.float32]
+    torch.testing.assert_close(lean.state_dict(), plain.state_dict(), atol=0, rtol=0)
+    assert lean.raft_base_fingerprint == plain.raft_base_fingerprint
+
+
+def test_a_resumed_run_keeps_its_choice_while_that_fits(plan, gpu_of, capsys):  # noqa: F811
+    little = plan(f"{LOOP} {LEANEST}")["peaks"]["training"] * 1.05 / 0.85
+    gpu_of(little)
+    assert raft(f"{LOOP} --num_raft_iteration 2 --output_dir whole") == 0
+    assert raft(f"{LOOP} --num_raft_iteration 1 --output_dir run") == 0
+    first = chosen()
+    gpu_of(GIB)
+    assert raft("align --resume --output_dir run --num_raft_iteration 2") == 0
+    assert chosen() == first != NOTHING
+    assert_same("whole/final", "run/final")
+
+    stored = Path("run/environment.json")
+    stored.write_text(json.dumps(json.loads(stored.read_text()) | {"chosen": NOTHING}))
+    gpu_of(little)
+    assert raft("align --resume --output_dir run --num_raft_iteration 3") == 0
+    assert chosen() == first
+    assert "Another choice changes the rounding" in capsys.readouterr().err
+
+
+def test_a_second_start_counts_no_training_pass_again(plan, tmp_path, monkeypatch):  # noqa: F811
+    counted, count = [], estimate._count
+
+    def counting(part, *arguments, **options):
+        counted.extend([part.phase] * part.trains)
+        return count(part, *arguments, **options)
+
+    def peak(flags):
+        counted.clear()
+        return plan(f"{LOOP} --temperature 1 --algorithm raft++ {flags}")["peaks"]["training"]
+
+    monkeypatch.setenv("XDG_CACHE_HOME", os.fspath(tmp_path))
+    monkeypatch.setattr(memo, "_STORED_FROM", 0, raising=False)
+    monkeypatch.setattr(estimate, "_count", counting)
+    first = peak("")
+    assert (peak("--seed 7"), counted) == (first, [])
+    for flags in ("--gradient_checkpointing", "--entropy_coefficient 0.1", "--output_max_length 50", "--dtype bf16"):
+        peak(flags)
+        assert counted, flags
+    for file in Path("raft/plans").iterdir():
+        file.write_text("[1")
+    assert peak("") == first
+
+
+@pytest.mark.parametrize("error", [None, KeyboardInterrupt, ZeroDivisionError])
+def test_a_call_frees_its_model_also_if_a_notebook_keeps_its_traceback(error):
+    def num_models():
+        return sum(type(one) is torch.nn.Embedding and not one.weight.is_meta for one in gc.get_objects())
+
+    def ending(number, metrics):
+        if error:
+            raise error
+
+    gc.collect()
+    before, kept = num_models(), []
+    try:
+        api.align(
+            model_name_or_path="tiny", use_lora=True, dataset_path="prompts.jsonl", reward=["r.py:vowels"],
+            num_raft_iteration=1, raft_batch_size=2, output_max_length=4, output_dir="run", on_iteration=ending,
+        )  # fmt: skip
+    except BaseException as raised:
+        kept.append(raised)
+    assert len(kept) == bool(error)
+    assert num_models() == before
