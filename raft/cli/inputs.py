@@ -28,8 +28,10 @@ def check_inputs(config: Any) -> None:
         refuse_separate_copies()
         _check_run_directory(inputs.run)
     if reward := inputs.reward:
+        from raft.endpoints.http_client import expect_servers
         from raft.rewards.checks import check_sources_exist
 
+        expect_servers(_stored_settings(inputs.run), reward.reward_retries)
         check_sources_exist([*reward.specs(), *inputs.judges], base=reward.reward_base_model, connects=inputs.connects)
     if inputs.discard:
         from raft.rewards.discard_rules import check_functions
@@ -52,6 +54,14 @@ def _check_run_directory(flags: RunConfig) -> None:
         directory = RunDirectory(flags.output_dir)
         resumes = flags.resume == "true" or (flags.resume == "auto" and directory.has_run)
         directory.check(resume=resumes, overwrite=flags.overwrite_output_dir)
+
+
+def _stored_settings(flags: RunConfig | None) -> str:
+    """Read config.yaml of the run that a command resumes; nothing for any other command."""
+    if not (flags and flags.output_dir and flags.resume in ("true", "auto")):
+        return ""
+    path = Path(flags.output_dir, "config.yaml")
+    return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""
 
 
 def _check_file(path: str, flag: str) -> None:

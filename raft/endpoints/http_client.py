@@ -33,6 +33,7 @@ CONNECT_SECONDS = 1.5  # in which a server must accept a connection at the start
 TIMED_OUT = "timed out"
 UNPARSED = "Failed to parse"  # llama.cpp's error if the model writes invalid UTF-8
 MAX_REPLY_BYTES = 1 << 20
+_KNOWN: dict[str, int | None] = {}  # the servers that a resumed run has used, with the retries for each
 
 
 @dataclass(frozen=True)
@@ -53,15 +54,22 @@ class RemoteSettings:
     requests: int = 4
 
 
+def expect_servers(settings: str, retries: int | None = None) -> None:
+    """Treat the servers in the stored settings of a run, and no others, as if they had answered this process.
+
+    Their addresses are right, so a resumed run waits for them like the run that it continues.
+    """
+    _KNOWN.clear()
+    _KNOWN.update(dict.fromkeys(re.findall(r"https?://([^\s/,'\"]+)", settings), retries))
+
+
 def check_reachable(address: str, flag: str) -> None:
-    """Raise UserError, starting with ``flag``, if a server does not accept connections."""
-    parts = urlsplit(address)
-    host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+    """Raise UserError, starting with ``flag``, if a server does not accept connections; see :func:`expect_servers`."""
+    settings = RemoteSettings(retries=_KNOWN.get(urlsplit(address).netloc, 0))
     try:
-        socket.create_connection((host, port), timeout=CONNECT_SECONDS).close()
-    except OSError as error:
-        reason = error.strerror or str(error) or type(error).__name__
-        raise UserError(f"{flag}: no server answers at {host}:{port} ({reason}). Start it first.") from error
+        _Connecting(address, settings, token=None, flag=flag).request("CONNECT", "")
+    except Unanswered as error:
+        raise UserError(f"{flag}: {error.__cause__}. Start it first.") from error
 
 
 class Refused(UserError):
@@ -97,13 +105,17 @@ class HttpClient:
         address: such as ``http://127.0.0.1:8000``, to which paths are appended.
         token: sent as ``Authorization: Bearer``; None: no authentication.
         flag: its name in errors.
+        is_known: whether the server has answered another client.
     """
 
-    def __init__(self, address: str, settings: RemoteSettings, *, token: str | None, flag: str) -> None:
+    def __init__(
+        self, address: str, settings: RemoteSettings, *, token: str | None, flag: str, is_known: bool = False
+    ) -> None:
         self.address, self.settings, self.token, self.flag = urlsplit(address), settings, token, flag
         self._turn = threading.Condition()
         self._at_once, self._num_running = settings.requests, 0
-        self._has_answered = False  # until then the address may be wrong, so no request waits for long
+        # Until a server has answered, its address may be wrong, so no request waits for long.
+        self._has_answered = is_known or self.address.netloc in _KNOWN
         self._last_notice: float | None = None  # when the last line about the server's absence was printed
 
     def request(
@@ -272,6 +284,19 @@ class HttpClient:
         if response.length:  # announced bytes that never came
             raise TransientError("the reply is incomplete")
         return b"".join(pieces)
+
+
+class _Connecting(HttpClient):
+    """A client that only opens a connection, and sends nothing."""
+
+    def _try(self, method: str, path: str, body: bytes | None, limit: int) -> bytes:
+        host, port = self.address.hostname or "", self.address.port or (443 if self.address.scheme == "https" else 80)
+        try:
+            socket.create_connection((host, port), timeout=CONNECT_SECONDS).close()
+        except OSError as error:
+            reason = error.strerror or str(error) or type(error).__name__
+            raise TransientError(f"no server answers at {host}:{port} ({reason})") from error
+        return b""
 
 
 def _must_stop() -> bool:

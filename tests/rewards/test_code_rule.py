@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -297,6 +298,24 @@ def test_a_failure_of_the_sandbox_is_no_wrong_answer(capsys):
     assert "1 x code had a failure of the sandbox" in capsys.readouterr().err
 
 
+@needs_bubblewrap
+@pytest.mark.parametrize("is_gone", [False, True])
+def test_a_server_that_is_gone_stops_the_scoring_but_one_fatal_program_does_not(is_gone, monkeypatch, capsys):
+    working, failures = fusion(), []
+
+    def answer(number, path, body):
+        if b"unlucky" in body or (is_gone and failures):
+            failures.append(number)
+            return 502, b"the proxy has no server"
+        return working(number, path, body)
+
+    monkeypatch.setattr("raft.endpoints.http_client._sleep", lambda seconds: None)
+    with server(answer) as (address, _), pytest.raises(UserError, match="is gone") if is_gone else nullcontext():
+        rows = scored([ADD, ADD + "# unlucky"], f"sandbox={address},timeout=7,workers=1", tests=TESTS)
+        assert [row.get("verdict") for row in rows] == ["correct", None]
+    assert "Waiting up to" in capsys.readouterr().err
+
+
 def test_a_server_that_does_not_isolate_is_refused():
     with (
         server(fusion(isolated=False)) as (address, _),
@@ -328,6 +347,13 @@ def test_without_bubblewrap_nothing_runs_and_the_remedies_are_named(script, tmp_
     with pytest.raises(UserError, match="No code runs outside of one"):
         scored([ADD], "sandbox=none", tests=TESTS)
     assert not Path(tmp_path / "ran").exists()
+
+
+def test_a_mac_is_not_told_to_install_bubblewrap(monkeypatch):
+    monkeypatch.setattr("platform.system", lambda: "Darwin")
+    loading._load.cache_clear()
+    with pytest.raises(UserError, match=r"needs Linux .* found Darwin on \w+\. Add sandbox=URL.*sandbox=monty"):
+        scored([ADD], tests=TESTS)
 
 
 def test_the_runner_is_a_tool(sandbox):

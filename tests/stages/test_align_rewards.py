@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -162,6 +163,27 @@ def test_what_has_no_score_is_left_out_counted_and_told(align: Align, capsys: py
             assert metrics[f"reward_discarded/{reason}"] == reasons.count(reason)
         assert f"{len(reasons)} of 12 responses have no reward: " in out
         assert f"{reasons.count('choosy raised ValueError')} x choosy raised ValueError: there is a w in it" in out
+
+
+def test_only_a_resumed_run_waits_for_its_scorer_to_start(
+    align: Align, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with server(by_length) as (address, _):
+        align("--reward", address, "--num_raft_iteration", "1", name="run")
+    pauses: list[float] = []
+    with ExitStack() as later:
+
+        def pause(seconds: float) -> None:
+            pauses.append(seconds)
+            if len(pauses) == 5:  # after the quick retries
+                later.enter_context(server(by_length, port=int(address.rpartition(":")[2])))
+
+        monkeypatch.setattr("raft.endpoints.http_client._sleep", pause)
+        align("--reward", address, name="new", code=2)
+        align("--reward", address, "--resume", "--reward_retries", "0", name="run", code=2)
+        assert (capsys.readouterr().err.count("Start it first"), pauses) == (2, [])
+        align("--reward", address, "--resume", name="run")
+    assert "Waiting up to" in capsys.readouterr().err
 
 
 def test_a_run_resumes_after_its_scorer_was_down(

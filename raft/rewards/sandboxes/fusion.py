@@ -33,7 +33,8 @@ class Fusion:
 
     def __init__(self, address: str) -> None:
         self.address = address.rstrip("/").removesuffix("/run_code")
-        self._clients: dict[float, HttpClient] = {}  # by timeout; one that has had an answer waits for the server
+        self._clients: dict[float, HttpClient] = {}  # by timeout
+        self._has_answered = False
 
     def run(self, job: Job) -> Outcome:
         """See :class:`raft.rewards.sandboxes.jobs.Sandbox`."""
@@ -42,7 +43,7 @@ class Fusion:
         body = json.dumps(request | {"run_timeout": job.seconds, "fetch_files": [STDOUT_FILE]}).encode()
         settings = RemoteSettings(job.seconds + PATIENCE, requests=sys.maxsize)  # the rule's workers limit them
         client = self._clients.setdefault(
-            job.seconds, HttpClient(self.address, settings, token=None, flag=self.address)
+            job.seconds, HttpClient(self.address, settings, token=None, flag=self.address, is_known=self._has_answered)
         )
         try:
             reply = client.request("POST", "/run_code", body, limit=8 * MAX_OUTPUT)
@@ -50,7 +51,10 @@ class Fusion:
         except UserError as error:
             if signals.requested():  # no result may be recorded, so that a resumed run asks again
                 raise
+            if self._has_answered and not _answers(client):  # the next programs would get no score either
+                raise UserError(f"the sandbox is gone: {error} Start it again.") from error
             raise SandboxError(str(error).rstrip(".")) from error
+        self._has_answered = True
         result = answer.get("run_result")
         if answer.get("status") == "SandboxError" or not isinstance(result, dict) or result.get("status") == "Error":
             raise SandboxError(f"{self.address} answered {str(answer.get('message') or answer)[-200:]}")
@@ -64,3 +68,13 @@ class Fusion:
         elif code in (-signal.SIGXFSZ, 128 + signal.SIGXFSZ):
             limit = TOO_MUCH_OUTPUT
         return exchange.outcome(stdout, str(result.get("stderr") or ""), code, limit)
+
+
+def _answers(client: HttpClient) -> bool:
+    """Whether the server runs an empty program now, so that a failed request was due to its own program."""
+    body = json.dumps({"code": "", "stdin": "", "language": "python", "run_timeout": 1, "fetch_files": []}).encode()
+    try:
+        client.request("POST", "/run_code", body, retries=0)
+    except UserError:
+        return False
+    return True
