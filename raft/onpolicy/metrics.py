@@ -212,7 +212,7 @@ def _mean(values: Sequence[float]) -> float:
 
 
 def _response_metrics(prefix: str, samples: Sequence[Sample]) -> dict[str, float]:
-    """Response lengths in tokens, EOS included, and the EOS rate."""
+    """Response lengths in tokens, EOS included, and the fraction that EOS or a stop string has ended."""
     lengths = [len(sample.response_tokens) for sample in samples]
     at_limit = [sample for sample in samples if sample.finish_reason == "length"]
     lacks_answer = [sample.reading.answer is None for sample in _subset(at_limit, MAX_CHARACTERS)]
@@ -223,7 +223,7 @@ def _response_metrics(prefix: str, samples: Sequence[Sample]) -> dict[str, float
         **({f"{prefix}cut_in_thoughts_share": cut_share} if thinks else {}),
         f"{prefix}length_mean": _mean(lengths),
         f"{prefix}length_std": float(np.std(lengths)),
-        f"{prefix}eos_share": _mean([float(sample.finish_reason == "eos") for sample in samples]),
+        f"{prefix}eos_share": _mean([float(sample.finish_reason != "length") for sample in samples]),
     }
 
 

@@ -170,10 +170,15 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         "distinct_1": change("distinct-1"),
         "distinct_2": change("distinct-2"),
         "length": change("length_mean"),
-        "eos_share": change("eos_share"),
+        "eos_share": {"initial": _finished_share(before), "final": _finished_share(after)},
         "drift": drift_summary(run, progress["iteration"]),
         "seconds": {**seconds, "total": round(sum(seconds.values()), 1)},
     }
+
+
+def _finished_share(samples: Sequence[Sample]) -> float:
+    """Count in the responses, because the metrics of earlier releases exclude those that a stop string ended."""
+    return sum(sample.finish_reason != "length" for sample in samples) / len(samples)
 
 
 def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
@@ -252,7 +257,7 @@ def _table_rows(summary: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, 
         yield "distinct-2", summary["distinct_2"], ".3f"
     yield "tokens per response", summary["length"], ".1f"
     if min(summary["eos_share"].values()) < 1:
-        yield "ended by EOS", summary["eos_share"], ".1%"
+        yield "finished, not cut off", summary["eos_share"], ".1%"
     for name, skill in summary.get("skills", {}).items():
         yield name, skill, skill_format(name, max(skill.values()))
 

@@ -64,7 +64,7 @@ class Comparison:
 
 
 def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
-    """Compute every model's accuracy, reward, length, EOS rate and distinct-2; compare its rewards with the first's.
+    """Compute every model's accuracy, reward, length, finished share and distinct-2, and compare with the first.
 
     ``change`` is the mean paired difference with its 95% bootstrap interval, if there are enough prompts; ``wins`` is
     the fraction of prompts with a higher reward. Only the ``num_prompts`` prompts with both rewards count.
@@ -88,7 +88,7 @@ def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
             }
         if lengths := [response.num_tokens for response in responses if response.num_tokens is not None]:
             summary["length"] = float(np.mean(lengths))
-        summary["eos_share"] = float(np.mean([response.finish_reason == "eos" for response in responses]))
+        summary["eos_share"] = float(np.mean([response.finish_reason != "length" for response in responses]))
         summary["distinct-2"] = diversity_report([response.text for response in responses])["distinct-2"]
         summaries[name] = summary
     return summaries
@@ -120,7 +120,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[Mapping[str, Any]], str]]] = {
     "change": ("change, 95% interval", lambda summary: f"{summary['change']:+.3f}, {_interval(summary)}"),
     "wins": ("prompts improved", lambda summary: f"{summary['wins']:.0%}"),
     "length": ("tokens", lambda summary: f"{summary['length']:.1f}"),
-    "eos_share": ("EOS rate", lambda summary: f"{summary['eos_share']:.0%}"),
+    "eos_share": ("finished", lambda summary: f"{summary['eos_share']:.0%}"),
     "distinct-2": ("distinct-2", lambda summary: describe_number(summary["distinct-2"])),
 }
 

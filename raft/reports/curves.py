@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from raft.onpolicy.metrics import reward_is_verdict
 from raft.reports.canvas import (
     ALL,
     HELD_OUT,
@@ -28,7 +29,8 @@ from raft.reports.canvas import (
     set_ticks,
 )
 from raft.reports.metrics_log import Metrics, has_number, number, read_metrics
-from raft.reports.panels import GAIN_TITLE, REWARD, Panel, panels_of
+from raft.reports.panels import ACCURACY, GAIN_TITLE, REWARD, Panel, panels_of
+from raft.rollout.samples import read_samples
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -65,9 +67,16 @@ def draw_training_curves(run_dir: str | Path) -> list[Path]:
 
 
 def reward_figure(metrics: Metrics) -> Figure | None:
-    """Mean reward of all samples, of the selected ones, and on held-out prompts with its 95% interval; judges."""
-    intervals = _intervals(metrics)
-    title = "Mean reward" + (", held-out with 95% interval" if intervals else "")
+    """Mean reward of all samples, of the selected ones, and on held-out prompts with its 95% interval; judges.
+
+    If the reward only repeats a checker's verdict, the figure shows the accuracy instead.
+    """
+    curves: tuple[tuple[str, str, str], ...]
+    title, curves, interval_key = "Mean reward", REWARD, "held_out/reward_ci95"
+    if metrics.reward_is_verdict:
+        title, curves, interval_key = "Fraction of correct answers", ACCURACY, "held_out/accuracy_ci95"
+    intervals = _intervals(metrics, interval_key)
+    title += ", held-out with 95% interval" if intervals else ""
 
     def draw_intervals(axes: Axes) -> None:
         places, switched = metrics.series("iterations", "algorithm/switched")
@@ -80,7 +89,7 @@ def reward_figure(metrics: Metrics) -> Figure | None:
             axes.vlines(iterations, lows, highs, color=HELD_OUT, linewidth=1.2, alpha=0.75, zorder=2)
 
     gains = Panel(GAIN_TITLE, tuple(_gains(metrics)), height=2.6)
-    return _panels(metrics, "iterations", [Panel(title, REWARD, height=3.6), gains], under=draw_intervals)
+    return _panels(metrics, "iterations", [Panel(title, curves, height=3.6), gains], under=draw_intervals)
 
 
 def skills_figure(metrics: Metrics) -> Figure | None:
@@ -123,12 +132,12 @@ def ranking_figure(metrics: Metrics) -> Figure | None:
 
 def kl_figure(metrics: Metrics) -> Figure | None:
     """Mean reward over KL to the reference policy, one point per iteration, some of them numbered; judges below."""
-    rewards = [
-        ("all samples", ALL, "kl/per_token", "reward/all_mean"),
-        ("held-out", HELD_OUT, "held_out/kl", "held_out/reward_mean"),
-    ]
+    name, of_samples, held_out = "Mean reward", "reward/all_mean", "held_out/reward_mean"
+    if metrics.reward_is_verdict:
+        name, of_samples, held_out = "Fraction of correct answers", "samples/accuracy", "held_out/accuracy"
+    rewards = [("all samples", ALL, "kl/per_token", of_samples), ("held-out", HELD_OUT, "held_out/kl", held_out)]
     panels = {
-        "Mean reward over KL to the reference policy, by iteration": rewards,
+        f"{name} over KL to the reference policy, by iteration": rewards,
         GAIN_TITLE: [(label, colour, "held_out/kl", key) for label, colour, key in _gains(metrics)],
     }
     drawn = {
@@ -170,7 +179,7 @@ def diversity_figure(metrics: Metrics) -> Figure | None:
 
 
 def length_figure(metrics: Metrics) -> Figure | None:
-    """Mean response length and EOS rate."""
+    """Mean response length, and the fraction of finished responses."""
     return _panels(metrics, "iterations", panels_of("length"))
 
 
@@ -270,11 +279,11 @@ def _panels(
     return figure
 
 
-def _intervals(metrics: Metrics) -> list[tuple[int, float, float]]:
-    """(iteration, low, high) of the held-out reward's 95% intervals with finite bounds."""
+def _intervals(metrics: Metrics, key: str) -> list[tuple[int, float, float]]:
+    """(iteration, low, high) of a metric's 95% intervals with finite bounds."""
     intervals = []
     for iteration, record in metrics.iterations.items():
-        bounds = record.get("held_out/reward_ci95")
+        bounds = record.get(key)
         if isinstance(bounds, list) and len(bounds) == 2 and all(map(math.isfinite, map(number, bounds))):
             intervals.append((iteration, float(bounds[0]), float(bounds[1])))
     return intervals
@@ -299,6 +308,10 @@ def _number_points(
 
 def _draw(run_dir: Path, builders: Mapping[str, Callable[[Metrics], Figure | None]]) -> list[Path]:
     metrics = read_metrics(run_dir / "metrics.jsonl")
+    if any("held_out/accuracy" in record for record in metrics.iterations.values()):
+        files = sorted(run_dir.glob("held_out/*.jsonl"))
+        first_and_last = [sample for file in {*files[:1], *files[-1:]} for sample in read_samples(file)]
+        metrics.reward_is_verdict = reward_is_verdict(first_and_last)
     written = []
     for name, build in builders.items():
         figure = build(metrics)

@@ -16,10 +16,15 @@ from raft.core.errors import UserError
 
 @dataclass
 class Metrics:
-    """Merged records by iteration and by optimizer step, in ascending order."""
+    """Merged records by iteration and by optimizer step, in ascending order.
+
+    Attributes:
+        reward_is_verdict: whether the reward only repeats the accuracy, so that charts show the accuracy instead.
+    """
 
     iterations: dict[int, dict[str, Any]] = field(default_factory=dict)
     steps: dict[int, dict[str, Any]] = field(default_factory=dict)
+    reward_is_verdict: bool = False
 
     def series(self, axis: str, key: str) -> tuple[list[int], list[float]]:
         """Iterations or steps (``axis``: "iterations" or "steps") with a metric, and its values; null is NaN."""

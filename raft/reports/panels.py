@@ -43,11 +43,10 @@ def _one(figure: str, title: str, curve: tuple[str, str, str], height: float = 2
 
 GAIN_TITLE = "Held-out reward and judges, change in std"
 REWARD = _three("reward/all_mean", "reward/selected_mean", "held_out/reward_mean")
+ACCURACY = (("all samples", ALL, "samples/accuracy"), ("held-out", HELD_OUT, "held_out/accuracy"))
 # In the order of the page, and within each figure.
 PANELS = (
-    Panel("Fraction of correct answers",
-          (("all samples", ALL, "samples/accuracy"), ("held-out", HELD_OUT, "held_out/accuracy")),
-          name="samples/accuracy"),
+    Panel("Fraction of correct answers", ACCURACY, name="samples/accuracy"),
     Panel("Mean reward", REWARD, name="reward/mean"),
     _on_page(GAIN_TITLE, "gain/lines"),
     _on_page("Held-out reward and judges over KL, change in std", "gain/path"),
@@ -63,9 +62,11 @@ PANELS = (
     Panel("Tokens per response",
           _three("response/length_mean", "response/selected_length_mean", "held_out/length_mean"),
           3.0, figure="length", name="response/length_mean"),
-    Panel("EOS rate", _three("response/eos_share", "response/selected_eos_share", "held_out/eos_share"),
+    Panel("Finished responses: ended by EOS or a stop string",
+          _three("response/eos_share", "response/selected_eos_share", "held_out/eos_share"),
           figure="length", name="response/eos_share"),
     _on_page("Mean reward over KL, nats per token", "kl/path"),
+    _on_page("Fraction of correct answers over KL, nats per token", "kl/accuracy_path"),
     _on_page("KL to the reference policy, nats per token", "kl/per_token", "held_out/kl"),
     Panel("Entropy per token, nats",
           (("all samples", ALL, "entropy/policy"), ("held-out", HELD_OUT, "held_out/entropy")),

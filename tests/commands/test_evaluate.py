@@ -12,6 +12,7 @@ from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.other_programs.test_services import said, server  # noqa: F401
+from tests.reports.page_runs import data_of
 
 CODE = """
 def even(responses): return [float(len(text) % 2 == 0) for text in responses]
@@ -233,6 +234,15 @@ def test_an_endpoint_and_a_column_with_gaps(server, capsys):  # noqa: F811
     assert (good["num_correct"], good["num_scored"], len(responses("good"))) == (15, 18, 20)
     assert good["accuracy_difference"]["mean"] == pytest.approx((15 - 8) / 18)
     assert "the figures of good exclude 2 prompts" in capsys.readouterr().out
+
+
+def test_the_page_counts_labels_as_the_screen_does(capsys):
+    rows = read_jsonl(Path("tickets.jsonl"))
+    write_jsonl(Path("tickets.jsonl"), (row | {"good": None} if i in (1, 2) else row for i, row in enumerate(rows)))
+    evaluate(f"column:lazy column:good {LABELLED}")
+    assert "card 12 100.0% 90.0%" in " ".join(capsys.readouterr().out.split())
+    card, _ = data_of(Path("out/report.html").read_text())["evaluation"]["labels"]
+    assert (card["num_prompts"], card["accuracies"]) == (12, [1, 0.9])
 
 
 @pytest.mark.parametrize("repeats", [False, True], ids=["vLLM", "llama.cpp"])

@@ -62,10 +62,10 @@ def test_iteration_metrics_by_hand() -> None:
             "ranking/length_correlation_within_prompt": 1.0,
             "response/length_mean": 9 / 5,
             "response/length_std": math.sqrt(2.8 / 5),  # 3 2 1 1 2 from 1.8
-            "response/eos_share": 3 / 5,
+            "response/eos_share": 4 / 5,
             "response/selected_length_mean": 2.5,
             "response/selected_length_std": 0.5,
-            "response/selected_eos_share": 1 / 2,
+            "response/selected_eos_share": 1,
         }
     )
     expected = {"distinct-1": 4 / 9, "distinct-2": 2 / 4, "selected_distinct-1": 3 / 5, "selected_distinct-2": 2 / 3}

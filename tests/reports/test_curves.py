@@ -325,7 +325,7 @@ def test_length_entropy_and_diversity_figures_have_their_panels(tmp_path: Path) 
         "Tokens per response": {
             "all samples": ([1], [40.5]), "selected": ([1], [41.0]), "held-out": ([2], [50.0]),
         },
-        "EOS rate": {"all samples": ([1], [0.25]), "held-out": ([2], [0.5])},
+        "Finished responses: ended by EOS or a stop string": {"all samples": ([1], [0.25]), "held-out": ([2], [0.5])},
     }  # fmt: skip
     assert panels_of(entropy_figure(metrics)) == {
         "Entropy per token, nats": {

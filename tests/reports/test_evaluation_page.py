@@ -41,7 +41,7 @@ def test_the_first_screen_says_which_model_is_better_and_by_how_much(screen, pag
     assert screen.js("return document.querySelector('#result table').getBoundingClientRect().bottom") < height
     assert screen.js("return document.documentElement.scrollWidth") == width
     of_odd = "0% " * (width > 390)  # a phone shows two models; odd has no response to one prompt with fee
-    assert " ".join(screen.text("#labels tbody tr").split()) == f"fee wrong: 2 \xd7 card 15 {of_odd}0% 87%"
+    assert " ".join(screen.text("#labels tbody tr").split()) == f"fee wrong: 2 \xd7 card 16 {of_odd}0% 88%"
     assert len(screen.all("#responses .card")) == 10
     screen.click("#responses button.more")
     assert len(screen.all("#responses .card")) == 40

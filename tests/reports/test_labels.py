@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from raft.cli.main import main
+from raft.reports import curves
 from raft.reports.page.page import write_page
-from raft.runs.files import write_json, write_jsonl
+from raft.runs.files import read_jsonl, write_json, write_jsonl
 from tests.reports.page_runs import HOSTILE, data_of, row
 
 CHECKER = """
@@ -45,6 +46,29 @@ def test_a_model_that_only_gets_the_most_frequent_label_right(tiny_model, tmp_pa
     }
     assert json.loads(Path("run/summary.json").read_text()).get("correct_by_answer") == (counts if has_labels else None)
     assert "Billing" not in Path("run/final/README.md").read_text()  # raft push publishes the card
+
+
+def test_a_checkers_run_draws_only_its_accuracy_and_a_stop_string_finishes_a_response(
+    tiny_model, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    titles = {}
+    monkeypatch.setattr(
+        curves, "save", lambda figure, path: titles.update({path.stem: figure.axes[0].get_title("left")})
+    )
+    write_jsonl(Path("rows.jsonl"), ({"prompt": f"Q{i}", "answer": "Billing"} for i in range(4)))
+    line = f"align --model_name_or_path {tiny_model} --dataset_path rows.jsonl --eval_dataset_path rows.jsonl"
+    line += " --reward rule:exact --num_raft_iteration 1 --raft_batch_size 2 --output_max_length 60 --output_dir run"
+    assert main([*shlex.split(line), "--eval_temperature", "1", "--stop", *"aeiot"]) == 0
+    assert {row["finish_reason"] for row in read_jsonl(Path("run/held_out/0001.jsonl"))} == {"stop"}
+    assert json.loads(Path("run/iterations/0001/metrics.json").read_text())["response/eos_share"] == 1
+    assert json.loads(Path("run/summary.json").read_text())["eos_share"] == {"initial": 1, "final": 1}
+
+    assert titles["reward"].startswith("Fraction of correct answers")
+    assert titles["kl"].startswith("Fraction of correct answers")
+    charts = [chart["title"] for chart in data_of(Path("run/report.html").read_text())["charts"] if chart["first"]]
+    assert "Fraction of correct answers" in charts
+    assert not any(title.startswith("Mean reward") for title in charts)
 
 
 FINAL = {

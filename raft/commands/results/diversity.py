@@ -163,7 +163,7 @@ def report(responses: Sequence[Response], options: DiversityOptions) -> Report:
     if len(lengths) == len(responses):
         metrics |= {"mean_model_tokens": float(np.mean(lengths)), "std_model_tokens": float(np.std(lengths))}
     if all(response.finish_reason for response in responses):
-        metrics["eos_share"] = float(np.mean([response.finish_reason == "eos" for response in responses]))
+        metrics["eos_share"] = float(np.mean([response.finish_reason != "length" for response in responses]))
     return metrics
 
 

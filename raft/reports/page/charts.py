@@ -54,7 +54,8 @@ JOINED = {
     for part in PARTS
     if panel.name not in ("", key) and PARTS[part] == label
 }
-# Part -> (x, y) metrics of the reward-over-KL chart.
+# Part -> (x, y) metrics of the reward-over-KL chart, and of the chart that replaces it without a mean reward.
+_ACCURACY_PATHS = {"all": ("kl/per_token", "samples/accuracy"), "held_out": ("held_out/kl", "held_out/accuracy")}
 PATHS = {"all": ("kl/per_token", "reward/all_mean"), "held_out": ("held_out/kl", "held_out/reward_mean")}
 
 
@@ -100,9 +101,10 @@ def charts(metrics: Mapping[str, Collection[str]]) -> list[Chart]:
         result += [_chart(name, axis, curves) for name, curves in grouped.items()]
         if seconds and axis == "iterations":
             result.append(_time_chart(seconds))
-        paths = tuple(Curve(y, PARTS[part], part, x) for part, (x, y) in PATHS.items() if {x, y} <= set(keys))
-        if paths:
-            result.append(Chart(TITLES["kl/path"], SECTIONS["kl"], axis, paths, True, "path"))
+        for name, parts in (("kl/path", PATHS), ("kl/accuracy_path", _ACCURACY_PATHS)):
+            if paths := tuple(Curve(y, PARTS[part], part, x) for part, (x, y) in parts.items() if {x, y} <= set(keys)):
+                result.append(Chart(TITLES[name], SECTIONS["kl"], axis, paths, True, "path"))
+                break
     return sorted(result, key=_order)
 
 

@@ -38,7 +38,8 @@ function labelsSection({ runs }) {
 }
 
 function labelsTable(labels, names) {
-  const items = labels.map((label) => ({ ...label, size: label.num_prompts, accuracies: label.num_correct.map((number) => number / label.num_prompts) }));
+  const items = labels.map((label) => ({ ...label, size: label.num_prompts,
+    accuracies: label.accuracies ?? label.num_correct.map((number) => number / label.num_prompts) }));
   return weakestFirst(items, names, ["Label", "prompts"], "The weakest label is first. Under each are the most frequent wrong answers of the last column.");
 }
 

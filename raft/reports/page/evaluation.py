@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +40,7 @@ def write_evaluation_page(path: Path, report: Summary, results: Sequence[Result]
             {"name": model["name"], "score": model[kind], "ci95": model[f"{kind}_ci95"]} for model in report["models"]
         ],
         "example": None,
-        "labels": [asdict(label) for label in by_label(answers, responses)] if answers else [],
+        "labels": _labels(answers, results) if answers else [],
         "fields": [
             {"name": name, "models": [model["fields"][name] for model in report["models"]]}
             for name in report["models"][0]["fields"]
@@ -64,3 +64,19 @@ def write_evaluation_page(path: Path, report: Summary, results: Sequence[Result]
         pairs = [(samples[names.index(rival)], samples[-1]) for samples in responses]
         evaluation["example"] = example(pairs, is_verdict=is_verdict, names=(rival, names[-1]))
     write_text(path, render(json_safe(imprint(names[-1]) | {"evaluation": evaluation})))
+
+
+def _labels(answers: Sequence[str], results: Sequence[Result]) -> list[dict[str, Any]]:
+    """Count as the screen does: all prompts of a label, and each model's accuracy on those with its verdict."""
+    by_model = [
+        {label.name: label for label in by_label(answers, [[sample] for sample in result.samples])}
+        for result in results
+    ]
+    rows = []
+    for name, num_prompts in sorted(Counter(answers).items()):
+        labels = [of_model.get(name) for of_model in by_model]
+        if any(labels):
+            accuracies = [label and label.num_correct[0] / label.num_prompts for label in labels]
+            mistakes = labels[-1].mistakes if labels[-1] else []
+            rows.append({"name": name, "num_prompts": num_prompts, "accuracies": accuracies, "mistakes": mistakes})
+    return rows

@@ -4,7 +4,7 @@
 const OVER = { samples: "samples", seconds: "seconds of sampling, scoring and training", kl: "KL to the reference policy" };
 
 const MEASURES = {
-  distinct_2: "distinct-2", entropy: "entropy, nats", length: "tokens per response", eos_share: "EOS rate", kl: "KL per token, nats",
+  distinct_2: "distinct-2", entropy: "entropy, nats", length: "tokens per response", eos_share: "finished", kl: "KL per token, nats",
   seconds: "seconds, without evaluation", peak_GiB: "peak memory, GiB",
 };
 

@@ -13,9 +13,11 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.functional.diversity import diversity_report
 from raft.functional.tokens import tokenize
+from raft.onpolicy.metrics import reward_is_verdict
 from raft.reports.changes import Pair, paired
 from raft.reports.labels import Label, labels_of_run
 from raft.reports.metrics_log import Metrics, read_metrics
+from raft.reports.panels import REWARD
 from raft.reports.verdict import Verdict, verdict_of_run
 from raft.rollout.samples import read_samples
 
@@ -87,6 +89,13 @@ class Records:
 
     @cached_property
     def idle_metrics(self) -> set[str]:
+        """The metrics that get no chart, because they say nothing in this run or only repeat its accuracy."""
+        files = [*self.held_out_files().values()]
+        samples = [sample for pair in self.pairs for sample in pair] or (read_samples(files[0]) if files else [])
+        mean_rewards = {key for *_, key in REWARD} if reward_is_verdict([*samples]) else set()
+        return mean_rewards | self._idle_diversity()
+
+    def _idle_diversity(self) -> set[str]:
         """The metrics of diversity, if most responses are too short for them before and after training, or labels."""
         is_short = [[len(tokenize(sample.response[:200])) < MIN_WORDS for sample in pair] for pair in self.pairs]
         num_short = sum(after if self.labels else before and after for before, after in is_short)

@@ -41,7 +41,7 @@ _RESULTS = {
     "held_out/reward_mean": "Held-out reward",
     "held_out/distinct-2": "distinct-2",
     "held_out/length_mean": "Tokens per response",
-    "held_out/eos_share": "EOS rate",
+    "held_out/eos_share": "Finished responses",
     "held_out/perplexity": "Perplexity of held-out texts",
     "eval/accuracy": "Held-out accuracy",
     "eval/loss": "Held-out loss",
