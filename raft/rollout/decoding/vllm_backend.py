@@ -370,6 +370,8 @@ def _with_model(arguments: dict[str, Any], model: ModelConfig, lora_rank: int, *
         more |= {"enable_lora": True, "max_lora_rank": next((r for r in LORA_RANKS if r >= lora_rank), lora_rank)}
     if on_cpu:  # vLLM packs a copy of the output head; reloading a tied embedding would not update it
         more["hf_overrides"] = {"tie_word_embeddings": False}
+        # After part of a prefill, vLLM rewinds the request's random generator, which only a GPU's can do.
+        more.setdefault("enable_chunked_prefill", False)
     if getattr(load_config(base, trust_remote_code=model.trust_remote_code, flag=FLAG), "quantization_config", None):
         more.setdefault("hf_overrides", {})["quantization_config"] = None  # it gets restored weights
     return more | {
