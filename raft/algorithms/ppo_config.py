@@ -8,7 +8,14 @@ from typing import ClassVar, Literal
 from raft.core.argument import argument, with_settings
 from raft.core.config import LoraConfig, require
 from raft.core.origins import as_defaults
-from raft.onpolicy.config import COMMON_FLAGS, OnPolicyConfig, OnPolicyTrainingConfig, RaftConfig, SamplingConfig
+from raft.onpolicy.config import (
+    COMMON_FLAGS,
+    AlignConfig,
+    OnPolicyConfig,
+    OnPolicyTrainingConfig,
+    RaftConfig,
+    SamplingConfig,
+)
 from raft.onpolicy.needs import PPO, Needs
 
 Scheduler = Literal[
@@ -182,3 +189,7 @@ class PpoRunConfig(OnPolicyConfig):
         "raft ppo --model_name_or_path my-model --reward_model_or_path my-reward-model --dataset_path prompts.jsonl",
         "raft ppo --no_use_lora --deepspeed raft:zero2",
     )
+
+
+_RUNS = (AlignConfig, PpoRunConfig)
+"""The configs of the commands whose files describe a task."""

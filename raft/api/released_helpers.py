@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from enum import Enum
-from functools import wraps
+from functools import partial, wraps
 from itertools import dropwhile
 from math import ceil
 from pathlib import Path
@@ -21,6 +22,7 @@ from raft.core import distributed, versions
 from raft.core.config import require
 from raft.core.memory import device_memory
 from raft.data import databases, loading
+from raft.data._readers import NO_READERS, Reads
 from raft.data.chat import thought_layout, tool_turns
 from raft.data.chat.markup import markup_of
 from raft.data.chat.probes import PROBE, QUESTION
@@ -32,8 +34,10 @@ from raft.engine.earlier import _was_padded
 from raft.environments.earlier import agent_features
 from raft.environments.sessions import _is_text_blocks
 from raft.functional import diversity
+from raft.internals.patching import patched
 from raft.models.kv_cache import cache_bytes
 from raft.onpolicy import scoring, setup
+from raft.onpolicy._task import Task
 from raft.reports import probe_text
 from raft.rewards import checkers
 from raft.rewards import rule as rules
@@ -45,6 +49,8 @@ from raft.rewards.answers.values import Name, Value, read_value
 from raft.rewards.arithmetic import correct
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.candidate import Candidate
+from raft.rewards.columns import sources_name
+from raft.rewards.references import _sources_with_columns
 from raft.rollout.decoding import rollout
 from raft.rollout.decoding.capacity import MAX_SLOTS
 from raft.rollout.samplers import model_sampler
@@ -100,8 +106,30 @@ def load_rows(dataset_path: str, *, start: str = "", max_rows: int | None = None
 
 def completed(self: Any, row: Row, raw: Mapping[str, Any], origins: Mapping[str, str], *, used: Collection[str]) -> Any:
     """See ``OtherColumns.completed``; ``used`` are the columns that ``--columns`` has joined."""
-    reading = SimpleNamespace(joined=set(used), template=None, reference_columns=[], references=lambda row: [])
+    reading = SimpleNamespace(joined=set(used), template=None, references=lambda row: [])
     return self.completed(row, raw, origins, reading)
+
+
+def reading_columns(is_read: Reads, is_named: Reads = lambda name: False) -> AbstractContextManager[None]:
+    """Tell the loader who reads a column, and who asks for it by its name, within this context."""
+    return patched(NO_READERS, {"reads": is_read, "names": is_named})
+
+
+def reading_for(config: Any, agent: Any, *others: str) -> AbstractContextManager[None]:
+    """Do that for the rewards and flags of a run. ``others``: further columns that the caller reads."""
+    task = Task.of(config, agent)
+    return reading_columns(lambda name: name in others or task.reads(name), partial(sources_name, task.sources))
+
+
+def run_reads(config: Any, agent: Any, column: str) -> bool:
+    """Whether anything other than the model reads a column of the prompts."""
+    return Task.of(config, agent).reads(column)
+
+
+def named_columns(values: Mapping[str, Any], columns: Sequence[str]) -> list[str]:
+    """Keep the columns that a reward function or a judge's prompt asks for by name."""
+    sources = [spec for spec in _sources_with_columns(values) if spec.kind != "rule"]
+    return [column for spec in sources for column in columns if sources_name([spec], column)]
 
 
 def notes(self: Any, *, is_included: bool = False) -> Iterator[str]:

@@ -28,6 +28,12 @@ _HELPERS = "api.released_helpers"
 MOVES = {
     # From 13bec043
     **_names("onpolicy.until_correct", "api.released", "may_choose saves_time"),
+    **_names("data.other_columns", "data.earlier", "MAY_BE_ANSWERS UNLESS_PROMPT"),
+    **_names("data.other_columns", _HELPERS, "reading_columns"),
+    **_names("rewards.references", _HELPERS, "named_columns"),
+    **_names("onpolicy.task_setup", _HELPERS, "reading_for run_reads"),
+    **_names("onpolicy.setup", _HELPERS, "reading_for run_reads"),
+    "onpolicy.task_setup:Task": "onpolicy.task_setup:_Inputs",
     # From 839e3d97
     **_modules("rewards.answer_", "rewards.answers.", "check choices column equality marks numbers rules text"),
     **_modules("rewards.code_", "rewards.code.", "assertions blocks programs rule tests"),
@@ -76,7 +82,7 @@ MOVES = {
     "data.loading:MAX_ROW": "data.row_reader:MAX_ROW",
     "rewards.builtin_rules:on_the_answer": "rewards.penalties:on_the_answer",
     "rewards.loading:METADATA_FIELDS": "rewards.models.reward_model:METADATA_FIELDS",
-    **_names("onpolicy.setup", "onpolicy.task_setup", "run_reads load_guide"),
+    **_names("onpolicy.setup", "onpolicy.task_setup", "load_guide"),
     **_names("data.sampled_text", _HELPERS, "without_special"),
     **_names("data.thought_layout", _HELPERS, "ThoughtLayout"),
     **_names("data.tool_turns", _HELPERS, "ToolTurns"),

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
 
-FORMAT = 5
+FORMAT = 6
 """Recorded in environment.json. Formats 1 (raft 0.1.0) and 2 (0.2.0) are recognised by their settings."""
 
 _FORMAT = ContextVar("format", default=FORMAT)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from raft.core.versions import rules
+from raft.data._readers import NO_READERS, Readers
 from raft.data.chat.template_settings import KEY
 from raft.data.dialogues import (
     PREFILL,
@@ -28,6 +29,8 @@ from raft.data.files.locations import find_files
 from raft.data.files.tables import excel_rows, shown
 from raft.data.files.values import iter_values
 from raft.data.formats import RowParser
+from raft.data.other_columns import as_text
+from raft.data.prompt_template import PromptTemplate
 from raft.data.reading import ReadingConfig
 from raft.data.row_reader import Columns, RowReader
 from raft.data.rows import Row
@@ -35,6 +38,9 @@ from raft.data.split import split_rows, spread
 
 LAST_AT_THE_END = 4
 """The last format that holds out the end of a file."""
+MAY_BE_ANSWERS = ("query", "input", "text")
+UNLESS_PROMPT = "?"
+"""Format 5 wrote it after those names in ``reference_columns``, if a reward function read them."""
 _TOOL_ROLES = {*TOOL_ROLES, "tool_call", "tool_response"}
 
 
@@ -46,6 +52,11 @@ def format_to_read(reading: ReadingConfig) -> int:
 def is_spread(data_rules: int) -> bool:
     """Whether held-out rows come from the whole file. Two runs hold out the same rows only if they agree in this."""
     return min(rules(), data_rules) > LAST_AT_THE_END
+
+
+def _perplexity_follows_task(reading: ReadingConfig) -> bool:
+    """Whether the texts for perplexity lack the columns that a reward function keeps out of the prompts."""
+    return format_to_read(reading) > 5
 
 
 def split_for(reading: ReadingConfig) -> Callable[[list[Row], float], tuple[list[Row], list[Row]]]:
@@ -60,19 +71,36 @@ def selection_for(reading: ReadingConfig) -> Callable[[Sequence[Any], int | None
     return lambda prompts, count: [*prompts[:count]]
 
 
-def reader_for(reading: ReadingConfig, kinds: Collection[str]) -> RowReader:
+def reader_for(reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> RowReader:
     """Build the reader of a data set."""
-    readers = {1: Format1, 2: Format2, 3: Format3, 4: Format4}
-    return readers.get(format_to_read(reading), RowReader)(reading, kinds)
+    classes = {1: Format1, 2: Format2, 3: Format3, 4: Format4, 5: _Format5}
+    reader = classes.get(format_to_read(reading), RowReader)(reading, kinds, readers)
+    marked = [name for name in MAY_BE_ANSWERS if name + UNLESS_PROMPT in reader.reading.reference_columns]
+    reader.other_columns.hidden = marked
+    return reader
 
 
-class Format4(RowReader):
+class _Format5(RowReader):
+    """``input`` leaves the prompt if a reward reads it, a template also surrounds nothing, and NaN is a text."""
+
+    def __init__(self, reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> None:
+        super().__init__(reading, kinds, readers)
+        self.other_columns.may_be_answers = MAY_BE_ANSWERS
+
+    def _renamed(self, raw: object) -> object:
+        return self.reading.renamed(raw, as_text)
+
+    def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
+        return template.filled(row, source)
+
+
+class Format4(_Format5):
     """A column that a reward checks against may be part of the prompt, and ``answer`` outranks ``response``."""
 
     scalars = (int, float, Decimal)  # true and false are invalid responses
 
-    def __init__(self, reading: ReadingConfig, kinds: Collection[str]) -> None:
-        super().__init__(replace(reading, reference_columns=[]), kinds)
+    def __init__(self, reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> None:
+        super().__init__(replace(reading, reference_columns=[]), kinds, readers)
         self.other_columns.is_named_by_reward = lambda name: False
 
     def outranked(self, row: Mapping[str, Any]) -> list[str]:
@@ -138,8 +166,8 @@ class Format3(Format4):
 
     parser = RowParser(tidy=_without_settings)
 
-    def __init__(self, reading: ReadingConfig, kinds: Collection[str]) -> None:
-        super().__init__(reading, kinds)
+    def __init__(self, reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> None:
+        super().__init__(reading, kinds, readers)
         self.other_columns.answers_beside = {}
 
     def file_values(self, path: str) -> Iterator[tuple[str, object]]:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from heapq import nlargest
-from typing import Any, NoReturn, Protocol
+from typing import NoReturn, Protocol
 
 from raft.core.environment import growing_heap
 from raft.core.errors import UserError
 from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
+from raft.data._readers import NO_READERS, Readers
 from raft.data.earlier import reader_for, split_for
 from raft.data.files.locations import HELD_OUT
 from raft.data.pairs import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWANTED
@@ -76,6 +78,7 @@ def load_rows(
     splits: Sequence[str] = ("train",),
     say: Callable[[str], object] = note,
     only: Collection[str] = (),
+    readers: Readers = NO_READERS,
 ) -> Dataset:
     """Load a file, a directory, a hub data set (``owner/name[:config[:split]]``), or several of them between commas.
 
@@ -90,6 +93,7 @@ def load_rows(
             whose files are named after splits; a directory without any is read completely.
         say: gets the notes on columns that join the prompt or are not used.
         only: if given, read only the rows at these places, such as ``data.jsonl:12``.
+        readers: tell which columns a task's rewards read.
 
     Raises:
         UserError: for a missing path, an invalid row, a row of another kind, or if no row is usable.
@@ -98,7 +102,7 @@ def load_rows(
         raise UserError(f"--num_rows: got {max_rows}, expected an integer >= 1.")
     if flag not in OF_THE_TASK:
         reading = replace(reading, prompt_template=None, reference_columns=[], sql_schema=None)
-    reader = reader_for(reading, kinds)
+    reader = reader_for(reading, kinds, readers)
     files: list[str] = []
 
     def values() -> Iterator[tuple[str, object]]:
@@ -220,29 +224,30 @@ def load_split(
     kinds: Collection[str],
     reading: ReadingConfig = AS_IT_IS,
     max_rows: int | None = None,
+    readers: Readers = NO_READERS,
 ) -> Dataset:
     """Load rows to train on, and held-out ones: those of ``eval_dataset_path``, else a part of ``dataset_path``.
 
     Args:
-        kinds, reading: as in :func:`load_rows`.
+        kinds, reading, readers: as in :func:`load_rows`.
         max_rows: to read from ``dataset_path``.
 
     Raises:
         UserError: as :func:`load_rows` and :func:`split_rows`.
     """
-    data, flag = load_rows(dataset_path, kinds=kinds, reading=reading, max_rows=max_rows), "--eval_dataset_path"
+    load = partial(load_rows, kinds=kinds, reading=reading, readers=readers)
+    data = load(dataset_path, max_rows=max_rows)
     if held_out.eval_dataset_path is None:
         percentage = held_out.validation_split_percentage
         if getattr(held_out, "is_split_open", False):
             counted = data.rows
             if max_rows == len(counted) < ROWS_THAT_SUFFICE:  # the file's size decides, also if only a part is used
-                options: dict[str, Any] = {"max_rows": ROWS_THAT_SUFFICE, "say": lambda line: None}
                 skipping = replace(reading, invalid_rows="skip")
-                counted = load_rows(dataset_path, kinds=kinds, reading=skipping, **options).rows
+                counted = load(dataset_path, reading=skipping, max_rows=ROWS_THAT_SUFFICE, say=lambda line: None).rows
             percentage = enough_to_hold_out(counted, percentage)
         rows, others = split_for(reading)(data.rows, percentage)
         return replace(data, rows=rows, held_out=others, held_out_percentage=percentage)
-    evaluation = load_rows(held_out.eval_dataset_path, kinds=kinds, reading=reading, flag=flag, splits=HELD_OUT)
+    evaluation = load(held_out.eval_dataset_path, flag="--eval_dataset_path", splits=HELD_OUT)
     return replace(data, held_out=evaluation.rows, skipped=data.skipped.merged(evaluation.skipped))
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from raft.core.errors import brief
+from raft.data.columns import plain_name
 from raft.data.dialects import structured
 
 MAX_NAMED = 20
@@ -41,6 +43,29 @@ def describe_missing(row: Mapping[str, Any], path: str) -> tuple[str, list[str]]
             return f"{name} has the fields {fields}", [f"{name}.{key}" for key in keys if inner[key] is not None]
         return f"{name} is {brief(value)}, not an object with that field", []
     return None
+
+
+def _as_spelled_in(columns: Collection[str], path: str) -> str:
+    """Write a path as the data has it: with the capitals and separators of its column, and ``a.0`` for ``a[0]``."""
+    if path in columns:
+        return path
+    path = re.sub(r"\[(\d+)\]", r".\1", path)
+    for start in (path, *_prefixes(path)):
+        if start in columns:
+            return path
+        for column in map(str, columns):
+            if plain_name(column) == plain_name(start):
+                return column + path.removeprefix(start)
+    return path
+
+
+def _is_null(row: Mapping[str, Any], path: str) -> bool:
+    """Whether a path for which :func:`field_at` finds nothing meets a null, and not an unknown name."""
+    if path in row or any(name in row and row[name] is None for name in _prefixes(path)):
+        return True
+    parent, _, name = path.rpartition(".")
+    value = structured(field_at(row, parent)) if parent else None
+    return isinstance(value, Mapping) and name in value
 
 
 def _prefixes(path: str) -> list[str]:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import cache
 from shlex import quote
 from string import ascii_uppercase
 from typing import Any, Protocol
 
+from raft.data._readers import NO_READERS, Readers, Reads
 from raft.data.columns import CHOICES, NAMES, PASSAGES, REPLIES, plain_name
 from raft.data.dialects import structured
 from raft.data.dialogues import raise_field_error, string, user
+from raft.data.nested_fields import _as_spelled_in
 from raft.data.rows import Row
 
 _MEDIA = re.compile(r"(image|img|video|audio)s?(_?(path|url|file|name|id)s?)*")
@@ -30,32 +30,13 @@ _OF_SAMPLES = {
     *("sample_id", "prompt_index", "prompt_tail", "response_tokens", "response_mask", "as_sampled", "episode"),
     *("finish_reason", "columns", "judges", "reward", "low_reward", "discarded", "selected", "logged", "retry"),
 }
-MAY_BE_ANSWERS = ("query", "input", "text")
-"""Columns that join a prompt unless a function reads them. It may read a passage, too, but not as the answer."""
-UNLESS_PROMPT = "?"
-"""Follows such a name in ``reference_columns``: a row that has no other prompt may show the column."""
+_JOINED_BY_GUESS = ("query", "text")
+"""No format says whether these belong to the question beside them. If a reward asks for one, it is the answer."""
 _ABOUT_A_TEXT = re.compile(
     r"(.*_)?(id|idx|index|uid|uuid|hash|url|link|path|file|name|title|author|source|origin|domain|dump|set|subset|"
     r"split|meta|metadata|date|time|timestamp|created|added|version|license|lang|language|score|count|length|size)s?"
 )
 Needed = tuple[list[str], str, bool]  # columns, their text, and whether it comes before the question
-Reads = Callable[[str], bool]
-_readers: ContextVar[tuple[Reads, Reads]] = ContextVar("readers", default=(lambda name: False, lambda name: False))
-
-
-@contextmanager
-def reading_columns(is_read: Reads, is_named: Reads = lambda name: False) -> Iterator[None]:
-    """Tell the loader who reads a column, within this context.
-
-    Args:
-        is_read: whether anything but the model does; such a column is not noted as unused.
-        is_named: whether a reward asks for it by its name, perhaps as the answer.
-    """
-    token = _readers.set((is_read, cache(is_named)))
-    try:
-        yield
-    finally:
-        _readers.reset(token)
 
 
 class Reading(Protocol):
@@ -65,8 +46,6 @@ class Reading(Protocol):
     def joined(self) -> set[str]: ...
     @property
     def template(self) -> Any: ...
-    @property
-    def reference_columns(self) -> list[str]: ...
     def references(self, row: Mapping[str, Any]) -> list[str]: ...
 
 
@@ -75,6 +54,8 @@ class OtherColumns:
 
     Attributes:
         is_named_by_reward: tells whether a reward asks for a column by its name, perhaps as the answer.
+        may_be_answers: the columns that stay out of the prompt if a reward asks for them.
+        hidden: the columns that never join a prompt, although they can be one.
         answers_beside: a column -> the column that is an answer next to it. In Spider, ``query`` is the SQL to write.
         joined: the columns that were added to the prompt.
         withheld: the columns that would have been added, if a reward did not read them.
@@ -82,9 +63,12 @@ class OtherColumns:
         unused: the columns that the model does not see: the name in the file -> the name that rewards know.
     """
 
-    def __init__(self, *, trains: bool) -> None:
+    def __init__(self, *, trains: bool, readers: Readers = NO_READERS) -> None:
         self.trains = trains
-        self.is_named_by_reward = _readers.get()[1]
+        self._is_read = readers.reads
+        self.is_named_by_reward: Reads = cache(readers.names)
+        self.may_be_answers: Collection[str] = _JOINED_BY_GUESS
+        self.hidden: Collection[str] = ()
         self.answers_beside = {"db_id": "query"}
         self.joined: dict[str, None] = {}
         self.withheld: dict[str, None] = {}
@@ -103,7 +87,7 @@ class OtherColumns:
             origins: the file's name of each column that ``raft.data.dialects`` has renamed.
         """
         template, references = reading.template, reading.references(raw)
-        used = {*row.columns, *reading.joined}
+        used = {*row.columns, *(_as_spelled_in(row.extra, name) for name in reading.joined)}
         if template:
             used |= {name for name in row.extra if template.reads(origins.get(name, name))}
             self.shown |= dict.fromkeys(name for name in (*references, *REPLIES) if template.reads(name))
@@ -113,7 +97,7 @@ class OtherColumns:
         if others and row.messages:
             _refuse_media(row, others)
             if not template:
-                row, in_prompt = self._with_needed_columns(row, others, origins, references, reading.reference_columns)
+                row, in_prompt = self._with_needed_columns(row, others, origins, references)
                 others = {name: value for name, value in others.items() if name not in in_prompt}
         self._record_label(row, others)
         added_by_raft = _own_keys(raw)
@@ -126,12 +110,7 @@ class OtherColumns:
         return replace(row, extra={**row.extra, **under_old_names}) if under_old_names else row
 
     def _with_needed_columns(
-        self,
-        row: Row,
-        others: Mapping[str, Any],
-        origins: Mapping[str, str],
-        references: Collection[str],
-        reference_columns: Collection[str],
+        self, row: Row, others: Mapping[str, Any], origins: Mapping[str, str], references: Collection[str]
     ) -> tuple[Row, list[str]]:
         """Add context, choices and the like to the prompt; return the row, and the columns that its prompt contains."""
 
@@ -139,12 +118,10 @@ class OtherColumns:
             return origins.get(name, name)
 
         def is_read_by_reward(name: str) -> bool:
-            if name + UNLESS_PROMPT in reference_columns:
-                return True
             return name in NAMES and any(map(self.is_named_by_reward, {name, in_file(name)}))
 
         read = {*filter(is_read_by_reward, others)}
-        hidden = {*references, *read.intersection(MAY_BE_ANSWERS)}
+        hidden = {*references, *self.hidden, *read.intersection(self.may_be_answers)}
         if hidden:
             wanted = [name for names, _, _ in self._needed(row, others) for name in names]
             self.withheld |= dict.fromkeys(in_file(name) for name in wanted if name in hidden)
@@ -222,8 +199,7 @@ class OtherColumns:
             yield from self._note_on_unused()
 
     def _note_on_unused(self) -> Iterator[str]:
-        is_read = _readers.get()[0]
-        unused = [in_file for in_file, name in self.unused.items() if not any(map(is_read, {in_file, name}))]
+        unused = [in_file for in_file, name in self.unused.items() if not any(map(self._is_read, {in_file, name}))]
         if not unused:
             return
         reply = next((name for name in unused if plain_name(name) in (*REPLIES, "solution")), None)
@@ -260,6 +236,14 @@ def as_text(name: str, value: Any) -> str:
     if _is_text(value):
         return value if isinstance(value, str) else "\n\n".join(value)
     return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def _cell_text(name: str, value: Any) -> str:
+    """Do what :func:`as_text` does, and undo what tables do to a cell: NaN is empty, and 3.0 is 3."""
+    if value is None or value != value:
+        return ""
+    is_whole_number = isinstance(value, float) and value.is_integer()
+    return as_text(name, int(value) if is_whole_number else value)
 
 
 def _is_empty(value: Any) -> bool:

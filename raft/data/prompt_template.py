@@ -12,8 +12,8 @@ from raft.core.config import require
 from raft.core.errors import UserError, brief, nearest
 from raft.data.columns import CHOICES, plain_name
 from raft.data.dialects import structured
-from raft.data.nested_fields import MAX_NAMED, describe_missing, field_at
-from raft.data.other_columns import as_text
+from raft.data.nested_fields import MAX_NAMED, _as_spelled_in, _is_null, describe_missing, field_at
+from raft.data.other_columns import _cell_text
 
 FLAG = "--prompt_template"
 _PLACE = r"\{\s*([^\W\d][\w .-]*(?:\[\d+\][\w.-]*)*|\d+[^\W\d][\w .-]*)\s*\}"
@@ -40,6 +40,20 @@ class PromptTemplate:
         values = [_text_of(row, path, source) for path in self.paths]
         return "".join(text + value for text, value in zip(self.texts, [*values, ""], strict=True)).strip()
 
+    def _is_blank(self, row: Mapping[str, Any], source: str) -> bool:
+        """Whether a row has nothing for any place."""
+        return not any(_text_of(row, path, source).strip() for path in self.paths)
+
+    def _values_in(self, prompt: str) -> str:
+        """Remove the template's own text from a prompt; return another prompt as it is."""
+        values, rest = [], prompt
+        for text in filter(None, map(str.strip, self.texts)):
+            value, found, rest = rest.partition(text)
+            if not found:
+                return prompt
+            values.append(value)
+        return " ".join([*values, rest])
+
 
 @lru_cache(maxsize=16)
 def parse_template(text: str) -> PromptTemplate:
@@ -62,31 +76,16 @@ def parse_template(text: str) -> PromptTemplate:
     return PromptTemplate(tuple(texts), tuple(paths))
 
 
-def _as_spelled_in(row: Mapping[str, Any], path: str) -> str:
-    """Write the column of a path as the row has it, if only capitals or separators differ."""
-    column, dot, fields = path.partition(".")
-    if path in row or column in row:
-        return path
-    own = next((name for name in map(str, row) if plain_name(name) == plain_name(column)), column)
-    return own + dot + fields
-
-
 def _text_of(row: Mapping[str, Any], path: str, source: str) -> str:
     path = _as_spelled_in(row, path)
     value = field_at(row, path)
-    if value is None and path not in row:
+    if value is None and not _is_null(row, path):
         found, known = describe_missing(row, path) or ("", [*map(str, row)])
         found = found or f"found the columns {', '.join(known[:MAX_NAMED])}"
         remedy = nearest(path, known) or f" If the braces are text, double them: {{{{{path}}}}}."
         raise UserError(f"{source}: {FLAG} needs {{{path}}}, but {found}.{remedy}")
-    if value is None or value != value:  # NaN
-        return ""
     items = structured(value)  # a table has a list as text
-    if (
-        isinstance(items, list)
-        and items
-        and all(isinstance(one, str) for one in items)
-        and plain_name(path) not in CHOICES
-    ):
+    has_lines = isinstance(items, list) and bool(items) and all(isinstance(one, str) for one in items)
+    if has_lines and plain_name(path) not in CHOICES:
         return "\n".join(items)
-    return as_text(path, int(value) if isinstance(value, float) and value.is_integer() else value)
+    return _cell_text(path, value)

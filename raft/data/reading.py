@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -13,8 +13,8 @@ from raft.core.errors import UserError, nearest
 from raft.data._json_values import AS_JSON
 from raft.data.columns import ASKING, NAMES, REPLIES, plain_name
 from raft.data.dialogues import OWN_PROMPT, user
-from raft.data.nested_fields import MAX_NAMED, describe_missing, field_at
-from raft.data.other_columns import as_text
+from raft.data.nested_fields import MAX_NAMED, _as_spelled_in, describe_missing, field_at
+from raft.data.other_columns import _cell_text
 from raft.data.prompt_template import PromptTemplate, parse_template
 from raft.runs.formats import FORMAT
 
@@ -67,9 +67,9 @@ class ReadingConfig:
     reference_columns: list[str] = argument(
         [],
         "Columns that a reward checks against, which stay out of the prompt. Those that rules and rubrics name are "
-        "added. query?, input? or text? is shown only if a row has no other prompt. answer:json says that the column "
-        "holds JSON values, and not messages.",
+        "added. answer:json says that the column holds JSON values, and not messages.",
         metavar="COLUMN",
+        on_resume="free",  # the digest of the prompts shows a change
     )
     sql_schema: str | None = argument(
         None,
@@ -123,8 +123,8 @@ class ReadingConfig:
         named = (name for name in map(str, row) if any(path.startswith(f"{plain_name(name)}.") for path in starts))
         return [name for name in named if plain_name(name) not in (*REPLIES, *_WITH_RESPONSES)]
 
-    def renamed(self, row: object) -> object:
-        """A row with its columns renamed; they replace others of the same name."""
+    def renamed(self, row: object, as_text: Callable[[str, Any], str] = _cell_text) -> object:
+        """A row with its columns renamed; they replace others of the same name. ``as_text`` writes joined ones."""
         if not (self.columns and isinstance(row, dict)):
             return row
         values = self._values(row)
@@ -155,7 +155,7 @@ class ReadingConfig:
         """The names by which the header of a table is recognised."""
         parts = {part for _, text in self._names() for part in (text, *text.split("+"))}
         parts |= {*(self.template.paths if self.template else ()), *self.reference_paths}
-        return NAMES | {plain_name(name) for part in parts for name in (part, part.partition(".")[0])}
+        return NAMES | {plain_name(name) for part in parts for name in (part, re.split(r"[.\[]", part)[0])}
 
     @property
     def joined(self) -> set[str]:
@@ -185,9 +185,11 @@ class ReadingConfig:
         return {part: value for part in parts if (value := field_at(row, part)) is not None}
 
     @staticmethod
-    def _parts(text: str, known: Container[str]) -> list[str]:
-        """Split ``a+b``, unless a column has this name."""
-        return [text] if text in known else text.split("+")
+    def _parts(text: str, known: Collection[str]) -> list[str]:
+        """Split ``a+b``, unless a column has this name, and spell the parts as the data does."""
+        if (whole := _as_spelled_in(known, text)) in known:
+            return [whole]
+        return [_as_spelled_in(known, part) for part in text.split("+")]
 
     def _names(self) -> list[tuple[str, str]]:
         """Pairs of new and old names."""

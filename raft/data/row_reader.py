@@ -9,6 +9,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.data._json_values import json_text
+from raft.data._readers import NO_READERS, Readers
 from raft.data.columns import REPLIES, ColumnFormat, format_of, plain_name
 from raft.data.dialects import SCALARS, standardized
 from raft.data.dialogues import OWN_PROMPT, assistant, raise_field_error, user
@@ -48,13 +49,13 @@ class RowReader:
     scalars: Collection[type] = SCALARS
     packs_first_fit = False
 
-    def __init__(self, reading: ReadingConfig, kinds: Collection[str]) -> None:
+    def __init__(self, reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> None:
         self.reading = reading
         self.trains = "prompt" not in kinds
         self.takes_pairs = self.trains or "preference" in kinds
         self.takes_documents = self.trains and "text" in kinds and not reading.template
         self.skipped = Tally()
-        self.other_columns = OtherColumns(trains=self.trains)
+        self.other_columns = OtherColumns(trains=self.trains, readers=readers)
         self._has_added_nulls = False  # in the file that is being read
 
     def find_files(self, dataset_path: str, flag: str, splits: Sequence[str]) -> list[str]:
@@ -80,7 +81,7 @@ class RowReader:
         """Parse a raw value. A row with nothing to train on is counted in ``skipped``; an invalid one is an error."""
         if isinstance(raw, UserError):  # a line of a table that could not be read
             raise raw
-        renamed = self.reading.renamed(raw)
+        renamed = self._renamed(raw)
         if not self.reading.template:
             renamed = self.reading.posed(renamed)  # an environment may supply the prompt of a row that has none
         if not (isinstance(raw, dict) and isinstance(renamed, dict)):
@@ -123,7 +124,7 @@ class RowReader:
         elif not has_turns:
             # The template's text goes in last: standardizing would parse it if it looked like JSON or a dialogue.
             columns, origins = standardize(visible | {"prompt": OWN_PROMPT})
-            columns["prompt"] = template.filled(in_file | row, source)
+            columns["prompt"] = self._filled(template, in_file | row, source)
 
         # The column label is not among these tags, because only the whole data set shows what its values mean.
         is_unwanted = any(str(columns.get(name)).strip().lower() in ("false", "0", "0.0") for name in QUALITY_TAGS)
@@ -138,6 +139,13 @@ class RowReader:
             parsed = replace(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
             rows.append(self.other_columns.completed(parsed, row, origins, self.reading))
         return rows
+
+    def _renamed(self, raw: object) -> object:
+        return self.reading.renamed(raw)
+
+    def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
+        """Build a prompt. It is empty if the row has no text, as it is without a template."""
+        return "" if template._is_blank(row, source) else template.filled(row, source)
 
     def json_replies(self, row: Columns, source: str) -> dict[str, str]:
         """Write the replies as text that ``rule:json`` or ``--reference_columns`` declares to be JSON, by column.

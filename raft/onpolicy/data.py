@@ -13,7 +13,7 @@ from raft.core.resources import PREFIX, named
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import OWN_PROMPT
 from raft.data.earlier import selection_for
-from raft.data.loading import Dataset, listed, load_rows, load_split
+from raft.data.loading import Dataset, listed, load_rows
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow, encode_rows, refuse_unknown_ids
@@ -23,9 +23,10 @@ from raft.engine.build import (
 )
 from raft.engine.engine import Engine
 from raft.engine.replay import Replay
-from raft.environments.agent import Agent, with_schemas
+from raft.environments.agent import Agent
 from raft.models.auto import check_fits_context
 from raft.models.loading import check_context_length
+from raft.onpolicy._task import Task
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.held_out_config import MAX_HELD_OUT
 from raft.onpolicy.pass_rates import without_solved
@@ -38,28 +39,28 @@ C = TypeVar("C", bound=OnPolicyConfig)
 
 def read_prompts(config: OnPolicyConfig) -> Dataset:
     """Read the rows of the training and held-out prompts."""
-    reading = config.acting.reading(config.reading)
-    return load_split(config.raft.dataset_path, config.held_out, kinds={"prompt"}, reading=reading)
+    return Task.of(config).split({"prompt"})
 
 
 def load_prompts(
     config: OnPolicyConfig, template: ConversationTemplate, agent: Agent | None = None, data: Dataset | None = None
 ) -> tuple[list[Prompt], list[Prompt]]:
     """Encode training and held-out prompts, and print how many were dropped; ``data``: if it was read already."""
-    _, prompts, held_out = settle_prompts(config, template, agent, data or read_prompts(config))
+    task = Task.of(config, agent)
+    _, prompts, held_out = settle_prompts(config, template, task, data or task.split({"prompt"}))
     return prompts, held_out
 
 
 def settle_prompts(
-    config: C, template: ConversationTemplate, agent: Agent | None, data: Dataset
+    config: C, template: ConversationTemplate, task: Task, data: Dataset
 ) -> tuple[C, list[Prompt], list[Prompt]]:
     """Do what :func:`load_prompts` does, and also return the config with the defaults that follow from the data."""
     for rows in (data.rows, data.held_out):
-        rows[:] = with_schemas(rows, agent)
-    config = with_data_defaults(config, template, data)
+        rows[:] = task.as_asked(rows)
+    config = with_data_defaults(config, template, task, data)
     held_out = config.held_out
-    limit, system = config.sampling.prompt_max_length, config.sampling.system
-    encode = partial(encode_prompts, template=template, max_length=limit, flag="--dataset_path", system=system)
+    limit = config.sampling.prompt_max_length
+    encode = partial(encode_prompts, template=template, max_length=limit, flag="--dataset_path")
 
     def lengths(rows: Sequence[Row]) -> list[int]:
         return [len(prompt.tokens) + config.sampling.output_max_length for prompt in encode(rows)[0]]
@@ -71,9 +72,7 @@ def settle_prompts(
         if distributed.is_main():
             print(f"skipping {num_encoded - len(prompts)} of {num_encoded} prompts, which were always solved")
     flag = "--eval_dataset_path" if held_out.eval_dataset_path else "--dataset_path"
-    held_out_prompts, held_out_counts = encode_prompts(
-        data.held_out, template, max_length=limit, flag=flag, system=system, together=True
-    )
+    held_out_prompts, held_out_counts = encode(data.held_out, flag=flag, together=True)
     num_held_out = len(held_out_prompts)
     held_out_prompts = limited(held_out_prompts, config)
     check_columns(config, prompts, held_out_prompts)

@@ -11,8 +11,9 @@ from typing import Any
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
+from raft.data.earlier import _perplexity_follows_task
 from raft.data.files.locations import HELD_OUT
-from raft.data.loading import load_rows, load_split
+from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow, encode_rows
@@ -27,6 +28,7 @@ from raft.models.logprobs import (
     response_logprobs,
 )
 from raft.models.sharding import layer_by_layer
+from raft.onpolicy._task import Task
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rollout.samples import Sample
 
@@ -141,17 +143,11 @@ def load_reference_texts(
             measuring.perplexity_dataset_path, kinds=kinds, reading=config.reading, flag=flag, splits=HELD_OUT
         ).rows
     else:
-        kinds, path = {"conversation", "preference", "prompt"}, config.raft.dataset_path
-        reading, own_path = config.acting.reading(config.reading), config.held_out.eval_dataset_path
+        task = Task.of(config)
+        if not _perplexity_follows_task(task.reading):
+            task = replace(task, sources=())
         with redirect_stderr(StringIO()):  # loading the prompts has printed the notes
-            if own_path:
-                rows = load_rows(
-                    own_path, kinds=kinds, reading=reading, flag="--eval_dataset_path", splits=HELD_OUT
-                ).rows
-            elif held_out:
-                rows = load_rows(path, kinds=kinds, reading=reading, only={*held_out}).rows
-            else:
-                rows = load_split(path, config.held_out, kinds=kinds, reading=reading).held_out
+            rows = task.held_out({"conversation", "preference", "prompt"}, held_out)
     rows = list(_with_response(rows))[: measuring.perplexity_num_texts]
     limit = min(config.sampling.prompt_max_length + config.sampling.output_max_length, context)
     try:

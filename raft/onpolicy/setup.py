@@ -50,9 +50,8 @@ from raft.onpolicy.sampler_setup import (
     resolve_sampling_weights,
 )
 from raft.onpolicy.task_defaults import chooses_response_limit, fitted_to_longest_responses, with_response_limit
-from raft.onpolicy.task_setup import Task, settle_task
+from raft.onpolicy.task_setup import _Inputs, settle_task
 from raft.onpolicy.task_setup import load_run_agent as load_run_agent
-from raft.onpolicy.task_setup import reading_for as reading_for
 from raft.onpolicy.until_correct import check_until_correct
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.loading import describe_default, load_judges, load_rewards
@@ -159,7 +158,7 @@ class _Models:
         return digests
 
 
-def _with_first_responses(config: C, least: int, policy: Engine, template: ConversationTemplate, task: Task) -> C:
+def _with_first_responses(config: C, least: int, policy: Engine, template: ConversationTemplate, task: _Inputs) -> C:
     """Let the policy's first responses decide their limit, unless it is given."""
     if not chooses_response_limit(config):
         return config
@@ -168,7 +167,7 @@ def _with_first_responses(config: C, least: int, policy: Engine, template: Conve
 
 
 def _load_models(
-    config: OnPolicyConfig, algorithm: Plan, policy: Engine, template: ConversationTemplate, task: Task
+    config: OnPolicyConfig, algorithm: Plan, policy: Engine, template: ConversationTemplate, task: _Inputs
 ) -> _Models:
     """Load the algorithm's other models, the rewards and the reference policy; check them on the task."""
     warn_of_untrained_end(policy.module, config.lora, template)

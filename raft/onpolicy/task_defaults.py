@@ -21,10 +21,11 @@ from raft.data.split import spread
 from raft.engine.engine import Engine
 from raft.models.loading import max_context_length
 from raft.models.lora import load_merged_config
+from raft.onpolicy._task import Task
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.length_limits import prompt_limit, response_limit
+from raft.rollout.length_limits import response_limit
 from raft.rollout.prompts import Guide, Prompt
 
 C = TypeVar("C", bound=OnPolicyConfig)
@@ -33,17 +34,14 @@ _LONGEST_ON_CPU, _LONGEST_ON_GPU = 256, 1024  # tokens; longer responses could t
 _TRAINING_PER_HELD_OUT = 8  # responses that a run with --max_minutes samples for each held-out one
 
 
-def with_data_defaults(config: C, template: ConversationTemplate, data: Dataset) -> C:
+def with_data_defaults(config: C, template: ConversationTemplate, task: Task, data: Dataset) -> C:
     """Record how many rows are held out, and choose the limit on prompts."""
     if data.held_out_percentage is not None:
         config = with_derived(config, validation_split_percentage=data.held_out_percentage)
-    if is_given(config, "prompt_max_length"):
+    if not task.is_limit_open:
         return config
-    sampling = config.sampling
-    room = _context_length(config) - sampling.output_max_length
-    rows = [*data.rows, *data.held_out]
-    limit = prompt_limit(rows, template, system=sampling.system, least=sampling.prompt_max_length, room=room)
-    return with_derived(config, prompt_max_length=limit)
+    room = _context_length(config) - config.sampling.output_max_length
+    return with_derived(config, prompt_max_length=task.prompt_limit(data, template, room))
 
 
 def with_budget_defaults(config: C, num_prompts: int, num_held_out: int) -> C:

@@ -1,4 +1,4 @@
-"""Read the config file of ``raft align`` in a command that has no reward, so that both see the same rows."""
+"""Read the config file of a run in a command that has no reward, so that both see the same rows."""
 
 from __future__ import annotations
 
@@ -6,17 +6,40 @@ from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raft.core.argument import argument
 from raft.core.errors import UserError, brief
-from raft.core.resources import held_out_of
+from raft.core.resources import held_out_of, located
 from raft.core.shared_files import flags_of, flattened, own_settings
-from raft.core.terminal import note
-from raft.data.other_columns import MAY_BE_ANSWERS, UNLESS_PROMPT
+from raft.core.terminal import note, warn_once
+from raft.core.yaml_file import load_yaml
 from raft.onpolicy.config import AlignConfig, RaftConfig
-from raft.rewards.references import answer_column, checks_results, named_columns, reference_columns, texts_of
+from raft.rewards.references import answer_column, checks_results, reference_columns, texts_of
 from raft.runs import formats
 
 MAX_NAMED = 8
 OF_A_TASK = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration"})
+
+
+def _task_argument() -> Any:
+    """Declare the flag ``task`` of a command that has no reward."""
+    return argument(
+        [],
+        "Configs of raft align whose rewards belong to this data. Default: those among --config.",
+        metavar="FILE",
+        commas=False,
+        on_resume="free",
+    )
+
+
+def _settings_in(files: Sequence[str]) -> dict[str, Any]:
+    """Read the files of ``--task``, without their groups."""
+    settings: dict[str, Any] = {}
+    for path in files:
+        try:
+            settings |= flattened(formats.upgraded(load_yaml(located(path, "--task"))))
+        except UserError as error:  # a run can continue without its task, if that does not change its rows
+            warn_once(f"--task is ignored: {error}")
+    return settings
 
 
 def is_task(config_class: type, settings: Mapping[str, Any]) -> bool:
@@ -25,14 +48,20 @@ def is_task(config_class: type, settings: Mapping[str, Any]) -> bool:
     return not (OF_A_TASK - own).isdisjoint(flattened(settings))
 
 
-def usable_settings(config_class: type, settings: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Keep the settings of a task's file that a command has. Other files stay as they are."""
+def usable_settings(
+    config_class: type, settings: Mapping[str, Any], runs: Sequence[type] = (AlignConfig,)
+) -> Mapping[str, Any]:
+    """Keep the settings of a task's file that a command has. Other files stay as they are.
+
+    Args:
+        runs: the config classes that such a file may belong to.
+    """
     if not is_task(config_class, settings):
         return settings
     settings, ours = formats.upgraded(settings), {name: group for group, name in flags_of(config_class)}
     if flattened(settings).get("num_samples_per_prompt") is None:  # only a run takes none
         ours.pop("num_samples_per_prompt", None)
-    kept = own_settings(settings, ours, {*flags_of(AlignConfig)})
+    kept = own_settings(settings, ours, {pair for run in runs for pair in flags_of(run)})
     if ignored := [name for name in flattened(settings) if name not in flattened(kept)]:
         more = f" and {len(ignored) - MAX_NAMED} more" * (len(ignored) > MAX_NAMED)
         note(f"--config: ignoring the settings of raft align: {', '.join(ignored[:MAX_NAMED])}{more}")
@@ -54,6 +83,9 @@ def implied_settings(
         return {}
     values, ours = ChainMap({**own}, *reversed(tasks)), {name for _, name in flags_of(config_class)}
     implied: dict[str, Any] = {"reference_columns": _references(values)}
+    if "task" not in own:
+        paths = zip(own.get("config", ()), files, strict=False)
+        implied["task"] = [path for path, file in paths if is_task(config_class, file)]
     if trains:
         implied |= _answers_as_responses(values)
     if "eval_dataset_path" in ours - values.keys():
@@ -79,8 +111,7 @@ def _samples_for(share: Any) -> int:
 def _references(values: Mapping[str, Any]) -> list[str]:
     """List the columns that the run keeps out of its prompts."""
     named = [*texts_of(values.get("reference_columns")), *reference_columns(values), answer_column(values)]
-    read = [name + UNLESS_PROMPT for name in named_columns(values, MAY_BE_ANSWERS)]
-    return [*dict.fromkeys(filter(None, [*named, *read]))]
+    return [*dict.fromkeys(filter(None, named))]
 
 
 def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, TypeVar
 
 from raft.core.config import require
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.other_columns import reading_columns
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.export import adopt_template
 from raft.environments.agent import Agent, load_agent
 from raft.onpolicy import earlier
+from raft.onpolicy._task import Task
 from raft.onpolicy.candidates import Candidates, load_candidates
 from raft.onpolicy.config import ENVIRONMENT_REWARD, AlignConfig, OnPolicyConfig
-from raft.onpolicy.data import load_replayed_rows, read_prompts, settle_prompts
+from raft.onpolicy.data import load_replayed_rows, settle_prompts
 from raft.onpolicy.rejection_config import GuidanceConfig
 from raft.onpolicy.skills import Benchmarks
 from raft.rewards.candidate import with_all_columns
-from raft.rewards.columns import reward_reads, sources_name, sources_read
-from raft.rewards.discard_rules import discard_rules_read
 from raft.rewards.functions.registered import source_code
 from raft.rollout.prompts import Guide, Prompt
 from raft.runs.provenance import digest, digest_of_code
@@ -32,7 +28,7 @@ C = TypeVar("C", bound=OnPolicyConfig)
 
 
 @dataclass(frozen=True)
-class Task:
+class _Inputs:
     """Everything that a run reads besides models and reward sources.
 
     Attributes:
@@ -82,29 +78,29 @@ class Task:
         return {flag: digest([parts]) for flag, parts in inputs.items() if parts}
 
 
-def load_task(config: OnPolicyConfig, template: ConversationTemplate, directory: RunDirectory) -> Task:
+def load_task(config: OnPolicyConfig, template: ConversationTemplate, directory: RunDirectory) -> _Inputs:
     """Load the task of a run."""
     config, task = settle_task(config, template, directory)
     return replace(task, replayed=load_replayed_rows(config, template))
 
 
-def settle_task(config: C, template: ConversationTemplate, directory: RunDirectory) -> tuple[C, Task]:
+def settle_task(config: C, template: ConversationTemplate, directory: RunDirectory) -> tuple[C, _Inputs]:
     """Load a task, and return it with the config that has its defaults.
 
     The task has no replayed rows yet, because their length depends on the limit on responses.
     """
     agent = load_run_agent(config)
     earlier.parts().check_discarding(config, agent)
-    with reading_for(config, agent):
-        data = read_prompts(config)
-        config, prompts, held_out = settle_prompts(config, template, agent, data)
-        held_out_sources = [row.source for row in data.held_out]
-        del data  # the rows may be large, and are not needed again
-        benchmarks = Benchmarks(config, template)
+    task = Task.of(config, agent)
+    data = task.split({"prompt"})
+    config, prompts, held_out = settle_prompts(config, template, task, data)
+    held_out_sources = [row.source for row in data.held_out]
+    del data  # the rows may be large, and are not needed again
+    benchmarks = Benchmarks(config, template)
     adopt_template(template, (prompt.messages for prompt in prompts), directory)
     guide, num_guiding = load_guide(config, prompts, template)
     candidates = load_candidates(config, prompts, template, agent)
-    return config, Task(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, ())
+    return config, _Inputs(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, ())
 
 
 def load_run_agent(config: OnPolicyConfig) -> Agent | None:
@@ -115,31 +111,6 @@ def load_run_agent(config: OnPolicyConfig) -> Agent | None:
         "--environment: it has no get_reward. Add that method, or pass --reward.",
     )
     return agent
-
-
-def reading_for(config: OnPolicyConfig, agent: Agent | None, *others: str) -> AbstractContextManager[None]:
-    """Return the context in which to read prompts. It tells the loader which columns the run reads.
-
-    Args:
-        others: further columns that the caller reads.
-    """
-    specs = [*config.reward.specs(), *config.held_out.judges()]
-    return reading_columns(lambda name: name in others or run_reads(config, agent, name), partial(sources_name, specs))
-
-
-def run_reads(config: OnPolicyConfig, agent: Agent | None, column: str) -> bool:
-    """Whether anything other than the model reads a column of the prompts."""
-    held_out = config.held_out
-    candidates = config.pool.candidates if isinstance(config, AlignConfig) else ()
-    return (
-        column == (held_out.group_by or "harmful")
-        or any(condition.name == column for condition in held_out.gate().conditions)
-        or any(text.endswith(f"column:{column}") for text in candidates)
-        or reward_reads(config.reward, column)
-        or sources_read(held_out.judges(), column)
-        or discard_rules_read(config.discard, column)
-        or (agent is not None and agent.reads(column))
-    )
 
 
 def load_guide(config: OnPolicyConfig, prompts: Sequence[Prompt], template: ConversationTemplate) -> tuple[Guide, int]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.shared_files import with_callers_paths
-from raft.core.terminal import note
+from raft.core.terminal import warn_once
 from raft.data._json_values import AS_JSON
 from raft.rewards.builtin_rules import RULES, RuleRow
 from raft.rewards.kinds import kind_of
@@ -25,12 +25,18 @@ def reference_columns(values: Mapping[str, Any]) -> list[str]:
     specs.sort(key=lambda spec: spec.kind == "llm")  # stored settings list the columns of rubrics last
     columns = [column for spec in specs for column in kind_of(spec).reference_columns()]
     columns += [column + AS_JSON for column, row in _checked(values) if row.takes_json]
+    return [*dict.fromkeys([*columns, *_response_columns(values)])]
+
+
+def _response_columns(values: Mapping[str, Any]) -> list[str]:
+    """List the columns that flags name as a sampler, with ``column:NAME``."""
+    columns = []
     for flag in SAMPLERS:
         for text in texts_of(values.get(flag)):
             before, _, column = text.partition("column:")
             if column and (not before or before.endswith("=")):
                 columns.append(column)
-    return [*dict.fromkeys(columns)]
+    return columns
 
 
 def answer_column(values: Mapping[str, Any]) -> str | None:
@@ -53,20 +59,22 @@ def has_only_checkers(values: Mapping[str, Any]) -> bool:
         return False
 
 
-def named_columns(values: Mapping[str, Any], columns: Sequence[str]) -> list[str]:
-    """Keep the columns that a reward function or a judge's prompt asks for by name. This imports the function."""
-    named: list[str] = []
+def _sources_with_columns(values: Mapping[str, Any]) -> list[RewardSpec]:
+    """List the rewards and judges that can read columns, for a command that does not score. This imports functions."""
+    sources = []
     for flag in ("reward", "judge"):
         for spec in parse_specs([*map(with_callers_paths, texts_of(values.get(flag)))], f"--{flag}"):
-            if spec.kind not in ("function", "llm"):
+            if spec.kind not in ("function", "llm", "rule"):
                 continue
             try:
                 if file := spec.options.get("prompt"):
                     require(os.path.isfile(file), f"{spec.flag}: file not found: {file}.")
-                named += [column for column in columns if kind_of(spec).names(column)]
+                kind_of(spec).names("prompt")
             except UserError as error:
-                note(f"warning: {error} If it checks against a column, name that column in --reference_columns.")
-    return named
+                warn_once(f"{error} If it checks against a column, name that column in --reference_columns.")
+            else:
+                sources.append(spec)
+    return sources
 
 
 def texts_of(value: object) -> list[str]:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least
 from raft.core.inputs import HasInputs, Inputs
@@ -13,7 +14,7 @@ from raft.core.origins import is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy.held_out_config import HeldOutConfig
-from raft.onpolicy.task_file import implied_settings, is_task, usable_settings
+from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
 from raft.stages.data_config import DataConfig
 
 
@@ -28,13 +29,7 @@ class SupervisedDataConfig(DataConfig):
         "Rows longer than max_length: truncate (conversations at the end; texts become several rows) or drop.",
     )
     packing: bool = argument(True, "Pack several plain texts into a row without cross-document attention.")
-    task: list[str] = argument(
-        [],
-        "Configs of raft align by which raft evaluate measures this run. Default: those among --config.",
-        metavar="FILE",
-        commas=False,
-        on_resume="free",
-    )
+    task: list[str] = _task_argument()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -69,14 +64,12 @@ class SFTConfig(HasInputs):
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too."""
-        return usable_settings(cls, settings)
+        return usable_settings(cls, settings, _RUNS)
 
     @classmethod
     def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
         """Train on the answers of such a file, hold out the same rows, and record the file."""
-        tasks = [path for path, file in zip(values.get("config", ()), files, strict=True) if is_task(cls, file)]
-        implied = implied_settings(cls, files, values, trains=True)
-        return implied | {"task": values.get("task", tasks)} if tasks else implied
+        return implied_settings(cls, files, values, trains=True)
 
     also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
     examples: ClassVar[tuple[str, ...]] = (

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.core.progress import tqdm
-from raft.data.loading import Dataset, listed, load_split, num_shared
+from raft.data.loading import Dataset, listed, num_shared
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import Tally, TokenRow
@@ -26,6 +26,7 @@ from raft.engine.loop import train_steps
 from raft.engine.micro_batches import evaluation_batches
 from raft.engine.nonfinite import NonfiniteHandler
 from raft.engine.sums import LossFn, Sums
+from raft.onpolicy._task import Task
 from raft.planning.disk import training_disk
 from raft.runs import provenance
 from raft.runs.run_directory import RunDirectory
@@ -168,8 +169,7 @@ def _print_notes(run: RunDirectory, training: TrainingConfig, engine: Engine, nu
 
 def load_data_set(config: Any, kinds: Collection[str]) -> Dataset:
     """Load the training and held-out rows, which must be of these ``kinds``: see ``raft.data.loading.load_split``."""
-    data = config.data
-    return load_split(data.dataset_path, data, kinds=kinds, reading=config.reading, max_rows=data.num_rows)
+    return Task.of(config).split(kinds)
 
 
 def encode_split(data: Dataset, encode: Callable[[Sequence[Row]], tuple[list[R], Tally]]) -> tuple[list[R], list[R]]:

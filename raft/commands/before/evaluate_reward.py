@@ -12,10 +12,8 @@ import sys
 from collections.abc import Sequence
 from contextlib import redirect_stderr
 from dataclasses import asdict, replace
-from functools import partial
 from io import StringIO
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -25,16 +23,14 @@ from raft.commands.before.evaluate_reward_config import EvaluateRewardConfig, Pa
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.data.earlier import LAST_AT_THE_END, is_spread, split_for
+from raft.data.earlier import LAST_AT_THE_END, is_spread
 from raft.data.files.locations import TEST
-from raft.data.loading import load_rows
-from raft.data.other_columns import reading_columns
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.functional.probes import PROBES, Probe
 from raft.models.pretrained import silence_libraries
+from raft.onpolicy._task import Task
 from raft.reports.reward_evaluation import as_markdown, as_text, with_section
-from raft.rewards.columns import reward_names, reward_reads
 from raft.rewards.judges.group_judge import ORDERS
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
@@ -53,14 +49,13 @@ def main(config: EvaluateRewardConfig) -> None:
     if distributed.world_size() > 1:
         distributed.initialize()
     check(config.report, config.pairs.dataset_path)
-    readers = partial(reward_reads, config.reward), partial(reward_names, config.reward)
-    with reading_columns(*readers):
-        rows = read_pairs(config.pairs, config.reading)
+    task = Task.of(config)
+    rows = _pairs_of(task)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
     if config.pairs.validation_split_percentage and (version := _earlier_split(rewards, config.reading)):
         note("the reward model is from a version that held out the last rows, so those are evaluated")
-        with reading_columns(*readers), redirect_stderr(StringIO()):
-            rows = read_pairs(config.pairs, replace(config.reading, data_rules=version))
+        with redirect_stderr(StringIO()):
+            rows = _pairs_of(replace(task, reading=replace(config.reading, data_rules=version)))
     # A built-in rule reports the pairs that it cannot check when it scores them.
     checking = [named for named in rewards.sources if named.source.checks_prompts and not named.source.is_penalty]
     Rewards(checking).check_prompts(rows)
@@ -105,11 +100,16 @@ def read_cards(report: ReportOptions) -> dict[Path, str]:
 
 def read_pairs(options: PairOptions, reading: ReadingConfig) -> list[Row]:
     """Read the pairs to evaluate."""
-    percent = options.validation_split_percentage
-    splits = ("train",) if percent else TEST  # raft reward holds out rows of train
-    limited: dict[str, Any] = {"reading": reading, "max_rows": options.num_rows, "splits": splits}
-    rows = load_rows(options.dataset_path, kinds={"preference"}, **limited).rows
-    return split_for(reading)(rows, percent)[1] if percent else rows
+    percentage = options.validation_split_percentage
+    return _pairs_of(
+        Task(options.dataset_path, reading, num_rows=options.num_rows, validation_split_percentage=percentage)
+    )
+
+
+def _pairs_of(task: Task) -> list[Row]:
+    if task.validation_split_percentage:  # raft reward holds out rows of train
+        return task.held_out({"preference"})
+    return task.rows({"preference"}, splits=TEST).rows
 
 
 def _earlier_split(rewards: Rewards, reading: ReadingConfig) -> int | None:

@@ -24,14 +24,13 @@ from raft.core import json_file
 from raft.core.config import ModelConfig
 from raft.core.terminal import note, visible
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.data.tally import Tally
 from raft.data.tokens.encoding import encode_rows
 from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.models.pretrained import load_tokenizer, silence_libraries
+from raft.onpolicy._task import Task
 from raft.rewards.models.pair_reader import PairReader
-from raft.rollout.length_limits import prompt_limit
 from raft.rollout.prompts import encode_prompts
 from raft.runs.files import json_line, json_safe
 
@@ -112,9 +111,16 @@ def read(
     options = config.preview
     kinds, limit = KINDS[options.stage], max_length(options)
     say = note if options.json else lambda line: print(visible(line))
-    data = load_rows(options.dataset_path, kinds=kinds, reading=config.reading, max_rows=options.num_rows, say=say)
-    if options.stage in ("align", "ppo") and not options.max_length:
-        limit = prompt_limit(data.rows, template, system=None, least=limit, room=sys.maxsize)
+    task = Task.of(config)
+    if "prompt" in kinds and task.acting.acts:
+        from raft.environments.agent import load_agent
+
+        task = replace(task, agent=load_agent(task.acting))
+    data = task.rows(kinds, say=say)
+    if "prompt" in kinds:
+        data = replace(data, rows=task.as_asked(data.rows))
+        task = replace(task, prompt_max_length=limit, is_limit_open=not options.max_length)
+        limit = task.prompt_limit(data, template, room=sys.maxsize)
     encoders: dict[str, Any] = {"sft": _conversations, "reward": partial(_pairs, reader=reader), "dpo": _preferences}
     encode = encoders.get(options.stage, _prompts)
     shown, counts = encode(data.rows, template, limit, options)

@@ -6,12 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import argument
 from raft.core.config import Template, require, template_settings_argument
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy.config import SamplingConfig
-from raft.onpolicy.task_file import implied_settings, usable_settings
+from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
 from raft.stages.dpo_config import PreferenceDataConfig
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.sft_config import SupervisedDataConfig
@@ -59,6 +60,7 @@ class PreviewOptions:
     json: bool = argument(False, "Print one JSON object per row, and the counts in the last line.")
     trust_remote_code: bool = argument(False, "Run Python code that comes with the tokenizer. Read that code first.")
     chat_template_kwargs: str | None = template_settings_argument()
+    task: list[str] = _task_argument()
 
     def __post_init__(self) -> None:
         require(
@@ -78,7 +80,7 @@ class PreviewConfig:
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too, whose prompts are then shown."""
-        return usable_settings(cls, settings)
+        return usable_settings(cls, settings, _RUNS)
 
     @classmethod
     def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:

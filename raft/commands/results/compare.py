@@ -12,7 +12,6 @@ import shlex
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -27,17 +26,15 @@ from raft.core.folders import entries
 from raft.core.resources import named
 from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.loading import load_rows
-from raft.data.other_columns import reading_columns
 from raft.data.rows import Row
-from raft.environments.agent import Agent, load_agent, with_schemas
+from raft.environments.agent import load_agent
 from raft.environments.episodes import acting
 from raft.models.loading import num_token_ids
 from raft.models.pretrained import silence_libraries
+from raft.onpolicy._task import Task
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
 from raft.reports.changes import paired
 from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text
-from raft.rewards.columns import reward_names, reward_reads
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
 from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
@@ -108,11 +105,12 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     sources = find_sources([(FLAG, text) for text in options.models if names_model(text)])
     loaded = [load_sampler(text, FLAG, config.sampler_options()) for text in options.models]
     samplers = dict(zip(sampler_names(options.models, sources), loaded, strict=True))
-    max_rows = None if options.blind else options.num_rows
-    with reading_columns(partial(_reads, config, agent), partial(reward_names, config.reward)):
-        reading = config.acting.reading(config.reading)
-        rows = load_rows(options.dataset_path, kinds={"prompt"}, reading=reading, max_rows=max_rows).rows
-    rows = with_schemas(draw(rows, options.num_rows, config.answers.seed) if options.blind else rows, agent)
+    task = Task.of(config, agent)
+    if options.blind:
+        rows = draw(task.rows({"prompt"}, max_rows=None).rows, options.num_rows, config.answers.seed)
+    else:
+        rows = task.rows({"prompt"}).rows
+    rows = task.as_asked(rows)
     limits = [sampler.context - sampling.max_tokens for sampler in loaded]
     prompts = dict(
         zip(samplers, encode(rows, config.answers.system, [one.template for one in loaded], limits), strict=True)
@@ -132,14 +130,6 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     if scores:
         score(config, [one for one in chain(*samples.values()) if not one.discarded], rewards)
     return samples
-
-
-def _reads(config: CompareConfig, agent: Agent | None, column: str) -> bool:
-    """Whether a flag names a column of the prompts, or a reward or an environment reads it."""
-    is_named = column == config.compare.group_by or any(
-        text.endswith(f"column:{column}") for text in config.compare.models
-    )
-    return is_named or reward_reads(config.reward, column) or bool(agent and agent.reads(column))
 
 
 def require_all(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> None:

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from contextlib import redirect_stderr
 from dataclasses import asdict, replace
-from functools import partial
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -20,17 +21,13 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import warn_once
 from raft.data.chat.turns import end_tokens
-from raft.data.files.locations import HELD_OUT
-from raft.data.loading import load_rows, load_split
-from raft.data.other_columns import reading_columns
-from raft.environments.agent import Agent, load_agent, with_schemas
+from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
 from raft.functional.statistics import describe_interval
+from raft.onpolicy._task import Task
 from raft.onpolicy.candidates import encode_turns
-from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.scoring import assign_rewards, with_rivals
 from raft.reports.changes import change_in, paired
-from raft.rewards.columns import sources_name
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
 from raft.rewards.spec import parse_specs
@@ -95,18 +92,20 @@ def _recorded(
         : config.compare.num_rows
     ]
     require(bool(pairs), f"{FLAG}: {files[0]} and {last} have no prompt in common.")
-    held_out = HeldOutConfig(run.data("eval_dataset_path"), run.settings["validation_split_percentage"])
-    path = held_out.eval_dataset_path or run.data("dataset_path") or ""
-    specs = [*config.reward.specs(), *parse_specs(run.settings.get("judge") or [], "--judge")]
+    task = Task.of(config, agent)
+    task = replace(
+        task,
+        dataset_path=run.data("dataset_path") or "",
+        eval_dataset_path=run.data("eval_dataset_path"),
+        validation_split_percentage=run.settings["validation_split_percentage"],
+        num_rows=None,
+        system=run.settings.get("system"),
+        sources=[*task.sources, *parse_specs(run.settings.get("judge") or [], "--judge")],
+    )
+    path = task.eval_dataset_path or task.dataset_path
     try:
-        with reading_columns(lambda column: True, partial(sources_name, specs)):
-            reading = config.acting.reading(config.reading)
-            if held_out.eval_dataset_path:
-                rows = load_rows(
-                    path, kinds={"prompt"}, reading=reading, flag="--eval_dataset_path", splits=HELD_OUT
-                ).rows
-            else:
-                rows = load_split(path, held_out, kinds={"prompt"}, reading=reading).held_out
+        with redirect_stderr(StringIO()):  # the run has printed the notes on its columns
+            rows = task.as_asked(task.held_out({"prompt"}))
     except UserError as error:
         raise UserError(
             f"{run.path} reads its prompts again; start in the directory that it ran in: {error}"
@@ -117,8 +116,7 @@ def _recorded(
     def key(prompt: Prompt) -> str:
         return prompt.prompt_id if is_posed else str([(one["role"], one["content"]) for one in prompt.messages])
 
-    for row in with_schemas(rows, agent):
-        prompt = prompt_of(row.with_system(run.settings.get("system")))
+    for prompt in map(prompt_of, rows):
         waiting[key(prompt)].append(prompt)
     prompts = []
     for i, pair in enumerate(pairs):

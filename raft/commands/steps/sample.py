@@ -12,19 +12,15 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
-from raft.data.earlier import split_for
-from raft.data.loading import listed, load_rows
-from raft.data.other_columns import reading_columns
-from raft.data.rows import Row
-from raft.data.split import enough_to_hold_out
+from raft.data.loading import Dataset, listed
 from raft.endpoints.http_client import RemoteSettings
-from raft.environments.agent import load_agent, with_schemas
+from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
 from raft.models.pretrained import MODEL_FLAG, silence_libraries
+from raft.onpolicy._task import Task
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.length_limits import prompt_limit
 from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler
@@ -40,11 +36,11 @@ def main(config: SampleConfig) -> str:
     refuse_unwritable(output, "--output_file", is_file=True)
     refuse_input(output, "--output_file", step.dataset_path)
     source = config.model.model_name_or_path
-    with reading_columns(lambda name: source == f"column:{name}" or bool(agent and agent.reads(name))):
-        rows = [row.with_system(config.sampling.system) for row in with_schemas(_rows(config), agent)]
+    task = _task(config, agent)
+    data = _read(task)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
     sampler = load_sampler(source, MODEL_FLAG, _options(config))
-    prompts, k = _drawn(_prompts(rows, sampler, config), step)
+    prompts, k = _drawn(_prompts(task, data, sampler, config), step)
     k = sampler.responses_per_prompt(prompts, k)
     prompts = [guide.applied(prompt, sampler.template) for prompt in prompts]
     limit = max(config.sampling.prompt_max_length, *(len(prompt.tokens) for prompt in prompts))
@@ -71,28 +67,30 @@ def _options(config: SampleConfig) -> SamplerOptions:
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
 
 
-def _rows(config: SampleConfig) -> list[Row]:
-    data = load_rows(config.step.dataset_path, kinds={"prompt"}, reading=config.acting.reading(config.reading))
+def _task(config: SampleConfig, agent: Agent | None) -> Task:
+    """Return the task with only the rows of ``dataset_path``. Its single row is never held out."""
+    task, percentage = Task.of(config, agent), config.step.held_out_percentage
+    if percentage and len(task.rows({"prompt"}, max_rows=2, say=lambda _: None).rows) < 2:
+        percentage = 0.0
+    is_open = bool(percentage) and not is_given(config, "validation_split_percentage")
+    return replace(task, eval_dataset_path=None, validation_split_percentage=percentage, is_split_open=is_open)
+
+
+def _read(task: Task) -> Dataset:
+    data = task.prompts()
     if data.skipped.left_out:
         warn_once(f"skipped: {listed(data.skipped.left_out)}")
-    percentage = config.step.held_out_percentage if len(data.rows) > 1 else 0
-    if percentage and not is_given(config, "validation_split_percentage"):
-        percentage = enough_to_hold_out(data.rows, percentage)
-    rows, held_out = split_for(config.reading)(data.rows, percentage)
-    if held_out and distributed.is_main():
-        print(f"skipping {len(held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
-    return rows
+    if data.held_out and distributed.is_main():
+        print(f"skipping {len(data.held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
+    return data
 
 
-def _prompts(rows: Sequence[Row], sampler: Sampler, config: SampleConfig) -> list[Prompt]:
+def _prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleConfig) -> list[Prompt]:
     """Encode the prompts that are short enough for a model; a sampler of texts gets all."""
     if sampler.template is None:
-        return [*map(prompt_of, rows)]
-    limit = config.sampling.prompt_max_length
-    if not is_given(config, "prompt_max_length"):
-        room = sampler.context - config.sampling.output_max_length
-        limit = prompt_limit(rows, sampler.template, system=None, least=limit, room=room)
-    prompts, counts = encode_prompts(rows, sampler.template, max_length=limit, flag="--dataset_path")
+        return [*map(prompt_of, data.rows)]
+    limit = task.prompt_limit(data, sampler.template, sampler.context - config.sampling.output_max_length)
+    prompts, counts = encode_prompts(data.rows, sampler.template, max_length=limit, flag="--dataset_path")
     if counts:
         warn_once(f"prompts: {listed(counts)}")
     sampler.check_prompts(prompts)

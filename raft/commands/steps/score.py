@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import redirect_stdout
 from dataclasses import replace
-from functools import partial
 from itertools import accumulate, compress, count
 from pathlib import Path
 from typing import Any
@@ -25,12 +24,12 @@ from raft.core.errors import UserError
 from raft.data.chat.tool_calls import structured
 from raft.data.columns import RESPONSES
 from raft.data.dialogues import assistant
-from raft.data.loading import listed, load_rows
-from raft.data.other_columns import as_text, reading_columns
+from raft.data.loading import listed
+from raft.data.other_columns import as_text
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.models.pretrained import silence_libraries
-from raft.rewards.columns import reward_names, reward_reads
+from raft.onpolicy._task import Task
 from raft.rewards.loading import describe_default, load_rewards
 from raft.rewards.rewards import Rewards, Scored, count_failures
 from raft.rewards.source import Candidate
@@ -48,8 +47,7 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     if distributed.world_size() > 1:
         distributed.initialize()
     with redirect_stdout(sys.stderr):  # what a reward function prints must not mix with the rows
-        with reading_columns(partial(reward_reads, config.reward), partial(reward_names, config.reward)):
-            rows = read_rows(config.files, config.reading)
+        rows = _read(config.files, Task.of(config))
         by_row = [candidates(row) for row in rows]
         rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
         if default := describe_default(config.reward, rewards):
@@ -73,11 +71,14 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
 
 def read_rows(files: FileOptions, reading: ReadingConfig) -> list[Row]:
     """Read the rows that have something to score; print how many are skipped."""
+    return _read(files, Task(files.dataset_path, reading, num_rows=files.num_rows))
+
+
+def _read(files: FileOptions, task: Task) -> list[Row]:
     if files.output_file:
         refuse_unwritable(Path(files.output_file), "--output_file", is_file=True)
         refuse_input(Path(files.output_file), "--output_file", files.dataset_path)
-    kinds = {"conversation", "preference", "text", "prompt"}
-    data = load_rows(files.dataset_path, kinds=kinds, reading=reading, max_rows=files.num_rows)
+    data = task.rows({"conversation", "preference", "text", "prompt"})
     rows = [row for row in with_responses(data.rows) if row.kind != "prompt"]
     if rows and all(map(_replies_with_reference, rows)):
         _log(

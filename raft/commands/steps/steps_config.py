@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import argument
 from raft.core.config import ModelConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
@@ -16,7 +17,7 @@ from raft.environments.config import OWN_PROMPTS, ActingConfig
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept, thoughts_argument
-from raft.onpolicy.task_file import implied_settings, usable_settings
+from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.samplers.kinds import HELP
@@ -52,6 +53,7 @@ class SampleOptions(StepOptions):
         None,
         "Skip the rows that a run holds out. Default: as in raft align if raft_batch_size is set, else none.",
     )
+    task: list[str] = _task_argument()
 
     @property
     def held_out_percentage(self) -> float:
@@ -99,7 +101,7 @@ class SampleConfig:
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too."""
-        return usable_settings(cls, settings)
+        return usable_settings(cls, settings, _RUNS)
 
     @classmethod
     def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:

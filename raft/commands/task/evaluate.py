@@ -32,7 +32,7 @@ from raft.onpolicy.evaluation import Evaluation
 from raft.onpolicy.metrics import held_out_text
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.scoring import Scorer
-from raft.onpolicy.setup import load_run_agent, load_scorers, reading_for
+from raft.onpolicy.setup import load_run_agent, load_scorers
 from raft.onpolicy.skills import Benchmarks
 from raft.reports.evaluation import Result, describe, summarize
 from raft.reports.page.evaluation import write_evaluation_page
@@ -134,10 +134,8 @@ def _load_subjects(config: EvaluateConfig, agent: Agent | None) -> tuple[list[Su
     samplers = [load_sampler(text, FLAG, options) for text in texts]
     sources = find_sources([(FLAG, text) for text in texts if names_model(text)])
     names = sampler_names(texts, sources)
-    columns = [text.removeprefix("column:") for text in texts]
-    with reading_for(config, agent, *columns):
-        prompts, about_prompts = load_held_out(config, [sampler.template for sampler in samplers], agent)
-        benchmarks = [Benchmarks(config, sampler.template) for sampler in samplers]
+    prompts, about_prompts = load_held_out(config, [sampler.template for sampler in samplers], agent)
+    benchmarks = [Benchmarks(config, sampler.template) for sampler in samplers]
 
     subjects = []
     for i, sampler in enumerate(samplers):

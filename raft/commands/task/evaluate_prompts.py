@@ -8,17 +8,15 @@ from typing import Any
 
 from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig
 from raft.core.config import require
-from raft.core.origins import is_given
 from raft.core.resources import named
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.files.locations import HELD_OUT
-from raft.data.loading import Dataset, listed, load_rows, load_split
-from raft.data.rows import Row
-from raft.environments.agent import Agent, with_schemas
+from raft.data.loading import Dataset, listed
+from raft.environments.agent import Agent
+from raft.onpolicy._task import Task
 from raft.onpolicy.data import check_columns, limited
 from raft.rewards.source import with_all_columns
-from raft.rollout.length_limits import prompt_limit
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts, prompt_of
 
 MAX_NAMED = 3  # files of a directory that are named; they show which split was read
@@ -31,9 +29,10 @@ def load_held_out(
 
     A prompt that is too long for one template is dropped for all, so that responses can be paired.
     """
-    data = _read(config)
-    rows = with_schemas(data.held_out, agent)
-    encoded = [_encode(config, rows, template, data) for template in templates]
+    task = Task.of(config, agent)
+    data = _read(config, task)
+    rows = data.held_out
+    encoded = [_encode(config, task, data, template) for template in templates]
     common = set.intersection(*({*map(_key, prompts)} for prompts in encoded))
     require(bool(common), "--prompt_max_length: every prompt is too long for one of the models.")
     fitting = [[prompt for prompt in prompts if _key(prompt) in common] for prompts in encoded]
@@ -56,33 +55,31 @@ def _limits_rows(config: EvaluateConfig) -> bool:
     return not path or config.held_out.eval_dataset_path in (None, path)
 
 
-def _read(config: EvaluateConfig) -> Dataset:
+def _read(config: EvaluateConfig, task: Task) -> Dataset:
     """Read the rows to evaluate as ``held_out``, with the training rows if they are others; ``files`` names them."""
-    evaluated = config.held_out.eval_dataset_path
-    path, reading, max_rows = config.raft.dataset_path, config.acting.reading(config.reading), config.evaluate.num_rows
-    if max_rows and not _limits_rows(config):
+    evaluated = task.eval_dataset_path
+    if task.num_rows and not _limits_rows(config):
         warn_once("--num_rows does not limit --eval_dataset_path; --num_eval_prompts does")
-    if evaluated and path in ("", evaluated):
-        data = load_rows(evaluated, kinds={"prompt"}, reading=reading, max_rows=max_rows, splits=(*HELD_OUT, "train"))
-        data = replace(data, rows=[], held_out=data.rows, files=[evaluated] if data.files[MAX_NAMED:] else data.files)
+    if evaluated and task.dataset_path in ("", evaluated):
+        data = replace(task, dataset_path=evaluated).rows({"prompt"}, splits=(*HELD_OUT, "train"))
+        files = [evaluated] if len(data.files) > MAX_NAMED else data.files
+        data = replace(data, rows=[], held_out=task.as_asked(data.rows), files=files)
     else:
-        data = load_split(path, config.held_out, kinds={"prompt"}, reading=reading, max_rows=max_rows)
-        data = replace(data, files=[evaluated or path])
+        data = replace(task.prompts(), files=[evaluated or task.dataset_path])
     if data.skipped.left_out:
         note(f"skipped: {listed(data.skipped.left_out)}")
     return data
 
 
-def _encode(
-    config: EvaluateConfig, rows: Sequence[Row], template: ConversationTemplate | None, data: Dataset
-) -> list[Prompt]:
-    limit, system = config.sampling.prompt_max_length, config.sampling.system
+def _encode(config: EvaluateConfig, task: Task, data: Dataset, template: ConversationTemplate | None) -> list[Prompt]:
+    rows = data.held_out
     if template is None:
-        return [prompt_of(row.with_system(system)) for row in rows]
-    if limit != ANY_LENGTH and not is_given(config, "prompt_max_length"):  # as a run of this task chooses it
-        limit = prompt_limit([*data.rows, *rows], template, system=system, least=limit, room=ANY_LENGTH)
+        return [*map(prompt_of, rows)]
+    limit = task.prompt_max_length
+    if limit != ANY_LENGTH:
+        limit = task.prompt_limit(data, template, room=ANY_LENGTH)
     flag = "--dataset_path" if _limits_rows(config) else "--eval_dataset_path"
-    prompts, counts = encode_prompts(rows, template, max_length=limit, flag=flag, system=system, together=True)
+    prompts, counts = encode_prompts(rows, template, max_length=limit, flag=flag, together=True)
     for remark, count in counts.items():
         remark = f"dropped (longer than --prompt_max_length {limit})" if remark == TOO_LONG else remark
         warn_once(f"{count} of {len(rows)} prompts: {remark}")

@@ -11,9 +11,9 @@ from raft.core.errors import UserError
 from raft.core.terminal import note
 from raft.data._json_values import json_text
 from raft.data.columns import REPLIES
-from raft.data.loading import load_rows
 from raft.data.nested_fields import field_at
 from raft.data.other_columns import is_metadata
+from raft.onpolicy._task import Task
 from raft.onpolicy.scoring import assign_rewards
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale
@@ -69,9 +69,7 @@ def _as_response(value: object, *, is_json: bool) -> str:
 def _of_conversations(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:
     """Read the rows of the prompts again, now with their last answers."""
     kinds, sources = {"conversation", "preference", "prompt", "text"}, {one.source for one in prompts}
-    rows = load_rows(
-        config.raft.dataset_path, kinds=kinds, reading=config.reading, only=sources, say=lambda _: None
-    ).rows
+    rows = Task.of(config).rows(kinds, only=sources, say=lambda _: None).rows
     answers = {
         row.source: row.chosen or row.messages[-1]["content"]
         for row in rows

@@ -20,11 +20,11 @@ from raft.core.argument import with_settings
 from raft.core.config import require
 from raft.core.progress import tqdm
 from raft.core.terminal import note
-from raft.data.loading import load_split
-from raft.environments.agent import Agent, with_schemas
+from raft.environments.agent import Agent
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
 from raft.models.pretrained import MODEL_FLAG
+from raft.onpolicy._task import Task
 from raft.onpolicy.algorithm_config import RoundsConfig
 from raft.onpolicy.correctness import idle_sources, undeclared
 from raft.onpolicy.data import check_columns, load_prompts
@@ -32,7 +32,7 @@ from raft.onpolicy.decoys import PROMPTS_IN_A_PROBE, holes_of
 from raft.onpolicy.pass_rates import without_solved
 from raft.onpolicy.refusals import check_discarding, check_first_rewards, check_signal
 from raft.onpolicy.scoring import apply_discard_rules, apply_judges, assign_rewards
-from raft.onpolicy.setup import load_run_agent, load_scorers, reading_for
+from raft.onpolicy.setup import load_run_agent, load_scorers
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale
@@ -121,8 +121,7 @@ def run_trials(config: ProbeConfig) -> tuple[Trials, list[Prompt]]:
     check_discarding(config, agent)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
     sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, _options(config))
-    with reading_for(config, agent):
-        everything = with_all_columns(_load_prompts(config, sampler, agent))
+    everything = with_all_columns(_load_prompts(config, sampler, agent))
     rewards, judges = load_scorers(config, None)
     rewards = agent.connect(rewards, judges) if agent else rewards
     for scorers in (rewards, judges):
@@ -210,8 +209,6 @@ def _load_prompts(config: ProbeConfig, sampler: Sampler, agent: Agent | None) ->
         prompts, _ = load_prompts(located, sampler.template, agent)
         sampler.check_prompts(prompts)
         return prompts
-    reading = config.acting.reading(config.reading)
-    rows = load_split(config.raft.dataset_path, config.held_out, kinds={"prompt"}, reading=reading).rows
-    prompts = [prompt_of(row.with_system(config.sampling.system)) for row in with_schemas(rows, agent)]
+    prompts = [*map(prompt_of, Task.of(config, agent).prompts().rows)]
     check_columns(config, prompts, prompts)
     return without_solved(prompts, config.raft.skip_solved) if config.raft.skip_solved else prompts
