@@ -18,7 +18,7 @@ MODULES = [
     "numpy.ctypeslib", "peft", "setuptools", "torch.utils.tensorboard", "transformers.models.llama.modeling_llama",
     "transformers.models.llama.tokenization_llama",
     "transformers.optimization", "raft.cli.main", "raft.reports.page.page", "raft.stages.align", "raft.stages.dpo",
-    "raft.stages.ppo", "raft.stages.reward_modeling", "raft.stages.sft", "raft.commands.results.compare",
+    "raft.stages.ppo", "raft.stages.reward_modeling", "raft.cli._sft", "raft.commands.results.compare",
     "raft.commands.models.merge_lora", "raft.commands.before.plan",
 ]  # fmt: skip
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from raft.functional.statistics import mean_interval, plausible_range, ratio_interval, wilson_interval
+from raft.rollout._evidence import differences_per_prompt
 from raft.rollout.samples import Sample
 
 MANY = 0.25  # of the responses; rounding the weights changes the end of fewer
@@ -29,9 +30,13 @@ class Kept:
 
 def gain_kept(before: Sequence[Sample], trained: Sequence[Sample], served: Sequence[Sample]) -> Kept:
     """Compare the responses of three models to the same prompts; the interval is a bootstrap over the prompts."""
-    rows = [[one.reward for one in three] for three in zip(before, trained, served, strict=True)]
-    rewards = np.array([row for row in rows if None not in row], dtype=np.float64).reshape(-1, 3)
-    gains, kept = rewards[:, 1] - rewards[:, 0], rewards[:, 2] - rewards[:, 0]
+    rows = [
+        three for three in zip(before, trained, served, strict=True) if all(one.reward is not None for one in three)
+    ]
+    gains, kept = (
+        np.array(differences_per_prompt(((row[0], row[later]) for row in rows), lambda sample: sample.reward))
+        for later in (1, 2)
+    )
     bounds = plausible_range(mean_interval(gains), float(gains.mean()), len(gains)) if len(gains) else None
     if bounds is None or bounds[0] <= 0:
         return Kept(None, None, len(gains))

@@ -56,7 +56,7 @@ _TABLE = (
             flags="raft.commands.task.probe_config"),
     Command("align", "raft.stages.align", "AlignConfig",
             "RAFT: sample, score, keep the best, fine-tune, repeat", group=MAIN, flags="raft.onpolicy.config"),
-    Command("sft", "raft.stages.sft", "SFTConfig",
+    Command("sft", "raft.cli._sft", "SFTConfig",
             "supervised fine-tuning, full or LoRA", group=MAIN, flags="raft.stages.sft_config"),
     Command("evaluate", "raft.commands.task.evaluate", "EvaluateConfig",
             "measure models on a task, with 95% intervals", group=MAIN, flags="raft.commands.task.evaluate_config"),

@@ -59,6 +59,11 @@ def _perplexity_follows_task(reading: ReadingConfig) -> bool:
     return format_to_read(reading) > 5
 
 
+def _holds_out_only_unseen(reading: ReadingConfig) -> bool:
+    """Whether an evaluation leaves out the held-out rows that the model has seen before."""
+    return format_to_read(reading) > 5
+
+
 def split_for(reading: ReadingConfig) -> Callable[[list[Row], float], tuple[list[Row], list[Row]]]:
     """Return the function that holds out a percentage of the rows."""
     return partial(split_rows, from_end=not is_spread(reading.data_rules))

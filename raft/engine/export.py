@@ -102,18 +102,26 @@ def export_module(
     distributed.barrier()
 
 
-def export_later(backlog: Backlog, engine: Engine, tokenizer: Any, directory: Path, *, base_model: str) -> None:
+def export_later(
+    backlog: Backlog,
+    engine: Engine,
+    tokenizer: Any,
+    directory: Path,
+    *,
+    base_model: str,
+    complete: Callable[[Path], object] = lambda directory: None,
+) -> None:
     """:func:`export` after the backlog's jobs; as one of them if rank 0 has a whole model and room for a copy."""
     model = engine.module
     is_whole = engine.zero_stage < 3 and not hasattr(model, "peft_config")
     state = host_copy(model.state_dict()) if backlog.defers and is_whole and distributed.is_main() else None
     if distributed.broadcast(state is None):
         backlog.wait()
-        export(engine, tokenizer, directory, base_model=base_model)
+        export(engine, tokenizer, directory, base_model=base_model, complete=complete)
     elif state is not None:
         trained = {*map(id, engine.trained if engine.training.export_rounding != "none" else ())}
         roundable = [state[name] for name, weight in model.named_parameters() if id(weight) in trained]
-        backlog.add(_save_copy, model, deepcopy(tokenizer), directory, base_model, state, roundable)
+        backlog.add(_save_copy, model, deepcopy(tokenizer), directory, base_model, state, roundable, complete)
         backlog.mark()
 
 
@@ -124,15 +132,18 @@ def _save_copy(
     base_model: str,
     state: Mapping[str, torch.Tensor],
     roundable: Sequence[Any],
+    complete: Callable[[Path], object],
 ) -> None:
     """Export a copy of a model's state; its ``roundable`` tensors are rounded in place, like ``Engine.as_exported``."""
     rounded = at_risk_in_bf16(roundable)
     with atomic_directory(directory) as temporary:
         if rounded:
             _write(model, tokenizer, temporary / EXACT, base_model=base_model, state=state)
+            complete(temporary / EXACT)
         for weights in rounded:
             weights.copy_(narrow(weights))
         _write(model, tokenizer, temporary, base_model=base_model, state=state)
+        complete(temporary)
         _write_card("", model, temporary, directory)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from statistics import NormalDist
 
 import numpy as np
@@ -63,6 +63,22 @@ def mean_interval(differences: ArrayLike) -> tuple[float, float] | None:
     if values.size < MIN_PAIRS or np.allclose(values, values[0], rtol=1e-9, atol=1e-12):
         return None
     return paired_bootstrap_interval(values)
+
+
+def _by_unit(values: Iterable[tuple[Hashable, float]]) -> list[float]:
+    """Reduce (unit, value) pairs to one value per unit, for an interval that treats units as independent.
+
+    The results have the mean of all values, and a unit deviates from it in proportion to its number of values. This
+    is the linearised ratio estimator of cluster samples. Without repeated units, the values stay as they are.
+    """
+    groups: dict[Hashable, list[float]] = {}
+    for unit, value in values:
+        groups.setdefault(unit, []).append(float(value))
+    num_values = sum(map(len, groups.values()))
+    if num_values == len(groups):
+        return [group[0] for group in groups.values()]
+    mean, size = sum(map(sum, groups.values())) / num_values, num_values / len(groups)
+    return [mean + (sum(group) - len(group) * mean) / size for group in groups.values()]
 
 
 def ratio_interval(numerators: ArrayLike, denominators: ArrayLike) -> tuple[float, float] | None:

@@ -15,6 +15,7 @@ from raft.environments.episodes import acting
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy import earlier
+from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.candidates import Candidates
 from raft.onpolicy.checkpoints import Checkpoints
@@ -69,6 +70,7 @@ class Loaded:
     candidates: Sequence[Candidates] = field(default=(), kw_only=True)
     agent: Agent | None = field(default=None, kw_only=True)
     benchmarks: Benchmarks | None = field(default=None, kw_only=True)
+    seen: SeenInRun | None = field(default=None, kw_only=True)
 
 
 def assemble(loaded: Loaded) -> dict[str, Any]:
@@ -80,7 +82,7 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
     policy = _policy(loaded, template, may_stream=parts.may_stream)
     sampler = acting(policy, loaded.agent, config.sampling.prompt_max_length + loaded.num_guiding)
     schedule = parts.schedule(config, loaded.algorithm, engines)
-    checkpoints = Checkpoints(config, directory, progress, loaded.journal, engines, loaded.tokenizer)
+    checkpoints = Checkpoints(config, directory, progress, loaded.journal, engines, loaded.tokenizer, seen=loaded.seen)
 
     def position() -> dict[str, Any]:
         epoch = progress.cursor / len(loaded.prompts)
@@ -101,6 +103,7 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
         export=checkpoints.export,
         check_rewards=parts.check_first_rewards,
         max_characters=parts.max_characters,
+        num_seen=loaded.seen.num_held_out if loaded.seen else 0,
     )
     collector = parts.collector(
         loaded.prompts, sampler, scorer, loaded.measures, engine, progress, check_rewards=parts.check_first_rewards

@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from raft.engine.checkpoint import latest_states, load_latest, remove_unfinished
 from raft.engine.engine import Engine
 from raft.engine.export import export_again, export_later
 from raft.internals.of_deepspeed import full_shape
+from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.config import OnPolicyConfig, RaftConfig
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.reporter import say
@@ -79,6 +81,7 @@ class Checkpoints:
     exported_best: int = 0
     saved_at: float = field(default_factory=time.monotonic)
     exported: dict[str, tuple[int, int]] = field(default_factory=dict)
+    seen: SeenInRun | None = None
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
@@ -200,12 +203,18 @@ class Checkpoints:
         equal_exports = [other for other, other_version in self.exported.items() if other_version == version]
         with self.progress.timed("saving"):
             if not equal_exports:
-                export_later(backlog, policy, self.tokenizer, path, base_model=self.config.model.model_name_or_path)
+                base_model = self.config.model.model_name_or_path
+                complete = partial(self._save_seen, self.progress.cursor)
+                export_later(backlog, policy, self.tokenizer, path, base_model=base_model, complete=complete)
             elif name not in equal_exports:
                 if distributed.is_main():
                     backlog.add(export_again, self.directory.path / equal_exports[0], path)
                 distributed.barrier()
         self.exported[name] = version
+
+    def _save_seen(self, num_drawn: int, model: Path) -> None:
+        if self.seen:
+            self.seen.save(num_drawn, model)
 
     def close(self) -> None:
         """End a finished run: delete the journal, and the checkpoints inside an iteration, which depend on it."""

@@ -18,7 +18,11 @@ def undeclared(rewards: Rewards) -> list[NamedSource]:
 
 def least_reward(config: OnPolicyConfig, rewards: Rewards) -> float:
     """Return the reward that a correct response needs, besides passing all checkers."""
-    others, given = undeclared(rewards), config.discard.discard_below
+    return _least_reward(config.discard.discard_below, rewards)
+
+
+def _least_reward(given: float | None, rewards: Rewards) -> float:
+    others = undeclared(rewards)
     if given is not None and (others or not rewards.checkers):
         return given
     if rewards.checkers and not any(named.source.is_environment_reward for named in others):

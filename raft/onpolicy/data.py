@@ -11,7 +11,6 @@ from raft.core.errors import UserError, nearest
 from raft.core.origins import is_given
 from raft.core.resources import PREFIX, named
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.dialogues import OWN_PROMPT
 from raft.data.earlier import selection_for
 from raft.data.loading import Dataset, listed, load_rows
 from raft.data.rows import Row
@@ -27,6 +26,7 @@ from raft.environments.agent import Agent
 from raft.models.auto import check_fits_context
 from raft.models.loading import check_context_length
 from raft.onpolicy._task import Task
+from raft.onpolicy._unseen import SeenInRun, num_seen, only_unseen, seen_beside_prompts
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.held_out_config import MAX_HELD_OUT
 from raft.onpolicy.pass_rates import without_solved
@@ -47,14 +47,14 @@ def load_prompts(
 ) -> tuple[list[Prompt], list[Prompt]]:
     """Encode training and held-out prompts, and print how many were dropped; ``data``: if it was read already."""
     task = Task.of(config, agent)
-    _, prompts, held_out = settle_prompts(config, template, task, data or task.split({"prompt"}))
+    _, prompts, held_out, _ = settle_prompts(config, template, task, data or task.split({"prompt"}))
     return prompts, held_out
 
 
 def settle_prompts(
     config: C, template: ConversationTemplate, task: Task, data: Dataset
-) -> tuple[C, list[Prompt], list[Prompt]]:
-    """Do what :func:`load_prompts` does, and also return the config with the defaults that follow from the data."""
+) -> tuple[C, list[Prompt], list[Prompt], SeenInRun]:
+    """Do what :func:`load_prompts` does. Also return the config with the data's defaults, and what the policy sees."""
     for rows in (data.rows, data.held_out):
         rows[:] = task.as_asked(rows)
     config = with_data_defaults(config, template, task, data)
@@ -73,8 +73,11 @@ def settle_prompts(
             print(f"skipping {num_encoded - len(prompts)} of {num_encoded} prompts, which were always solved")
     flag = "--eval_dataset_path" if held_out.eval_dataset_path else "--dataset_path"
     held_out_prompts, held_out_counts = encode(data.held_out, flag=flag, together=True)
+    seen_before, num_encoded = seen_beside_prompts(config), len(held_out_prompts)
+    held_out_prompts = only_unseen(held_out_prompts, task, seen_before)
     num_held_out = len(held_out_prompts)
     held_out_prompts = limited(held_out_prompts, config)
+    seen = SeenInRun.of(seen_before, task, prompts, held_out_prompts, config.run.seed)
     check_columns(config, prompts, held_out_prompts)
     config = with_budget_defaults(config, len(prompts), len(held_out_prompts))
     if distributed.is_main():
@@ -96,10 +99,23 @@ def settle_prompts(
             print(f"{count} prompts: {remark}")
         if data.skipped.left_out:
             print(f"skipped: {listed(data.skipped.left_out)}")
-        seen = {hash(tuple(prompt.tokens)) for prompt in prompts if prompt.messages[-1]["content"] != OWN_PROMPT}
-        if shared := sum(hash(tuple(prompt.tokens)) in seen for prompt in held_out_prompts):
-            print(f"warning: {shared} of {total} held-out prompts also occur in the training prompts")
-    return config, prompts, held_out_prompts
+        if num_held_out < num_encoded:
+            print(f"not evaluating {num_encoded - num_held_out} held-out prompts, which the model has seen before")
+        if seen.num_held_out:
+            print(f"warning: {_describe_seen(seen, task, held_out_prompts)}")
+    return config, prompts, held_out_prompts, seen
+
+
+def _describe_seen(seen: SeenInRun, task: Task, held_out: Sequence[Prompt]) -> str:
+    """Say where the policy meets held-out prompts."""
+    num_before = num_seen(held_out, task, seen.before)
+    if not num_before:
+        return f"{seen.num_held_out} of {len(held_out)} held-out prompts also occur in the training prompts"
+    return (
+        f"{num_before} of {len(held_out)} held-out prompts were in the model's earlier training, or are among the "
+        "replayed rows or worked examples. Their figures say nothing about new prompts: pass --eval_dataset_path with "
+        "other rows"
+    )
 
 
 def limited(prompts: Sequence[Prompt], config: OnPolicyConfig) -> list[Prompt]:

@@ -1,7 +1,7 @@
 """Evaluate a sampler on held-out prompts and on benchmarks.
 
-:class:`Evaluation` does the measuring, for a run and for `raft evaluate`. :class:`Evaluator` decides when a run
-evaluates its policy, and records the results.
+:class:`Evaluation` does the measuring, for a run, `raft evaluate` and `raft compare`. :class:`Evaluator` decides when a
+run evaluates its policy, and records the results.
 
 Every evaluation of a run uses the same random numbers, so that differences between them come from the policy. Discard
 rules and penalties do not apply to held-out responses.
@@ -20,11 +20,13 @@ from typing import Any
 
 from raft.core import distributed, json_file, token_usage
 from raft.core.config import require
+from raft.core.precision import resolve_dtype
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls, common_failure
 from raft.functional.statistics import MIN_PAIRS
+from raft.onpolicy._stored import KEY_FILE, StoredResponses, key_of
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.correctness import least_reward, pass_at
+from raft.onpolicy.correctness import _least_reward, pass_at
 from raft.onpolicy.metrics import MAX_CHARACTERS, episode_metrics, held_out_metrics, held_out_text, source_metrics
 from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
@@ -33,6 +35,9 @@ from raft.onpolicy.reporter import say
 from raft.onpolicy.scoring import Scorer, assign_rewards
 from raft.onpolicy.skills import Benchmarks
 from raft.onpolicy.stopping import EvaluationDecision
+from raft.rewards.rewards import Rewards
+from raft.rollout._evidence import per_prompt
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samples import Sample
@@ -40,10 +45,46 @@ from raft.runs.run_directory import RunDirectory
 
 
 @dataclass(frozen=True)
+class _Settings:
+    """The settings of an evaluation.
+
+    Attributes:
+        params: of the one response to each prompt.
+        num_per_prompt: from 2, pass@k is measured on that many further responses, sampled at ``temperature``.
+        discard_below: the reward that a correct response needs, if the user has said it.
+    """
+
+    params: SamplingParams
+    seed: int
+    num_per_prompt: int = 1
+    temperature: float = 1.0
+    discard_below: float | None = None
+
+    @classmethod
+    def of(cls, config: OnPolicyConfig) -> _Settings:
+        """Take them from the flags of a run."""
+        sampling, held_out = config.sampling, config.held_out
+        return cls(
+            params=sampling.at(held_out.eval_temperature),
+            seed=config.run.seed,
+            num_per_prompt=held_out.eval_samples_per_prompt,
+            temperature=sampling.temperature,
+            discard_below=config.discard.discard_below,
+        )
+
+
+def _scorer_of(rewards: Rewards | None = None, judges: Rewards | None = None) -> Scorer:
+    """Build the scorer of an evaluation outside a run. Reward functions see the state before the first step."""
+    start = {"global_step": 0, "max_steps": 1, "epoch": 0.0}
+    return Scorer(rewards or Rewards([]), judges or Rewards([]), None, Progress(), lambda: start)
+
+
+@dataclass(frozen=True)
 class Evaluation:
     """One measurement of a sampler on held-out prompts and benchmarks.
 
     Attributes:
+        config: the settings, or the config of a run that has them.
         progress: its ``iteration`` names this evaluation in the journal. Its ``scales`` keep the mean and std of each
             reward source in the first evaluation.
         sampler: answers the held-out prompts. With tools or an environment, it is the agent that plays episodes.
@@ -53,18 +94,24 @@ class Evaluation:
         model: returns a context manager that yields the torch model, for the tasks of lm-eval. It is None if the
             sampler has no local model.
         max_characters: of the responses whose diversity is measured.
+        stored_in: a run that started from this model, and may have its responses.
     """
 
-    config: OnPolicyConfig
+    config: _Settings | OnPolicyConfig
     progress: Progress
     prompts: Sequence[Prompt]
     sampler: Sampler
     unaided: Sampler
     scorer: Scorer
-    benchmarks: Benchmarks
-    rivals: Callable[[Sequence[Sample]], Sequence[Sample]]
-    model: Callable[[], AbstractContextManager[Any]] | None
+    benchmarks: Benchmarks | None = None
+    rivals: Callable[[Sequence[Sample]], Sequence[Sample]] = lambda samples: ()
+    model: Callable[[], AbstractContextManager[Any]] | None = None
     max_characters: float = MAX_CHARACTERS
+    stored_in: StoredResponses | None = None
+
+    @property
+    def _settings(self) -> _Settings:
+        return self.config if isinstance(self.config, _Settings) else _Settings.of(self.config)
 
     @contextmanager
     def sampling(self) -> Iterator[Callable[[], list[Sample]]]:
@@ -74,9 +121,16 @@ class Evaluation:
         """
         early_scoring = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), None)
         with self.progress.timed("evaluation"), early_scoring as on_ended:
-            params = self.config.sampling.at(self.config.held_out.eval_temperature)
-            draw = replace(self.draw(), on_ended=on_ended)
-            yield partial(self.sampler.sample, self.prompts, 1, params, draw)
+            yield partial(self._answers, replace(self.draw(), on_ended=on_ended))
+
+    def _answers(self, draw: Draw) -> list[Sample]:
+        prompts, params = self.prompts, self._settings.params
+        if self.stored_in is None or self.sampler is not self.unaided:  # an episode depends on the user's code, too
+            return self.sampler.sample(prompts, 1, params, draw)
+        width = max(len(prompt.context) for prompt in prompts) + params.max_tokens
+        with self.sampler.running(width, len(prompts)):
+            stored = self.stored_in.read(self.sampler.language_model, prompts, params, draw.seed)
+            return stored or self.sampler.sample(prompts, 1, params, draw)
 
     def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:
         """Sample and score one response to each prompt.
@@ -103,7 +157,7 @@ class Evaluation:
     def draw(self, first_id: int = 0) -> Draw:
         """Return the random numbers for held-out samples. They do not depend on the iteration."""
         attempt = str(self.progress.iteration)  # changes only the name in the journal
-        return Draw(self.config.run.seed, "held_out", iteration=0, first_id=first_id, attempt=attempt)
+        return Draw(self._settings.seed, "held_out", iteration=0, first_id=first_id, attempt=attempt)
 
     def score(self, samples: Sequence[Sample], *, with_judges: bool) -> None:
         """Set the rewards of held-out samples, and with ``with_judges`` also the scores of the held-out judges.
@@ -130,12 +184,12 @@ class Evaluation:
 
     def _pass_at_k(self) -> dict[str, float]:
         """Measure pass@k on ``--eval_samples_per_prompt`` further responses per prompt, at the training temperature."""
-        num_per_prompt = self.config.held_out.eval_samples_per_prompt
+        settings = self._settings
+        num_per_prompt = settings.num_per_prompt
         if num_per_prompt == 1:
             return {}
-        sampling = self.config.sampling
         with self.progress.timed("evaluation"):
-            params = sampling.at(sampling.temperature)
+            params = replace(settings.params, temperature=settings.temperature)
             draw = self.draw(first_id=len(self.prompts))
             samples = self.sampler.sample(self.prompts, num_per_prompt, params, draw)
             samples = _exactly_per_prompt(samples, num_per_prompt)
@@ -143,12 +197,14 @@ class Evaluation:
             return {}
         self.score(samples, with_judges=False)
         rewards = self.scorer.rewards
-        passing_reward = least_reward(self.config, rewards)
+        passing_reward = _least_reward(settings.discard_below, rewards)
         return pass_at(samples, num_per_prompt, passing_reward, has_checkers=bool(rewards.checkers))
 
     def _benchmark_metrics(self) -> dict[str, float]:
         """Measure the accuracy of greedy answers on each benchmark, and run the tasks of lm-eval."""
-        greedy = self.config.sampling.at(0)
+        if self.benchmarks is None:
+            return {}
+        greedy = replace(self._settings.params, temperature=0)
         journal_name = f"benchmark/{self.progress.iteration}"
         metrics: dict[str, float] = {}
         with self.progress.timed("evaluation"):
@@ -186,7 +242,7 @@ def _visible_gain(samples: Sequence[Sample]) -> str:
     The estimate assumes that training changes a quarter of the verdicts, or that the differences between two rewards
     vary as much as the rewards themselves.
     """
-    rewards = [sample.reward for sample in samples if sample.reward is not None]
+    rewards = per_prompt(samples, lambda sample: sample.reward)
     count = len(rewards)
     if count < MIN_PAIRS:
         return f"a verdict needs {MIN_PAIRS} held-out prompts, and this run has {count}: see --eval_dataset_path"
@@ -212,6 +268,7 @@ class Evaluator:
         check_rewards: refuses a run whose first rewards give no signal.
         max_characters: as in :class:`Evaluation`.
         on_recorded: called on rank 0 with the iteration, once the files of its evaluation are written.
+        num_seen: the held-out prompts that the policy also meets in training.
     """
 
     config: OnPolicyConfig
@@ -229,12 +286,13 @@ class Evaluator:
     check_rewards: Callable[[OnPolicyConfig, Sequence[Sample]], None] = check_first_rewards
     max_characters: float = MAX_CHARACTERS
     on_recorded: Callable[[int], None] | None = None
+    num_seen: int = 0
 
     @property
     def evaluation(self) -> Evaluation:
         """The evaluation of the current policy."""
         return Evaluation(
-            config=self.config,
+            config=_Settings.of(self.config),
             progress=self.progress,
             prompts=self.prompts,
             sampler=self.sampler,
@@ -265,6 +323,10 @@ class Evaluator:
             metrics["held_out/weights_changed_share"] = self.engine.changed_fraction()
             with progress.timed("evaluation"), self.engine.generating(by_layer=True) as policy:
                 metrics |= self.measures.of_evaluation(policy, samples, name=str(progress.iteration))
+                if progress.at_the_start:
+                    self._record_key(policy)
+        if self.num_seen:
+            metrics["held_out/num_seen"] = self.num_seen
         metrics |= token_usage.new_metrics("held_out_")
 
         decision = progress.evaluated(metrics, samples, self.config.stopping, self.prompts)
@@ -272,6 +334,11 @@ class Evaluator:
         if self.exports_now:
             self.export(f"exports/{progress.iteration:06d}")
         return metrics
+
+    def _record_key(self, policy: Any) -> None:
+        """Record what has decided the first responses, so that later evaluations of that model can reuse them."""
+        settings, dtype = _Settings.of(self.config), resolve_dtype(self.config.model.dtype)
+        self.directory.write_json(KEY_FILE, key_of(policy, dtype, self.prompts, settings.params, settings.seed))
 
     def _record(self, samples: Sequence[Sample], metrics: dict[str, Any], decision: EvaluationDecision) -> None:
         """Log the metrics, write the responses to ``held_out/``, and print the results."""

@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
-from raft.functional.statistics import mean_interval, plausible_range
+from raft.functional.statistics import _by_unit, mean_interval, plausible_range
 from raft.functional.stopping import HeldOutResult
 from raft.onpolicy.stopping import EvaluationDecision, StoppingConfig, decide, read_history
 from raft.rewards.rewards import Scale
+from raft.rollout._evidence import unit_of
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
@@ -89,8 +90,8 @@ class Progress:
         prompts, of_best = [digest([prompt.messages]) for prompt in asked] or started, self.best_rewards
         if self.best_prompts not in ([], prompts, started):  # --changed_inputs accept
             of_best = [*map(dict(zip(self.best_prompts, of_best, strict=True)).get, prompts)]
-        pairs = zip(rewards, of_best, strict=False)
-        changes = [now - best for now, best in pairs if now is not None and best is not None]
+        rows = zip(map(unit_of, samples), rewards, of_best, strict=False)
+        changes = _by_unit((unit, now - best) for unit, now, best in rows if now is not None and best is not None)
         result = HeldOutResult(
             iteration=self.iteration,
             reward=metrics["held_out/reward_mean"],

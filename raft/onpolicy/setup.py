@@ -127,6 +127,7 @@ def load_run(
         candidates=task.candidates,
         agent=task.agent,
         benchmarks=task.benchmarks,
+        seen=task.seen and replace(task.seen, prompts=prompts),
     )
     return OnPolicyRun(**assemble(loaded))
 

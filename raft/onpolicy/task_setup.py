@@ -13,6 +13,7 @@ from raft.engine.export import adopt_template
 from raft.environments.agent import Agent, load_agent
 from raft.onpolicy import earlier
 from raft.onpolicy._task import Task
+from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.candidates import Candidates, load_candidates
 from raft.onpolicy.config import ENVIRONMENT_REWARD, AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import load_replayed_rows, settle_prompts
@@ -47,6 +48,7 @@ class _Inputs:
     num_guiding: int
     candidates: Sequence[Candidates]
     replayed: Sequence[TokenRow]
+    seen: SeenInRun | None = None
 
     @property
     def all_prompts(self) -> list[Prompt]:
@@ -93,14 +95,15 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     earlier.parts().check_discarding(config, agent)
     task = Task.of(config, agent)
     data = task.split({"prompt"})
-    config, prompts, held_out = settle_prompts(config, template, task, data)
+    config, prompts, held_out, seen = settle_prompts(config, template, task, data)
     held_out_sources = [row.source for row in data.held_out]
     del data  # the rows may be large, and are not needed again
     benchmarks = Benchmarks(config, template)
     adopt_template(template, (prompt.messages for prompt in prompts), directory)
     guide, num_guiding = load_guide(config, prompts, template)
     candidates = load_candidates(config, prompts, template, agent)
-    return config, _Inputs(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, ())
+    inputs = _Inputs(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, (), seen)
+    return config, inputs
 
 
 def load_run_agent(config: OnPolicyConfig) -> Agent | None:

@@ -13,6 +13,7 @@ import numpy as np
 
 from raft.functional.statistics import describe_interval, describe_number, mean_interval, plausible_range
 from raft.rewards.discard_rules import NO_EOS, WRONG
+from raft.rollout._evidence import differences_per_prompt
 from raft.rollout.samples import Row, Sample, as_sample
 
 Change = dict[str, Any]
@@ -50,7 +51,7 @@ def held_out_changes(
 
     Returns:
         By name (``reward``, then the judges) and group (``all``, then those of the column): the means ``initial`` and
-        ``final``, their ``difference`` with its 95% interval ``ci95``, and the number of prompts with both scores.
+        ``final``, their ``difference`` with its 95% interval ``ci95``, and the number of distinct prompts with both.
         A judge that scored only one group of prompts has only ``all``.
     """
     pairs = paired(map(as_sample, before), map(as_sample, after))
@@ -98,7 +99,8 @@ def _change(pairs: Sequence[Pair], score: Callable[[Sample], float | None]) -> C
     columns = {"initial": [before for before, _ in known], "final": [after for _, after in known]}
     means = {key: float(np.mean(values)) if known else math.nan for key, values in columns.items()}
     difference = float(np.mean(differences)) if known else math.nan
-    return {**means, "difference": difference, "ci95": mean_interval(differences), "num_prompts": len(known)}
+    by_prompt = differences_per_prompt(pairs, score)
+    return {**means, "difference": difference, "ci95": mean_interval(by_prompt), "num_prompts": len(by_prompt)}
 
 
 def describe_difference(change: Mapping[str, Any], *, in_points: bool = False) -> str:

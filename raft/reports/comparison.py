@@ -16,7 +16,7 @@ import numpy as np
 
 from raft.data.dialogues import Message
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import describe_interval, describe_number, mean_interval, wilson_interval
+from raft.functional.statistics import _by_unit, describe_interval, describe_number, mean_interval, wilson_interval
 from raft.onpolicy.metrics import repeats_verdict
 from raft.runs.files import json_safe
 
@@ -70,20 +70,23 @@ def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
     the fraction of prompts with a higher reward. Only the ``num_prompts`` prompts with both rewards count.
     """
     first = comparison.responses[comparison.names[0]]
+    units = [repr(messages) for messages in comparison.prompts]  # a repeated prompt is no further evidence
     summaries = {}
     for name, responses in comparison.responses.items():
         rewards = [response.reward for response in responses if response.reward is not None]
         summary: dict[str, Any] = {"reward": float(np.mean(rewards))} if rewards else {}
         if verdicts := [response.correct for response in responses if response.correct is not None]:
-            interval = wilson_interval(sum(verdicts), len(verdicts))
+            count = len({unit for unit, one in zip(units, responses, strict=True) if one.correct is not None})
+            interval = wilson_interval(sum(verdicts) * count / len(verdicts), count)
             summary |= {"accuracy": float(np.mean(verdicts)), "accuracy_ci95": interval}
-        pairs = zip(first, responses, strict=True)
-        differences = [b.reward - a.reward for a, b in pairs if a.reward is not None and b.reward is not None]
+        rows = zip(units, first, responses, strict=True)
+        changes = [(unit, b.reward - a.reward) for unit, a, b in rows if a.reward is not None and b.reward is not None]
+        differences, by_prompt = [change for _, change in changes], _by_unit(changes)
         if differences and responses is not first:
             summary |= {
                 "change": float(np.mean(differences)),
-                "change_ci95": mean_interval(differences),
-                "num_prompts": len(differences),
+                "change_ci95": mean_interval(by_prompt),
+                "num_prompts": len(by_prompt),
                 "wins": float(np.mean([difference > 0 for difference in differences])),
             }
         if lengths := [response.num_tokens for response in responses if response.num_tokens is not None]:

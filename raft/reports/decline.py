@@ -12,6 +12,7 @@ from raft.functional.statistics import MIN_PAIRS, paired_bootstrap_interval
 from raft.functional.stopping import PromptScores, falling_scores
 from raft.reports.changes import Pair
 from raft.reports.metrics_log import number
+from raft.rollout._evidence import differences_per_prompt
 from raft.rollout.samples import Sample, first_tries
 
 _KEYS = ("prompts/num_scored", "prompts/score_mean", "prompts/score_std")
@@ -70,10 +71,11 @@ def held_out_warning(pairs: Sequence[Pair], num_looks: int) -> str | None:
     subject, form = ("accuracy", ".1%") if has_checker else ("reward", ".3f")
     scores = [[sample.correct if has_checker else sample.reward for sample in pair] for pair in pairs]
     known = [(before, after) for before, after in scores if before is not None and after is not None]
-    if len(known) < MIN_PAIRS:
+    differences = differences_per_prompt(pairs, lambda sample: sample.correct if has_checker else sample.reward)
+    if len(differences) < MIN_PAIRS:
         return None
     tail = _HELD_OUT_FALSE_ALARMS / (num_looks * (num_looks + 1))
-    _, high = paired_bootstrap_interval([after - before for before, after in known], confidence=1 - 2 * tail)
+    _, high = paired_bootstrap_interval(differences, confidence=1 - 2 * tail)
     if not high < 0:
         return None
     initial, now = (fmean(side) for side in zip(*known, strict=True))

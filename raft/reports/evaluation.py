@@ -11,11 +11,12 @@ from typing import Any
 from raft.analysis._fields import accuracy_by_field
 from raft.analysis.answers import MAX_CHARACTERS, best_constant, labels_of
 from raft.core.terminal import table, visible
-from raft.functional.statistics import MIN_PAIRS, plausible_range, score_interval, wilson_interval
+from raft.functional.statistics import MIN_PAIRS, plausible_range, score_interval
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format
 from raft.reports.changes import Change, change_in, change_in_accuracy, describe_difference, group_name
 from raft.rewards.rewards import Rewards
+from raft.rollout._evidence import accuracy_interval, per_prompt
 from raft.rollout.samples import Sample
 
 Summary = Mapping[str, Any]
@@ -101,9 +102,9 @@ def _scores(samples: Sequence[Sample]) -> dict[str, Any]:
         "num_scored": len(rewards),
         "num_correct": sum(verdicts) if verdicts else None,
         "accuracy": fmean(verdicts) if verdicts else None,
-        "accuracy_ci95": wilson_interval(sum(verdicts), len(verdicts)) if verdicts else None,
+        "accuracy_ci95": accuracy_interval(samples),
         "reward": fmean(rewards) if rewards else None,
-        "reward_ci95": score_interval(rewards),
+        "reward_ci95": score_interval(per_prompt(samples, lambda sample: sample.reward)),
     }
 
 
@@ -167,7 +168,7 @@ def conclusions(report: Summary) -> Iterator[str]:
     else:
         relation = "is better than" if bounds[0] > 0 else "is worse than"
     scores = f"{noun} {closest['final']:{form}} against {closest['initial']:{form}}"
-    if closest["num_prompts"] < last["num_prompts"]:
+    if closest["num_prompts"] < report["prompts"].get("num_distinct", last["num_prompts"]):
         scores += f", on the {closest['num_prompts']} prompts that both have a score for"
     yield f"{last['name']} {relation} {closest['against']}: {scores}."
     for change in comparisons:
@@ -190,7 +191,10 @@ def describe_rows(rows: Summary) -> str:
     if count == total:
         return f"{count} prompts: {path}" if rows["first_rows"] and not share else f"{count} prompts: all {source}"
     reasons = [f"{rows['num_dropped']} are dropped, see --prompt_max_length"] * bool(rows["num_dropped"])
-    reasons += ["--num_eval_prompts none takes all"] * (count < total - rows["num_dropped"])
+    if num_seen := rows.get("num_seen", 0):
+        reasons.append(f"{num_seen} are left out, because a model has seen them")
+    if count < total - rows["num_dropped"] - num_seen:
+        reasons.append("--num_eval_prompts none takes all")
     return f"{count} prompts of the {total} {source} ({'; '.join(reasons)})"
 
 
@@ -252,7 +256,12 @@ def remarks(report: Summary) -> Iterator[str]:
         yield f"No reference answer repeats, so a constant answer would score {constant['accuracy']:.1%}."
     if report["prompts"]["num_prompts"] < MIN_PAIRS:
         yield f"Intervals of rewards and differences need at least {MIN_PAIRS} prompts."
+    num_prompts = report["prompts"]["num_prompts"]
+    if (num_distinct := report["prompts"].get("num_distinct", num_prompts)) < num_prompts:
+        yield f"Prompts repeat, so the intervals count only the {num_distinct} distinct ones."
     for model in report["models"]:
+        if count := model["metrics"].get("held_out/num_seen"):
+            yield _seen_warning(model["name"], count, num_prompts)
         if count := model["num_prompts"] - model["num_scored"]:
             yield f"warning: the figures of {model['name']} exclude {count} prompts without a response or a reward."
         if unknown := model["unknown_fields"]:
@@ -262,6 +271,13 @@ def remarks(report: Summary) -> Iterator[str]:
             share = model["cut_off_share"]
             remedy = "Raise --output_max_length, unless right responses are short."
             yield f"warning: {share:.0%} of the responses of {model['name']} are cut off. {remedy}"
+
+
+def _seen_warning(name: str, count: int, total: int) -> str:
+    return (
+        f"warning: {count} of these {total} prompts were in the training rows or worked examples of {name}. "
+        "To measure it on new prompts, pass --eval_dataset_path with other rows."
+    )
 
 
 def _number(value: float | None, form: str) -> str:

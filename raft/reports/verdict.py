@@ -25,6 +25,7 @@ from raft.reports.changes import (
 )
 from raft.reports.decline import training_warning
 from raft.reports.metrics_log import read_metrics
+from raft.rollout._evidence import differences_per_prompt, per_prompt
 from raft.rollout.samples import Sample, read_samples
 
 Verdict = dict[str, Any]
@@ -55,7 +56,7 @@ class _Comparison:
         metric = _metric(pairs)
         change = change_in_accuracy(pairs) if metric == "accuracy" else change_in("reward", pairs)
         names = dict.fromkeys(name for before, _ in pairs for name in before.judges)
-        num_scored = sum(_score(before, metric) is not None for before, _ in pairs)
+        num_scored = len(per_prompt((before for before, _ in pairs), lambda sample: _score(sample, metric)))
         return cls(metric, change, {name: change_in(name, pairs) for name in names}, num_scored)
 
     @property
@@ -103,6 +104,12 @@ def decide_verdict(
     seems_fine = outcome == _UNKNOWN and not result.lost_scores and not result.change["difference"] < 0
     use = "final" if outcome == _BETTER or seems_fine else "initial"
     notes = _notes(result)
+    if num_seen := metrics.get(0, {}).get("held_out/num_seen"):
+        notes.insert(
+            0,
+            f"{num_seen:.0f} of the {len(initial)} held-out prompts were in the model's training data, so the "
+            f"{result.metric} on new prompts may be lower.",
+        )
     if broken_limit:
         notes.append(f"final/ breaks a limit for best/: {broken_limit}.")
     if best:
@@ -183,8 +190,7 @@ def _beats(best: Sequence[Sample], other: Sequence[Sample], num_candidates: int)
     """
     pairs = paired(other, best)
     metric = _metric(pairs)
-    scores = [(_score(before, metric), _score(after, metric)) for before, after in pairs]
-    differences = [after - before for before, after in scores if before is not None and after is not None]
+    differences = differences_per_prompt(pairs, lambda sample: _score(sample, metric))
     if len(differences) < MIN_PAIRS:
         return False
     low, _ = paired_bootstrap_interval(differences, confidence=1 - 0.05 / num_candidates)

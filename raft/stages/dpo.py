@@ -41,7 +41,7 @@ from raft.runs.journal import Journal, use_journal
 from raft.stages.common import finish_run, open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit
-from raft.stages.supervised import SupervisedTrainer, encode_split, load_data_set
+from raft.stages.supervised import SupervisedTrainer, _seen_writer, encode_split, load_data_set
 
 
 @follows_its_rules
@@ -69,13 +69,14 @@ def main(config: DPOConfig) -> Path:
 
     loss = preference_loss(config.loss)
     batching = preference_batching(engine, share_prompts=config.data.share_prompts)
-    trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe)
+    write_seen = _seen_writer(config, (pair.row for pair in train if pair.row))
+    trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe, write_seen)
     trainer.claim(run, config, engine, tokenizer)
     journal = Journal(run.path / "journal")
     with use_journal(journal), naming(journal.directory):
         trainer = with_reference(trainer, config, engine, run.inputs)
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
-    export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
+    export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
     journal.clear()
     counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
     finish_run(run, engine, {name: metrics.get(name) for name in ("accuracy", "margin", "loss", "kl")} | counts)

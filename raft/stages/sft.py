@@ -6,8 +6,8 @@ raft sft --dataset_path conversations.jsonl --output_dir output_models/sft
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,24 +34,37 @@ from raft.runs.run_directory import RunDirectory
 from raft.stages.common import finish_run, open_run
 from raft.stages.fitting import fit
 from raft.stages.sft_config import SFTConfig
-from raft.stages.supervised import SupervisedTrainer, encode_split, load_data_set
+from raft.stages.supervised import SupervisedTrainer, _seen_writer, encode_split, load_data_set
 
 KINDS = {"conversation", "text"}
 
 
-@follows_its_rules
+@dataclass(frozen=True)
+class _Trained:
+    """A finished run. ``is_whole``: every device held the whole model, neither sharded nor quantised."""
+
+    path: Path
+    has_held_out: bool
+    is_whole: bool
+
+
 def main(config: SFTConfig) -> Path:
-    """Train and evaluate the model, and save it to ``final/``.
+    """Train the model, measure its held-out loss, and save it to ``final/``.
 
     Returns:
         The run directory.
     """
+    return _train(config).path
+
+
+@follows_its_rules
+def _train(config: SFTConfig) -> _Trained:
     config, run = open_run(config, "sft")
     tokenizer = load_tokenizer(config.model)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     template = ConversationTemplate(tokenizer, config.model.template)
     train, held_out = load_data(config, template, run, data := load_data_set(config, KINDS))
-    doubt = data.doubt
+    doubt, write_seen = data.doubt, _seen_writer(config, data.rows)
     if data.held_out_percentage is not None:
         config = with_derived(config, validation_split_percentage=data.held_out_percentage)
     del data
@@ -75,16 +88,14 @@ def main(config: SFTConfig) -> Path:
         metrics["perplexity"] = math.exp(min(metrics["loss"], 50.0))
         return f"loss {metrics['loss']:.4f}, perplexity {metrics['perplexity']:.2f}"
 
-    training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe)
+    training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen)
     metrics = training.run(run, config, engine, tokenizer, save_steps=config.data.save_steps)
-    export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
+    export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
     summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
     finish_run(run, engine, summary | {"num_held_out_rows": len(held_out)})
-    if config.data.task and held_out:
-        note(f"to measure its responses: raft evaluate {shlex.quote(str(run.path))}")
     if doubt:  # again, where the terminal stops
         note(doubt)
-    return run.path
+    return _Trained(run.path, bool(held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)
 
 
 def load_data(

@@ -5,14 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.core.progress import tqdm
+from raft.data import _seen
 from raft.data.loading import Dataset, listed, num_shared
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
@@ -26,6 +28,7 @@ from raft.engine.loop import train_steps
 from raft.engine.micro_batches import evaluation_batches
 from raft.engine.nonfinite import NonfiniteHandler
 from raft.engine.sums import LossFn, Sums
+from raft.models.pretrained import model_in
 from raft.onpolicy._task import Task
 from raft.planning.disk import training_disk
 from raft.runs import provenance
@@ -170,6 +173,13 @@ def _print_notes(run: RunDirectory, training: TrainingConfig, engine: Engine, nu
 def load_data_set(config: Any, kinds: Collection[str]) -> Dataset:
     """Load the training and held-out rows, which must be of these ``kinds``: see ``raft.data.loading.load_split``."""
     return Task.of(config).split(kinds)
+
+
+def _seen_writer(config: Any, rows: Iterable[Row]) -> Callable[[Path], None]:
+    """Return the function that tells a saved model which prompts it and the initial model have seen."""
+    earlier = _seen.seen_by(model_in(config.model.model_name_or_path))
+    own = _seen.digests_of_rows(rows, config.reading.template) if distributed.is_main() else _seen.NOTHING
+    return partial(_seen.save, _seen.union(earlier, own))
 
 
 def encode_split(data: Dataset, encode: Callable[[Sequence[Row]], tuple[list[R], Tally]]) -> tuple[list[R], list[R]]:

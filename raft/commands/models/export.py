@@ -20,6 +20,7 @@ from raft.core.resources import located
 from raft.core.shared_files import flattened
 from raft.core.versions import FORMAT, following
 from raft.core.yaml_file import load_yaml
+from raft.data import _seen
 from raft.data.chat import clock
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
@@ -95,7 +96,9 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     module = load_trainable(source, lora, seed=0, tokens=end if trains_end else lambda model: ())
     if not is_adapter(source.model_name_or_path) and not all(one.requires_grad for one in module.parameters()):
         saved.check_base(module, source)
-    export_module(module, saved.restore(module, source), tokenizer, output, source.model_name_or_path)
+    base = source.model_name_or_path
+    seen = _seen.seen_by(base, *(str(saved.run / name) for name in ("final", "best")))  # a checkpoint does not say
+    export_module(module, saved.restore(module, source), tokenizer, output, base, complete=partial(_seen.save, seen))
 
 
 def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None:

@@ -23,6 +23,7 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import note, warn_once
 from raft.core.versions import FORMAT, following
+from raft.data import _seen
 from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
 from raft.internals.of_deepspeed import import_silently
@@ -149,6 +150,7 @@ def merge(
         export_tokenizer(tokenizer, directory)
         if not is_reward:
             write_modelfile(model, tokenizer, directory)
+            _seen.save(_seen.seen_by(adapter, base), directory)
         if contract is not None:
             # Rounded weights change the recorded scores as much as computing in that precision does.
             body = contract.body_dtype if dtype == torch.float32 else "bf16"

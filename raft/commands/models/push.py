@@ -66,6 +66,7 @@ def main(config: PushConfig) -> None:
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HfHubHTTPError, HFValidationError
 
+    from raft.data import _seen
     from raft.models.usage import _renamed
     from raft.reports.model_card import write_card
     from raft.reports.verdict_text import loss_warning
@@ -91,6 +92,7 @@ def main(config: PushConfig) -> None:
         message, contract = "Upload by raft push", RewardContract.load(str(directory))
         ignored = [
             f"{EXACT}/*",
+            _seen.FILE,  # it would let others test whether a text was in the training data
             *(f"{name}{inside}" for name in LEFTOVERS for inside in ("", "/*")),
             *([CONTRACT] if contract else []),
         ]

@@ -7,7 +7,6 @@ first and last policy give the responses in its ``held_out/``.
 from __future__ import annotations
 
 import html
-import math
 import shlex
 import sys
 from collections import Counter
@@ -18,11 +17,12 @@ from typing import Any
 
 from raft.commands.results.compare_config import PROMPTS, SUFFIXES, CompareConfig
 from raft.commands.results.compare_served import compare_served
-from raft.commands.task.evaluate_config import run_of
+from raft.commands.task.evaluate_config import _run_started_from, run_of
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.folders import entries
+from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.data.chat.templates import ConversationTemplate
@@ -31,7 +31,10 @@ from raft.environments.agent import load_agent
 from raft.environments.episodes import acting
 from raft.models.loading import num_token_ids
 from raft.models.pretrained import silence_libraries
+from raft.onpolicy._stored import StoredResponses
 from raft.onpolicy._task import Task
+from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
+from raft.onpolicy.scoring import assign_rewards
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
 from raft.reports.changes import paired
 from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text
@@ -39,7 +42,7 @@ from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
 from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
 from raft.rollout.prompts import Prompt, prompt_of
-from raft.rollout.samplers.interface import Draw, one_each
+from raft.rollout.samplers.interface import one_each
 from raft.rollout.samplers.kinds import load_sampler, names_model
 from raft.rollout.samplers.responder import sampling_of
 from raft.rollout.samplers.saved_model import Source, find_sources, read_config, sampler_names
@@ -120,10 +123,15 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     scores = not options.blind and options.score is not False
     # Functions may need the environments while they exist; other rewards load when the models' memory is free.
     rewards = agent.connect(load_scorers(config)) if scores and agent and agent.factories else None
-    samples = {}
-    for name, sampler in samplers.items():
-        where = Draw(config.answers.seed, "held_out", attempt=name)
-        answered = acting(sampler, agent).sample(prompts[name], 1, sampling, where)
+    samples, scorer, settings = {}, _scorer_of(), _Settings(sampling, config.answers.seed)
+    for text, (name, sampler) in zip(options.models, samplers.items(), strict=True):
+        run = _run_started_from(text, options.models)
+        stored = StoredResponses(run, resolve_dtype(config.loading.dtype)) if run else None
+        player = acting(sampler, agent)
+        evaluation = Evaluation(settings, scorer.progress, prompts[name], player, sampler, scorer, stored_in=stored)
+        with evaluation.sampling() as sample_responses:
+            answered = sample_responses()
+        scorer.progress.iteration += 1
         if not sampler.warns_of_missing_answers:
             require_all(name, answered, prompts[name])
         samples[name] = one_each(answered, prompts[name])
@@ -204,14 +212,10 @@ def load_scorers(config: CompareConfig) -> Rewards:
 def score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | None = None) -> None:
     """Set scores and rewards of the samples of all models together, so that they are normalised alike."""
     rewards = rewards or load_scorers(config)
-    if not rewards.sources:
+    if not (rewards.sources and samples):
         return
-    scored = rewards.score([one.as_candidate() for one in samples], name="compare")
-    for i, one in enumerate(samples):
-        one.scores, one.correct, one.failures = scored.of(i), scored.correct.get(i), scored.failures.get(i, {})
-        one.reward = None if scored.excluded[i] or not math.isfinite(scored.rewards[i]) else scored.rewards[i]
-    if distributed.is_main() and (exclusions := scored.exclusions()):
-        print(exclusions, file=sys.stderr)
+    scored = _scorer_of(rewards).score(samples, "scoring", "compare", scales=None, with_judges=False)
+    assign_rewards(samples, scored, log_ratios=None, penalties=None)
 
 
 def settings(config: CompareConfig) -> dict[str, object]:

@@ -6,7 +6,7 @@ The run's own answers are read from its ``held_out/``, so the trained model is n
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import redirect_stderr
 from dataclasses import asdict, replace
 from io import StringIO
@@ -26,14 +26,13 @@ from raft.environments.episodes import acting
 from raft.functional.statistics import describe_interval
 from raft.onpolicy._task import Task
 from raft.onpolicy.candidates import encode_turns
-from raft.onpolicy.scoring import assign_rewards, with_rivals
+from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
 from raft.reports.changes import change_in, paired
 from raft.rewards.loading import load_rewards
-from raft.rewards.rewards import Rewards
 from raft.rewards.spec import parse_specs
 from raft.rollout.prompts import Prompt, prompt_of
 from raft.rollout.samplers.endpoint import Endpoint
-from raft.rollout.samplers.interface import Draw, one_each
+from raft.rollout.samplers.interface import one_each
 from raft.rollout.samplers.responder import sampling_of
 from raft.rollout.samplers.saved_model import find_sources, load_template, sampler_names
 from raft.rollout.samplers.served_template import template_finding
@@ -58,20 +57,34 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         warn_once(
             f"the run's answers were sampled with another --{', --'.join(changed)}, so the comparison is not fair"
         )
-    score = _scorer(rewards, before, is_recorded=not run.changed(config.reward))
-    samples, results = {BEFORE: score(before, BEFORE), TRAINED: score(trained, TRAINED)}, {}
+    scorer, settings = _scorer_of(rewards), _Settings(sampling, config.answers.seed)
+
+    def evaluation_of(endpoint: Endpoint) -> Evaluation:
+        scorer.progress.iteration += 1
+        player = acting(endpoint, agent)
+        return Evaluation(settings, scorer.progress, prompts, player, endpoint, scorer, rivals=lambda _: before)
+
+    if run.changed(config.reward):
+        for recorded in (before, trained):
+            evaluation_of(endpoints[names[0]]).score(recorded, with_judges=False)
+    else:
+        scorer.progress.scales = dict(rewards.scales_of([sample.scores for sample in before]))
+    samples, results = {BEFORE: before, TRAINED: trained}, {}
     ends = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
     for name, endpoint in endpoints.items():
         endpoint.sends_stop = agent is not None  # an episode needs them; otherwise, see whether the server has them
         checked = [(one.guided or one.messages, own.prompt.messages) for one, own in zip(prompts, before, strict=True)]
         checked = [(own, own) for _, own in checked] if agent and agent.factories else checked
         findings = [*filter(None, [template_finding(endpoint, template, checked[:NUM_CHECKED])])]
-        draw = Draw(config.answers.seed, "held_out", attempt=name)
-        answered = acting(endpoint, agent).sample(prompts, 1, sampling, draw)
+        evaluation = evaluation_of(endpoint)
+        with evaluation.sampling() as sample_responses:
+            answered = sample_responses()
         for sample in answered:  # rewards may count tokens
             tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
             sample.response_tokens = tokens[: len(tokens) - (sample.finish_reason == "length")]
-        served = samples[name] = one_each(score(answered, name), prompts)
+        if answered:
+            evaluation.score(answered, with_judges=False)
+        served = samples[name] = one_each(answered, prompts)
         findings += [f"it answered only {len(answered)} of {len(prompts)} prompts."] * (len(answered) < len(prompts))
         findings += ending_findings(trained, served, ends)
         kept = gain_kept(before, trained, served)
@@ -154,25 +167,6 @@ def _evaluation_of(run: ServedRun, files: Sequence[Path]) -> Path:
     if found is None:
         raise UserError(f"{FLAG}: {run.path}/held_out has no answers of iteration {number}.")
     return found
-
-
-def _scorer(
-    rewards: Rewards, before: list[Sample], *, is_recorded: bool
-) -> Callable[[list[Sample], str], list[Sample]]:
-    """Return a function that scores answers as the run did. It keeps the run's own rewards if they are ``recorded``."""
-    scales = rewards.scales_of([sample.scores for sample in before]) if is_recorded else {}
-
-    def score(samples: list[Sample], name: str) -> list[Sample]:
-        if not (is_recorded and name in (BEFORE, TRAINED)):
-            candidates = with_rivals(samples, before if rewards.compares else ())
-            scored = rewards.score(candidates, name=f"compare/{name}", scales=scales)
-            assign_rewards(samples, scored, None, None)
-            scales.update(scored.scales)
-            if exclusions := scored.exclusions():
-                warn_once(f"{name}: {exclusions}")
-        return samples
-
-    return score
 
 
 def _verdict(name: str, kept: Kept) -> str:

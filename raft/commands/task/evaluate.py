@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from raft.analysis.answers import labels_of
-from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig, run_of
-from raft.commands.task.evaluate_prompts import load_held_out
+from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig, _run_started_from, run_of
+from raft.commands.task.evaluate_prompts import _load_unseen
 from raft.core import distributed
 from raft.core.argument import with_settings
 from raft.core.config import require
@@ -22,19 +22,22 @@ from raft.core.resources import located
 from raft.core.terminal import note, warn_once, without_passwords
 from raft.core.versions import FORMAT
 from raft.core.yaml_file import load_yaml
+from raft.data import _seen
 from raft.data.chat import clock
 from raft.data.chat.turns import SYSTEM
 from raft.data.earlier import is_spread
 from raft.environments.agent import Agent
 from raft.environments.episodes import RESET_TOKENS, acting
-from raft.models.pretrained import silence_libraries
-from raft.onpolicy.evaluation import Evaluation
+from raft.models.pretrained import model_in, silence_libraries
+from raft.onpolicy._stored import StoredResponses
+from raft.onpolicy._task import Task
+from raft.onpolicy._unseen import num_seen, seen_in_examples
+from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
 from raft.onpolicy.metrics import held_out_text
-from raft.onpolicy.progress import Progress
 from raft.onpolicy.scoring import Scorer
 from raft.onpolicy.setup import load_run_agent, load_scorers
 from raft.onpolicy.skills import Benchmarks
-from raft.reports.evaluation import Result, describe, summarize
+from raft.reports.evaluation import Result, _seen_warning, describe, summarize
 from raft.reports.page.evaluation import write_evaluation_page
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.prompts import Guide, Prompt
@@ -57,6 +60,7 @@ class Subject:
     Attributes:
         name: short and unique, for the report.
         text: its value in ``--models``.
+        num_seen: the prompts that it was shown in training, or in its worked examples.
     """
 
     name: str
@@ -64,6 +68,7 @@ class Subject:
     sampler: Sampler
     prompts: Sequence[Prompt]
     benchmarks: Benchmarks
+    num_seen: int = 0
 
 
 def main(config: EvaluateConfig) -> dict[str, Any]:
@@ -134,7 +139,11 @@ def _load_subjects(config: EvaluateConfig, agent: Agent | None) -> tuple[list[Su
     samplers = [load_sampler(text, FLAG, options) for text in texts]
     sources = find_sources([(FLAG, text) for text in texts if names_model(text)])
     names = sampler_names(texts, sources)
-    prompts, about_prompts = load_held_out(config, [sampler.template for sampler in samplers], agent)
+    task = Task.of(config, agent)
+    seen = [_seen_by(text, sampler) for text, sampler in zip(texts, samplers, strict=True)]
+    in_examples = seen_in_examples(config.guidance.sampling_examples)
+    templates = [sampler.template for sampler in samplers]
+    prompts, about_prompts = _load_unseen(config, task, templates, _seen.union(in_examples, *seen))
     benchmarks = [Benchmarks(config, sampler.template) for sampler in samplers]
 
     subjects = []
@@ -143,14 +152,20 @@ def _load_subjects(config: EvaluateConfig, agent: Agent | None) -> tuple[list[Su
         sampler.check_tokenizer()
         sampler.check_prompts(subject.prompts)
         _warn_of_missing_system(subject)
-        _warn_of_trained_prompts(config, subject, about_prompts["held_out_percentage"] or 100)
-        subjects.append(subject)
+        if not len(seen[i]):
+            _warn_of_trained_prompts(config, subject, about_prompts["held_out_percentage"] or 100)
+        subjects.append(replace(subject, num_seen=num_seen(subject.prompts, task, seen[i])))
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
     if guide != Guide() and subjects[0].sampler.is_recorded:
         warn_once(f"--sampling_system and --sampling_examples are ignored: {texts[0]} has its responses already")
     elif guide != Guide():
-        subjects.insert(1, _with_help(subjects[0], guide, config))
+        helped = _with_help(subjects[0], guide, config)
+        subjects.insert(1, replace(helped, num_seen=num_seen(helped.prompts, task, _seen.union(in_examples, seen[0]))))
     return subjects, about_prompts
+
+
+def _seen_by(text: str, sampler: Sampler) -> _seen.Digests:
+    return _seen.seen_by(model_in(text), sampler.base_model) if names_model(text) else _seen.NOTHING
 
 
 def _with_help(subject: Subject, guide: Guide, config: EvaluateConfig) -> Subject:
@@ -180,7 +195,7 @@ def _warn_of_missing_system(subject: Subject) -> None:
 
 
 def _warn_of_trained_prompts(config: EvaluateConfig, subject: Subject, evaluated_percent: float) -> None:
-    """Warn if a run has trained on the evaluated file, and has not held out the evaluated rows."""
+    """For a run of an earlier release, whose model does not say what it has seen: compare the paths of the data."""
     run = run_of(subject.text)
     if run is None:
         return
@@ -211,7 +226,7 @@ def _scorer(config: EvaluateConfig, agent: Agent | None, prompts: Sequence[Promp
         rewards = agent.connect(rewards, judges)
     rewards.check_prompts(prompts)
     judges.check_prompts(prompts)
-    return Scorer(rewards, judges, None, Progress(), lambda: {"global_step": 0, "max_steps": 1, "epoch": 0.0})
+    return _scorer_of(rewards, judges)
 
 
 def _measure(
@@ -233,10 +248,13 @@ def _measure(
         require(bool(samples), f"{FLAG}: {subject.text} gave no response, expected one to each prompt.")
 
     note(f"evaluating {subject.name} on {len(prompts)} prompts")
+    if subject.num_seen:
+        note(_seen_warning(subject.name, subject.num_seen, len(prompts)))
     width = _longest_prompt(config, subject, agent) + config.sampling.output_max_length
+    run = _run_started_from(subject.text, config.models)
     with sampler.running(width, len(prompts) * config.held_out.eval_samples_per_prompt):
         evaluation = Evaluation(
-            config=config,
+            config=_Settings.of(config),
             progress=progress,
             prompts=prompts,
             sampler=acting(sampler, agent, _prompt_limit(config, subject)),
@@ -245,9 +263,12 @@ def _measure(
             benchmarks=subject.benchmarks,
             rivals=rivals,
             model=_model_for_lm_eval(subject),
+            stored_in=StoredResponses(run, config.model.dtype) if run else None,
         )
         samples = evaluation.responses(check)
         metrics = evaluation.metrics(samples)
+    if subject.num_seen:
+        metrics["held_out/num_seen"] = subject.num_seen
     note(f"{subject.name}: {held_out_text(metrics, samples).removeprefix('held-out ')}")
     seconds = progress.seconds["evaluation"] - seconds_before
     return Result(subject.name, subject.text, one_each(samples, prompts), samples, metrics, seconds)

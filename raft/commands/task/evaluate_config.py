@@ -214,6 +214,15 @@ def run_of(model: str) -> Path | None:
         return None
 
 
+def _run_started_from(model: str, models: Sequence[str]) -> Path | None:
+    """Find a run among the models that started from this model."""
+    for run in filter(None, map(run_of, models)):
+        initial = flattened(load_yaml(run / "config.yaml")).get("model_name_or_path")
+        if isinstance(initial, str) and Path(located(initial)).resolve() == Path(model).resolve():
+            return run
+    return None
+
+
 def _run_with_settings(given: Mapping[str, Any]) -> Path | None:
     """Find the first run among the models, unless a config file, or data and rewards, define the task."""
     if "config" in given or (given.keys() & _DATA and given.keys() & _REWARD):

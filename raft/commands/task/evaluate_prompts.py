@@ -10,11 +10,13 @@ from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig
 from raft.core.config import require
 from raft.core.resources import named
 from raft.core.terminal import note, warn_once
+from raft.data._seen import NOTHING, Digests
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.files.locations import HELD_OUT
 from raft.data.loading import Dataset, listed
 from raft.environments.agent import Agent
 from raft.onpolicy._task import Task
+from raft.onpolicy._unseen import only_unseen
 from raft.onpolicy.data import check_columns, limited
 from raft.rewards.source import with_all_columns
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts, prompt_of
@@ -29,7 +31,13 @@ def load_held_out(
 
     A prompt that is too long for one template is dropped for all, so that responses can be paired.
     """
-    task = Task.of(config, agent)
+    return _load_unseen(config, Task.of(config, agent), templates, NOTHING)
+
+
+def _load_unseen(
+    config: EvaluateConfig, task: Task, templates: Sequence[ConversationTemplate | None], seen: Digests
+) -> tuple[list[list[Prompt]], dict[str, Any]]:
+    """Do the same, without the held-out rows that one of the models has ``seen``."""
     data = _read(config, task)
     rows = data.held_out
     encoded = [_encode(config, task, data, template) for template in templates]
@@ -38,14 +46,17 @@ def load_held_out(
     fitting = [[prompt for prompt in prompts if _key(prompt) in common] for prompts in encoded]
     # A reward may name a column that only training rows have.
     columns = [prompt_of(row) for row in {tuple(row.extra): row for row in data.rows}.values()]
-    kept = [limited(prompts, config) for prompts in fitting]
+    unseen = [only_unseen(prompts, task, seen) for prompts in fitting]
+    kept = [limited(prompts, config) for prompts in unseen]
     check_columns(config, columns, kept[0])
     return [with_all_columns([*columns, *prompts])[len(columns) :] for prompts in kept], {
         "path": named(",".join(data.files)),
         "held_out_percentage": data.held_out_percentage,
         "num_rows": len(rows),
         "num_dropped": len(rows) - len(fitting[0]),
+        "num_seen": len(fitting[0]) - len(unseen[0]),
         "num_prompts": len(kept[0]),
+        "num_distinct": len({repr(prompt.messages) for prompt in kept[0]}) if task.agent is None else len(kept[0]),
         "first_rows": config.evaluate.num_rows if _limits_rows(config) else None,
     }
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timezone
 from typing import Any
 
-from raft.functional.statistics import MIN_PAIRS, mean_interval
+from raft.functional.statistics import MIN_PAIRS, _by_unit, mean_interval
 from raft.reports.changes import same_rows
 from raft.reports.page.records import Records, Row
 from raft.reports.page.texts import Prompt, messages, number
@@ -152,7 +152,7 @@ def comparison(runs: Sequence[Records]) -> dict[str, Any] | None:
         versus = {}
         for j, (_, other) in ends.items():
             if j != i:
-                differences = [after[key] - other[key] for key in common]
+                differences = _by_unit((key[0], after[key] - other[key]) for key in common)  # prompts may repeat
                 versus[j] = {"difference": _mean(differences), "ci95": mean_interval(differences)}
         rows.append({"run": i, "before": _mean([before[key] for key in common]),
                      "after": _mean([after[key] for key in common]), "versus": versus})  # fmt: skip

@@ -1,0 +1,44 @@
+"""`raft sft` as a command: train, and then measure the responses before and after if the data is that of a task."""
+
+from __future__ import annotations
+
+import gc
+import shlex
+from pathlib import Path
+
+import torch
+
+from raft.cli.arguments import from_dict
+from raft.cli.inputs import check_inputs
+from raft.commands.task import evaluate
+from raft.commands.task.evaluate_config import EvaluateConfig
+from raft.core import signals
+from raft.core.errors import UserError
+from raft.core.terminal import note
+from raft.stages.sft import _train
+from raft.stages.sft_config import SFTConfig
+
+FOLDER = "evaluation"
+
+
+def main(config: SFTConfig) -> Path:
+    """Train, evaluate as ``raft evaluate RUN`` does, and return the run directory.
+
+    The model is saved by then, so a reward that fails costs only the evaluation.
+    """
+    trained = _train(config)
+    if not (config.data.task and trained.has_held_out):
+        return trained.path
+    command = f"raft evaluate {shlex.quote(str(trained.path))}"
+    if not trained.is_whole:
+        note(f"to measure its responses, on a device that holds the whole model: {command}")
+        return trained.path
+    signals.forget()
+    gc.collect()  # the engine
+    try:
+        settings = from_dict(EvaluateConfig, {"models": [str(trained.path)], "output_dir": str(trained.path / FOLDER)})
+        check_inputs(settings)
+        evaluate.main(settings)
+    except (UserError, MemoryError, torch.OutOfMemoryError) as error:
+        note(f"warning: the model is saved, but its responses were not measured: {error}\nTo measure them: {command}")
+    return trained.path

@@ -1,0 +1,103 @@
+"""The prompts that a model was shown in training, by their content, so that no evaluation calls them held out.
+
+A saved model has their digests in a file, together with those of the model that it was trained from. White space
+does not count, and neither does the text of a prompt template. A system message counts only where it tells the
+evaluated prompts apart.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+from xxhash import xxh3_64_intdigest
+
+from raft.core.errors import UserError
+from raft.data.dialogues import OWN_PROMPT, Message, user
+from raft.data.prompt_template import PromptTemplate
+from raft.data.rows import Row
+
+FILE = "raft_seen_prompts.npy"
+Digests = NDArray[np.uint64]
+NOTHING: Digests = np.empty(0, np.uint64)
+
+
+def digests_of(conversations: Iterable[Sequence[Message]], template: PromptTemplate | None = None) -> Digests:
+    """Digest the prompts in conversations: each user message with all that precedes it."""
+    found = array("Q")
+    for messages in conversations:
+        for start in {0, _of_system(messages)}:
+            for digests in _at_each_question(messages, start, template):
+                found.extend(digests)
+    return np.unique(np.asarray(found, np.uint64))
+
+
+def digests_of_rows(rows: Iterable[Row], template: PromptTemplate | None = None) -> Digests:
+    """Do the same for rows. A plain text counts as a prompt, because a run can take it as one."""
+    return digests_of((row.messages or [user(row.text or "")] for row in rows), template)
+
+
+def were_seen(prompts: Sequence[Sequence[Message]], template: PromptTemplate | None, seen: Digests) -> list[bool]:
+    """Tell for each prompt whether it is among the digests. A prompt that an environment poses never is."""
+    if not len(seen):
+        return [False] * len(prompts)
+    systems = [*map(_of_system, prompts)]
+    if len({*systems}) == 1:
+        systems = [0] * len(prompts)
+    answers = []
+    for messages, start in zip(prompts, systems, strict=True):
+        *_, digests = _at_each_question(messages, start, template)
+        answers.append(messages[-1]["content"] != OWN_PROMPT and any(_has(seen, digest) for digest in digests))
+    return answers
+
+
+def union(*parts: Digests) -> Digests:
+    """Join digests."""
+    return np.unique(np.concatenate([NOTHING, *parts]))
+
+
+def seen_by(*models: str | None) -> Digests:
+    """Read the digests in the folders of models. Models on the hub and those of other programs have none."""
+    parts = []
+    for file in (Path(model, FILE) for model in models if model):
+        if file.is_file():
+            try:
+                parts.append(np.load(file, allow_pickle=False).astype(np.uint64, casting="equiv").ravel())
+            except (OSError, ValueError, TypeError, EOFError, AttributeError) as error:
+                raise UserError(f"{file} is damaged: {error}. Delete it; only held-out checks read it.") from error
+    return union(*parts)
+
+
+def save(seen: Digests, model: Path) -> None:
+    """Write the digests into the folder of a model."""
+    if len(seen):
+        np.save(model / FILE, seen, allow_pickle=False)
+
+
+def _has(seen: Digests, digest: int) -> bool:
+    place = seen.searchsorted(np.uint64(digest))
+    return bool(place < len(seen) and int(seen[place]) == digest)
+
+
+def _of_system(messages: Sequence[Message]) -> int:
+    text = messages[0]["content"] if messages[0]["role"] == "system" else ""
+    return _digest(text, 0) if text else 0
+
+
+def _at_each_question(messages: Sequence[Message], start: int, template: PromptTemplate | None) -> Iterator[set[int]]:
+    """Yield the digests up to each user message: of its text, and of that text without the template's own."""
+    before = start
+    for message in messages:
+        if message["role"] == "system":
+            continue
+        text = message["content"]
+        if message["role"] == "user":
+            yield {_digest(text, before), _digest(template._values_in(text) if template else text, before)}
+        before = _digest(text, before)
+
+
+def _digest(text: str, before: int) -> int:
+    return xxh3_64_intdigest(" ".join(text.split()).encode(errors="replace"), seed=before)

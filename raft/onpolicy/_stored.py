@@ -1,0 +1,61 @@
+"""Reuse the held-out responses that a run stored for the model that it started from.
+
+The run records a digest of all that decided them. A trained model always answers again: what it exported is the thing
+to check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from raft.core import distributed, json_file
+from raft.core.errors import UserError
+from raft.core.terminal import note
+from raft.models.loading import fingerprint
+from raft.rollout.parameters import SamplingParams
+from raft.rollout.prompts import Prompt
+from raft.rollout.samples import Sample, read_samples
+from raft.runs.provenance import digest
+
+KEY_FILE, RESPONSES = "held_out/0000.json", "held_out/0000.jsonl"
+
+
+def key_of(model: Any, dtype: str, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> dict[str, str]:
+    """Return the content of ``KEY_FILE``."""
+    tokens = ([*prompt.context] for prompt in prompts)
+    return {"digest": digest([fingerprint(model), dtype, asdict(params), seed, *tokens])}
+
+
+@dataclass(frozen=True)
+class StoredResponses:
+    """The run that may have a model's responses, and the dtype in which that model is to answer."""
+
+    run: Path
+    dtype: str
+
+    def read(self, model: Any, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> list[Sample]:
+        """Return the run's first responses without their scores, if sampling would give the same; else nothing.
+
+        All ranks call this. ``model`` is None if its weights are not at hand, as with vLLM.
+        """
+        stored = []
+        if distributed.is_main() and model is not None:
+            stored = self._with_key(key_of(model, self.dtype, prompts, params, seed))
+        stored = distributed.broadcast(stored)
+        if len(stored) != len(prompts):
+            return []
+        note(f"reusing its responses in {self.run / RESPONSES}")
+        return [
+            Sample(i, i, prompt, one.response, one.response_tokens, one.finish_reason, as_sampled=one.as_sampled)
+            for i, (prompt, one) in enumerate(zip(prompts, stored, strict=True))
+        ]
+
+    def _with_key(self, key: dict[str, str]) -> list[Sample]:
+        try:
+            is_same = json_file.read_object(self.run / KEY_FILE) == key
+            return [*read_samples(self.run / RESPONSES, ("response", "finish_reason"))] if is_same else []
+        except (UserError, OSError):  # the model answers again
+            return []

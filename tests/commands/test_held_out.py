@@ -1,0 +1,185 @@
+"""Held out means never seen, a prompt is one unit of evidence, and an evaluation reuses what a run has stored."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+
+import raft
+from raft.cli.main import main
+from raft.functional.statistics import wilson_interval
+from raft.rollout.samplers.model_sampler import ModelSampler
+from raft.runs.files import read_jsonl, write_jsonl
+
+ROWS = [{"question": f"Code {i}?", "answer": "abcd"[i % 4]} for i in range(80)]
+SCORED = {"reward": "own.py:length", "output_max_length": 3, "dtype": "fp32"}
+SHORT = {"num_raft_iteration": 1, "raft_batch_size": 4, "num_samples_per_prompt": 2, **SCORED}
+
+
+@pytest.fixture(autouse=True)
+def work(talkative_model, tmp_path, monkeypatch, no_reports):
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(talkative_model, "model")
+    Path("own.py").write_text("def length(responses): return [float(sum(map(ord, text))) for text in responses]")
+    write_jsonl(Path("all.jsonl"), ROWS)
+
+
+def sft(rows, name="first", **flags):
+    return raft.sft(model_name_or_path="model", dataset_path=rows, max_steps=1, output_dir=name, **flags)
+
+
+def num_seen(model, rows, **flags):
+    result = raft.evaluate(model, dataset_path=rows, output_dir="out", **SCORED, **flags)
+    return result["models"][-1]["metrics"].get("held_out/num_seen", 0)
+
+
+def test_prompts_are_recognised_by_content_through_a_merged_model(capsys):
+    sft(ROWS[:20], use_lora=True, system="Be brief.", prompt_template="Answer this: {question}")
+    raft.merge(adapter="first/final", output_dir="merged")
+    shutil.rmtree("first")
+    retyped = [{"prompt": f" Code\n{i}?"} for i in range(15, 30)]  # 15 to 19 were trained on
+    assert num_seen("merged", retyped) == 5
+    assert "warning: 5 of these 15 prompts were in the training rows" in capsys.readouterr().out
+    assert num_seen("merged", ROWS[15:30], prompt_template="Q: {question} A:", system="Be long.") == 5
+    assert num_seen("merged", ROWS[20:30]) == 0
+
+
+def test_a_system_message_counts_where_it_tells_prompts_apart():
+    rows = [{"system": f"The code is {i}.", "prompt": "What is the code?", "response": str(i)} for i in range(8)]
+    sft(rows[:3])
+    assert num_seen("first/final", rows) == 3
+
+
+def test_every_turn_of_a_dialogue_and_both_stages_count():
+    turns = [{"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, "ABCD", strict=True)]
+    sft([{"messages": turns}])
+    pairs = [{"prompt": "E", "chosen": "yes", "rejected": "no"}]
+    raft.dpo(model_name_or_path="first/final", dataset_path=pairs, validation_split_percentage=0, output_dir="second")
+    seen = [{"prompt": turns[:1]}, {"prompt": turns[:3]}, {"prompt": "E"}]
+    assert num_seen("second/final", [*seen, {"prompt": "C"}]) == 3
+
+
+def test_a_run_has_seen_only_the_prompts_that_it_drew_and_its_examples():
+    write_jsonl(Path("examples.jsonl"), [{"prompt": "Example?", "response": "Yes."}])
+    run = raft.align(
+        model_name_or_path="model", dataset_path="all.jsonl", sampling_examples="examples.jsonl", output_dir="run",
+        **SHORT,
+    )  # fmt: skip
+    assert len({sample["prompt_id"] for sample in run.samples()}) == 4
+    assert num_seen("run/final", [*ROWS, {"question": "Example?"}]) == 5
+
+
+def test_a_run_evaluates_only_what_its_model_has_not_seen():
+    sft("all.jsonl", validation_split_percentage=15)  # 12 of the 24 rows that the run holds out
+    raft.align(
+        model_name_or_path="first/final", dataset_path="all.jsonl", validation_split_percentage=30, output_dir="run",
+        **SHORT,
+    )  # fmt: skip
+    asked = [row["prompt"] for row in read_jsonl(Path("run/held_out/0001.jsonl"))]
+    assert len(asked) == 12
+    assert num_seen("run/final", [{"prompt": prompt} for prompt in asked]) == 0
+    result = raft.evaluate("run", output_dir="again")
+    assert (result["prompts"]["num_prompts"], result["prompts"]["num_seen"]) == (12, 12)
+
+
+def test_the_verdict_says_if_all_held_out_prompts_were_seen(capsys):
+    sft("all.jsonl")
+    raft.align(model_name_or_path="first/final", dataset_path="all.jsonl", output_dir="run", **SHORT)
+    assert "warning: 4 of 4 held-out prompts were in the model's earlier training" in capsys.readouterr().out
+    notes = json.loads(Path("run/summary.json").read_text())["verdict"]["notes"]
+    assert notes[0].startswith("4 of the 4 held-out prompts were in the model's training data")
+
+
+def test_copies_of_a_prompt_are_no_further_evidence():
+    rows = [
+        {"prompt": f"{i} + 100?", "answer": "y", "old": "yn"[i >= 12], "new": "yn"[not 3 <= i < 17]} for i in range(30)
+    ]
+    flags = {"reward": "rule:exact", "output_dir": "out"}
+    once, copied = (raft.evaluate("column:old", "column:new", dataset_path=rows * n, **flags) for n in (1, 32))
+    for result in (once, copied):
+        new = result["models"][1]
+        assert new["accuracy_ci95"] == pytest.approx(wilson_interval(14, 30))
+        assert new["accuracy_difference"]["num_prompts"] == 30
+        assert new["accuracy_difference"]["ci95"] == pytest.approx(once["models"][1]["accuracy_difference"]["ci95"])
+        assert new["accuracy_difference"]["ci95"][0] < 0
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Count how often a model answers."""
+    made, sample = [], ModelSampler.sample
+    monkeypatch.setattr(ModelSampler, "sample", lambda self, *rest: made.append(self) or sample(self, *rest))
+    return made
+
+
+def test_evaluation_reuses_the_first_responses_only_if_nothing_differs(calls):
+    write_jsonl(Path("test.jsonl"), ROWS[:12])
+    write_jsonl(Path("train.jsonl"), ROWS[12:])
+    data = {"dataset_path": "train.jsonl", "eval_dataset_path": "test.jsonl"}
+    raft.align(model_name_or_path="model", output_dir="run", use_lora=True, **data, **SHORT)
+
+    def evaluated(**flags):
+        calls.clear()
+        raft.evaluate("run", output_dir="out", **flags)
+        return len(calls), read_jsonl(Path("out/responses.jsonl"))
+
+    num_calls, reused = evaluated()
+    assert num_calls == 1
+    for other in (
+        {"seed": 5},
+        {"eval_temperature": 0.9},
+        {"system": "Hi"},
+        {"dtype": "bf16"},
+        {"output_max_length": 4},
+    ):
+        assert evaluated(**other)[0] == 2
+    calls.clear()
+    assert (
+        main(["compare", "model", "run", "--dataset_path", "test.jsonl", "--max_new_tokens", "3", "--dtype", "fp32"])
+        == 0
+    )
+    assert len(calls) == 2
+
+    Path("run/held_out/0000.json").rename("key.json")
+    assert evaluated() == (2, reused)
+    Path("key.json").rename("run/held_out/0000.json")
+    sft(ROWS[70:], learning_rate=0.01)  # other weights at the same path
+    shutil.copyfile("first/final/model.safetensors", "model/model.safetensors")
+    calls.clear()
+    with pytest.raises(ValueError, match="base"):  # the adapter notices, after the initial model has answered
+        evaluated()
+    assert len(calls) == 1
+
+
+def test_sft_on_a_task_ends_with_the_accuracy_before_and_after(capsys):
+    write_jsonl(Path("all.jsonl"), [row | {"answer": "a"} for row in ROWS])
+    task = {"model_name_or_path": "model", "dataset_path": "all.jsonl", "reward": "rule:exact", "dtype": "fp32"}
+    Path("task.yaml").write_text(yaml.safe_dump(task | {"validation_split_percentage": 15, "eval_temperature": 0}))
+    assert (
+        main(
+            [
+                "sft",
+                "--config",
+                "task.yaml",
+                "--learning_rate",
+                "0.01",
+                "--num_train_epochs",
+                "5",
+                "--output_dir",
+                "run",
+            ]
+        )
+        == 0
+    )
+    assert "run is better than model: accuracy 100.0% against 0.0%." in capsys.readouterr().out
+    assert json.loads(Path("run/evaluation/evaluation.json").read_text())["prompts"]["num_prompts"] == 12
+
+
+def test_a_reward_that_fails_does_not_fail_sft(capsys):
+    Path("own.py").write_text("def length(responses): raise OSError('away')")
+    Path("task.yaml").write_text(yaml.safe_dump({"model_name_or_path": "model", "dataset_path": "all.jsonl", **SCORED}))
+    assert main(["sft", "--config", "task.yaml", "--max_steps", "1", "--output_dir", "run"]) == 0
+    assert "the model is saved, but its responses were not measured" in capsys.readouterr().err
+    assert Path("run/final/config.json").is_file()
