@@ -95,7 +95,8 @@ def _at_each_question(messages: Sequence[Message], start: int, template: PromptT
             continue
         text = message["content"]
         if message["role"] == "user":
-            yield {_digest(text, before), _digest(template._values_in(text) if template else text, before)}
+            values = template._values_in(text) if template else None
+            yield {_digest(text, before), _digest(values or text, before)}
         before = _digest(text, before)
 
 

@@ -86,7 +86,7 @@ def reader_for(reading: ReadingConfig, kinds: Collection[str], readers: Readers 
 
 
 class _Format5(RowReader):
-    """``input`` leaves the prompt if a reward reads it, a template also surrounds nothing, and NaN is a text."""
+    """``input`` leaves the prompt if a reward reads it, a template surrounds any row, and NaN is a text."""
 
     def __init__(self, reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> None:
         super().__init__(reading, kinds, readers)
@@ -97,6 +97,9 @@ class _Format5(RowReader):
 
     def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
         return template.filled(row, source)
+
+    def _has_template(self, row: Row, template: PromptTemplate) -> bool:
+        return False
 
 
 class Format4(_Format5):

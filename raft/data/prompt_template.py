@@ -44,13 +44,13 @@ class PromptTemplate:
         """Whether a row has nothing for any place."""
         return not any(_text_of(row, path, source).strip() for path in self.paths)
 
-    def _values_in(self, prompt: str) -> str:
-        """Remove the template's own text from a prompt; return another prompt as it is."""
+    def _values_in(self, prompt: str) -> str | None:
+        """Remove the template's own text from a prompt; return None if the prompt lacks that text."""
         values, rest = [], prompt
         for text in filter(None, map(str.strip, self.texts)):
             value, found, rest = rest.partition(text)
             if not found:
-                return prompt
+                return None
             values.append(value)
         return " ".join([*values, rest])
 

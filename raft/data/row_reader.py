@@ -132,7 +132,7 @@ class RowReader:
         kept = row | as_json if self.trains else row  # a reward gets the columns as the file has them
         rows = []
         for parsed in self.parse(columns, source):
-            if template and has_turns:
+            if template and has_turns and not self._has_template(parsed, template):
                 parsed = _with_template(parsed, template, in_file | row)
             extra = {**parsed.extra, **references}
             extra |= {name: kept[old] for name in extra if (old := origins.get(name, name)) in as_json}
@@ -146,6 +146,12 @@ class RowReader:
     def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
         """Build a prompt. It is empty if the row has no text, as it is without a template."""
         return "" if template._is_blank(row, source) else template.filled(row, source)
+
+    def _has_template(self, row: Row, template: PromptTemplate) -> bool:
+        """Whether a row is a sample that raft has written, for a prompt that this template has built."""
+        if not {"sample_id", "finish_reason"} <= row.extra.keys():
+            return False
+        return any(template._values_in(one["content"]) for one in row.messages if one["role"] == "user")
 
     def json_replies(self, row: Columns, source: str) -> dict[str, str]:
         """Write the replies as text that ``rule:json`` or ``--reference_columns`` declares to be JSON, by column.

@@ -17,7 +17,7 @@ from raft.rewards.references import answer_column, checks_results, reference_col
 from raft.runs import formats
 
 MAX_NAMED = 8
-OF_A_TASK = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration"})
+OF_A_TASK = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration", "model_name_or_path"})
 
 
 def _task_argument() -> Any:

@@ -154,6 +154,19 @@ def test_a_query_that_a_function_checks_against_is_hidden_everywhere(asked, caps
     assert "SECRET" not in str(scored[0]["prompt"])
 
 
+@pytest.mark.parametrize("column", ["question", "prompt"])
+def test_the_single_steps_take_the_config_and_build_each_prompt_once(column, asked, capsys):
+    rows = [{column: f"What is {i} + 1?", "answer": str(i + 1)} for i in range(12)]
+    settings = {"reward": "own.py:short", "prompt_template": f"Be exact: {{{column}}}"}
+    prompts_of_all_commands(rows, settings, asked, capsys)
+    files = ["--dataset_path", "samples.jsonl", "--output_file", "scored.jsonl"]
+    assert main(["score", "--config", "task.yaml", *files]) == 0
+    assert main(["select", "--dataset_path", "scored.jsonl", "--output_file", "selected.jsonl"]) == 0
+    shown = previewed(capsys, "selected.jsonl", "--config", "task.yaml", "--stage", "sft")
+    texts = [AutoTokenizer.from_pretrained("model").decode(row["token_ids"]) for row in shown]
+    assert [text.count("Be exact: ") for text in texts] == [1] * 9
+
+
 def test_a_query_that_is_the_only_prompt_is_shown(asked, capsys):
     rows = [{"query": f"Lakes over {i}?"} for i in range(12)]
     assert "Lakes over 0?" in prompts_of_all_commands(rows, {"reward": "own.py:same"}, asked, capsys)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import Any, ClassVar
 
+from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import argument
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.reading import ReadingConfig, ReadingWithSystem
+from raft.onpolicy.task_file import usable_settings
 from raft.rewards.config import RemoteCodeConfig, RewardConfig
 
 
@@ -39,6 +42,11 @@ class ScoreConfig(HasInputs):
     reading: ReadingConfig = field(default_factory=ReadingWithSystem)
     reward: RewardConfig = field(default_factory=RewardConfig)
     code: RemoteCodeConfig = field(default_factory=RemoteCodeConfig)
+
+    @classmethod
+    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Take the config file of ``raft align``, too."""
+        return usable_settings(cls, settings, _RUNS)
 
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
