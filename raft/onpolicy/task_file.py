@@ -12,7 +12,8 @@ from raft.core.resources import held_out_of, located
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import load_yaml
-from raft.onpolicy.config import AlignConfig, RaftConfig
+from raft.onpolicy.config import AlignConfig, RaftConfig, SamplingConfig
+from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.rewards.references import answer_column, checks_results, reference_columns, texts_of
 from raft.runs import formats
 
@@ -40,6 +41,26 @@ def _settings_in(files: Sequence[str]) -> dict[str, Any]:
         except UserError as error:  # a run can continue without its task, if that does not change its rows
             warn_once(f"--task is ignored: {error}")
     return settings
+
+
+def _decoding_in(files: Sequence[str], output_max_length: int) -> dict[str, Any]:
+    """Return the settings with which ``raft evaluate`` decodes for a task, given the default limit on responses."""
+    settings = _settings_in(files)
+    if "max_new_tokens" in settings:
+        settings["output_max_length"] = settings["max_new_tokens"]
+    defaults = vars(SamplingConfig()) | vars(HeldOutConfig()) | AlignConfig.checker_defaults_for(settings)
+    values = defaults | {"output_max_length": output_max_length} | settings
+    types = {
+        "eval_temperature": float,
+        "top_p": float,
+        "top_k": int,
+        "output_min_length": int,
+        "output_max_length": int,
+    }
+    try:
+        return {name: convert(values[name]) for name, convert in types.items()}
+    except (TypeError, ValueError):  # the evaluation names the setting
+        return {}
 
 
 def is_task(config_class: type, settings: Mapping[str, Any]) -> bool:

@@ -19,16 +19,20 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
 from raft.data.loading import Dataset
 from raft.data.rows import Row
+from raft.data.split import spread
 from raft.data.tokens.encoding import Tally, TokenRow, encode_rows, refuse_unknown_ids, unpack
 from raft.engine.build import build_policy, isolates_documents, num_embeddings, text_batching
 from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
 from raft.engine.sums import Sums
+from raft.models._task import record_task
 from raft.models.auto import check_fits_context
 from raft.models.end_token import end_to_train
 from raft.models.loading import check_context_length
 from raft.models.pretrained import load_tokenizer
+from raft.onpolicy.config import SamplingConfig
+from raft.onpolicy.task_file import _decoding_in
 from raft.runs.formats import follows_its_rules
 from raft.runs.run_directory import RunDirectory
 from raft.stages.common import finish_run, open_run
@@ -90,12 +94,23 @@ def _train(config: SFTConfig) -> _Trained:
 
     training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen)
     metrics = training.run(run, config, engine, tokenizer, save_steps=config.data.save_steps)
+    of_task = {}
+    if config.data.task:
+        of_task = {"output_max_length": _limit_for(train)}
+        settings = vars(config.reading) | _decoding_in(config.data.task, **of_task)
+        record_task(tokenizer, settings, run.shared_by_prompts)
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
     summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
-    finish_run(run, engine, summary | {"num_held_out_rows": len(held_out)})
+    finish_run(run, engine, summary | {"num_held_out_rows": len(held_out)} | of_task)
     if doubt:  # again, where the terminal stops
         note(doubt)
     return _Trained(run.path, bool(held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)
+
+
+def _limit_for(rows: Sequence[TokenRow]) -> int:
+    """Choose the limit on responses with which to evaluate a model that has learned these rows."""
+    longest = max(sum(row.loss_mask) for row in spread(rows, 1000))
+    return max(SamplingConfig.output_max_length, math.ceil(1.25 * longest))
 
 
 def load_data(

@@ -177,6 +177,16 @@ def test_sft_on_a_task_ends_with_the_accuracy_before_and_after(capsys):
     assert json.loads(Path("run/evaluation/evaluation.json").read_text())["prompts"]["num_prompts"] == 12
 
 
+def test_sft_is_evaluated_and_exported_with_room_for_its_responses():
+    write_jsonl(Path("all.jsonl"), [row | {"answer": "z" * 99} for row in ROWS[:20]])  # 100 tokens with the end
+    task = {"model_name_or_path": "model", "dataset_path": "all.jsonl", "reward": "rule:exact", "eval_temperature": 0.3}
+    Path("task.yaml").write_text(yaml.safe_dump(task))
+    raft.sft("task.yaml", max_steps=1, output_dir="run", dtype="fp32")
+    assert json.loads(Path("run/evaluation/evaluation.json").read_text())["settings"]["output_max_length"] == 125
+    assert json.loads(Path("run/final/generation_config.json").read_text())["temperature"] == 0.3
+    assert "max_new_tokens=125" in Path("run/final/README.md").read_text()
+
+
 def test_a_reward_that_fails_does_not_fail_sft(capsys):
     Path("own.py").write_text("def length(responses): raise OSError('away')")
     Path("task.yaml").write_text(yaml.safe_dump({"model_name_or_path": "model", "dataset_path": "all.jsonl", **SCORED}))

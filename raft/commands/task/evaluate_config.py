@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.steps.steps_config import SampledModel
+from raft.core import json_file
 from raft.core.argument import argument
 from raft.core.config import RunConfig, check_at_least, require
 from raft.core.errors import UserError
@@ -274,6 +275,9 @@ def _of_sft_run(run: Path, task: Sequence[str], flags: Mapping[str, Any]) -> dic
         settings |= {name: value for name, value in asdict(RewardConfig()).items() if name in of_task}
     if "prompt_max_length" not in of_task:
         settings["prompt_max_length"] = ANY_LENGTH
+    summary = json_file.read_object(run / "summary.json") if (run / "summary.json").is_file() else {}
+    if "output_max_length" in summary and not of_task.keys() & {"output_max_length", "max_new_tokens"}:
+        settings["output_max_length"] = summary["output_max_length"]  # enough for the responses that it has learned
     if flags.keys() & _DATA:
         settings |= {"num_rows": None, "num_eval_prompts": None, "prompt_max_length": ANY_LENGTH}
     if "dataset_path" in flags:  # evaluated as a whole, unless the user splits it
