@@ -15,8 +15,10 @@ from raft.core import distributed, json_file
 from raft.core.errors import UserError
 from raft.core.terminal import note
 from raft.models.loading import fingerprint
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
+from raft.rollout.samplers.interface import Sampler
+from raft.rollout.samplers.model_sampler import make_samples
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.provenance import digest
 
@@ -36,26 +38,25 @@ class StoredResponses:
     run: Path
     dtype: str
 
-    def read(self, model: Any, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> list[Sample]:
+    def read(self, sampler: Sampler, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> list[Sample]:
         """Return the run's first responses without their scores, if sampling would give the same; else nothing.
 
-        All ranks call this. ``model`` is None if its weights are not at hand, as with vLLM.
+        All ranks call this. The sampler must be running. With vLLM, its weights are not at hand to be compared.
         """
-        stored = []
+        stored, model = [], sampler.language_model
         if distributed.is_main() and model is not None:
             stored = self._with_key(key_of(model, self.dtype, prompts, params, seed))
         stored = distributed.broadcast(stored)
-        if len(stored) != len(prompts):
+        if sampler.template is None or len(stored) != len(prompts):
             return []
         note(f"reusing its responses in {self.run / RESPONSES}")
-        return [
-            Sample(i, i, prompt, one.response, one.response_tokens, one.finish_reason, as_sampled=one.as_sampled)
-            for i, (prompt, one) in enumerate(zip(prompts, stored, strict=True))
-        ]
+        tokenizer = sampler.template.tokenizer
+        generated = [GeneratedResponse.from_json([one.response_tokens, one.finish_reason]) for one in stored]
+        return make_samples(dict(enumerate(prompts)), generated, 1, params.for_model(tokenizer), tokenizer)
 
     def _with_key(self, key: dict[str, str]) -> list[Sample]:
         try:
             is_same = json_file.read_object(self.run / KEY_FILE) == key
-            return [*read_samples(self.run / RESPONSES, ("response", "finish_reason"))] if is_same else []
+            return [*read_samples(self.run / RESPONSES, ("response_tokens", "finish_reason"))] if is_same else []
         except (UserError, OSError):  # the model answers again
             return []

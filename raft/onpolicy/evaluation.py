@@ -129,7 +129,7 @@ class Evaluation:
             return self.sampler.sample(prompts, 1, params, draw)
         width = max(len(prompt.context) for prompt in prompts) + params.max_tokens
         with self.sampler.running(width, len(prompts)):
-            stored = self.stored_in.read(self.sampler.language_model, prompts, params, draw.seed)
+            stored = self.stored_in.read(self.sampler, prompts, params, draw.seed)
             return stored or self.sampler.sample(prompts, 1, params, draw)
 
     def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:

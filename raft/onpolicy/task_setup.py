@@ -11,8 +11,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.export import adopt_template
 from raft.environments.agent import Agent, load_agent
-from raft.onpolicy import earlier
-from raft.onpolicy._task import Task
+from raft.onpolicy import _task, earlier
 from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.candidates import Candidates, load_candidates
 from raft.onpolicy.config import ENVIRONMENT_REWARD, AlignConfig, OnPolicyConfig
@@ -93,7 +92,7 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     """
     agent = load_run_agent(config)
     earlier.parts().check_discarding(config, agent)
-    task = Task.of(config, agent)
+    task = _task.Task.of(config, agent)
     data = task.split({"prompt"})
     config, prompts, held_out, seen = settle_prompts(config, template, task, data)
     held_out_sources = [row.source for row in data.held_out]

@@ -19,8 +19,8 @@ from tests.processes import ROOT
 
 CODE = """
 def short(responses): return [-len(text) for text in responses]
-def overlap(responses, input): return [len(set(a) & set(b)) for a, b in zip(responses, input)]
-def same(responses, query): return [len(set(a) & set(b)) for a, b in zip(responses, query)]
+def with_input(responses, input): return [sum(map(ord, a + b)) for a, b in zip(responses, input)]
+def with_query(responses, query): return [sum(map(ord, a + b)) for a, b in zip(responses, query)]
 """
 OF_THE_TASK = (
     *("dataset_path", "columns", "prompt_template", "sql_schema", "system", "template", "chat_template_kwargs"),
@@ -123,7 +123,7 @@ def test_commands_agree_on_a_shipped_task(name, task, asked, capsys):
 @pytest.mark.parametrize("name", SHIPPED)
 def test_preview_takes_a_shipped_config_as_it_is(name, capsys):
     row = {"problem": "1 + 1?", "question": "1 + 1?", "schema": "t(a)", "answer": "2", "test_list": ["assert f()"]}
-    write_jsonl(Path("rows.jsonl"), [row | {"text": "1 + 1?", "category": "a", "code": "pass"}])
+    write_jsonl(Path("rows.jsonl"), [row | {"prompt": "1 + 1?", "text": "1 + 1?", "category": "a", "code": "pass"}])
     assert previewed(capsys, "rows.jsonl", "--config", str(ROOT / name), "--model_name_or_path", "model")
 
 
@@ -134,7 +134,7 @@ def texts_of_sft(capsys):
 
 def test_the_input_of_an_instruction_stays_if_a_reward_reads_it(asked, capsys):
     rows = [{"instruction": f"Summarise {i}.", "input": f"Order {i} is late.", "output": "Late."} for i in range(12)]
-    prompt = prompts_of_all_commands(rows, {"reward": "own.py:overlap"}, asked, capsys)
+    prompt = prompts_of_all_commands(rows, {"reward": "own.py:with_input"}, asked, capsys)
     assert "Summarise 0.\n\nOrder 0 is late." in prompt
     assert texts_of_sft(capsys)[0].startswith(prompt)
 
@@ -142,15 +142,15 @@ def test_the_input_of_an_instruction_stays_if_a_reward_reads_it(asked, capsys):
 @pytest.mark.parametrize("older", [{"data_rules": 5}, {"reference_columns": ["input?"]}])
 def test_the_settings_of_the_last_release_still_hide_it(older, asked, capsys):
     rows = [{"instruction": f"Summarise {i}.", "input": f"Order {i} is late."} for i in range(12)]
-    assert "late" not in prompts_of_all_commands(rows, {"reward": "own.py:overlap", **older}, asked, capsys)
+    assert "late" not in prompts_of_all_commands(rows, {"reward": "own.py:with_input", **older}, asked, capsys)
 
 
 def test_a_query_that_a_function_checks_against_is_hidden_everywhere(asked, capsys):
     rows = [{"question": f"Lakes over {i}?", "query": f"SECRET {i}", "response": "Two."} for i in range(12)]
-    prompt = prompts_of_all_commands(rows, {"reward": "own.py:same", "system": "Be brief."}, asked, capsys)
+    prompt = prompts_of_all_commands(rows, {"reward": "own.py:with_query", "system": "Be brief."}, asked, capsys)
     assert "SECRET" not in prompt
     assert texts_of_sft(capsys)[0].startswith(prompt)
-    scored = raft.score(dataset_path="rows.jsonl", reward="own.py:same", system="Be brief.")
+    scored = raft.score(dataset_path="rows.jsonl", reward="own.py:with_query", system="Be brief.")
     assert "SECRET" not in str(scored[0]["prompt"])
 
 
@@ -169,7 +169,7 @@ def test_the_single_steps_take_the_config_and_build_each_prompt_once(column, ask
 
 def test_a_query_that_is_the_only_prompt_is_shown(asked, capsys):
     rows = [{"query": f"Lakes over {i}?"} for i in range(12)]
-    assert "Lakes over 0?" in prompts_of_all_commands(rows, {"reward": "own.py:same"}, asked, capsys)
+    assert "Lakes over 0?" in prompts_of_all_commands(rows, {"reward": "own.py:with_query"}, asked, capsys)
 
 
 @pytest.mark.parametrize(
