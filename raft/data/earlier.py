@@ -98,6 +98,9 @@ class _Format5(RowReader):
     def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
         return template.filled(row, source)
 
+    def _parts_of_prompt(self, row: Columns) -> Columns:
+        return {}
+
     def _has_template(self, row: Row, template: PromptTemplate) -> bool:
         return False
 

@@ -26,6 +26,7 @@ from raft.data.tally import Tally
 
 Columns = dict[str, Any]
 MAX_ROW = 10_000_000  # characters; a tokenizer needs over 100 bytes for each
+_PARTS_OF_PROMPTS = ("instruction", "input", "question", "query")
 _WITH_TURNS = ("messages", "conversations", "prompt", "chosen")
 
 
@@ -134,7 +135,7 @@ class RowReader:
         for parsed in self.parse(columns, source):
             if template and has_turns and not self._has_template(parsed, template):
                 parsed = _with_template(parsed, template, in_file | row)
-            extra = {**parsed.extra, **references}
+            extra = {**self._parts_of_prompt(row), **parsed.extra, **references}
             extra |= {name: kept[old] for name in extra if (old := origins.get(name, name)) in as_json}
             parsed = replace(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
             rows.append(self.other_columns.completed(parsed, row, origins, self.reading))
@@ -146,6 +147,11 @@ class RowReader:
     def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
         """Build a prompt. It is empty if the row has no text, as it is without a template."""
         return "" if template._is_blank(row, source) else template.filled(row, source)
+
+    def _parts_of_prompt(self, row: Columns) -> Columns:
+        """Return the columns that a reward asks for, although a format may have made them a part of the prompt."""
+        is_named = self.other_columns.is_named_by_reward
+        return {name: row[name] for name in _PARTS_OF_PROMPTS if name in row and is_named(name)}
 
     def _has_template(self, row: Row, template: PromptTemplate) -> bool:
         """Whether a row is a sample that raft has written, for a prompt that this template has built."""

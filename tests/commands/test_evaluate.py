@@ -133,7 +133,7 @@ def test_a_run_of_sft_is_measured_on_its_task(server, capsys):  # noqa: F811
     line += " --dtype fp32 --system New --prompt_template 'Sort: {prompt}'"
     assert main(shlex.split(f"{line} --columns response=category answer=category --output_dir run")) == 0
     printed = "".join(capsys.readouterr())
-    assert "to measure its responses: raft evaluate run" in printed
+    assert "report: run/evaluation/report.html" in printed
     assert "columns that the model does not see: good, lazy (" in printed
     for line, num_prompts in (
         ("run", 5),

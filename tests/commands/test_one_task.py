@@ -132,16 +132,17 @@ def texts_of_sft(capsys):
     return [AutoTokenizer.from_pretrained("model").decode(row["token_ids"]) for row in rows]
 
 
-def test_the_input_of_an_instruction_stays_if_a_reward_reads_it(asked, capsys):
-    rows = [{"instruction": f"Summarise {i}.", "input": f"Order {i} is late.", "output": "Late."} for i in range(12)]
+@pytest.mark.parametrize("column", ["instruction", "prompt"])
+def test_the_input_of_an_instruction_stays_if_a_reward_reads_it(column, asked, capsys):
+    rows = [{column: f"Summarise {i}.", "input": f"Order {i} is late.", "output": "Late."} for i in range(12)]
     prompt = prompts_of_all_commands(rows, {"reward": "own.py:with_input"}, asked, capsys)
-    assert "Summarise 0.\n\nOrder 0 is late." in prompt
+    assert "Summarise 0. Order 0 is late." in " ".join(prompt.split())
     assert texts_of_sft(capsys)[0].startswith(prompt)
 
 
 @pytest.mark.parametrize("older", [{"data_rules": 5}, {"reference_columns": ["input?"]}])
 def test_the_settings_of_the_last_release_still_hide_it(older, asked, capsys):
-    rows = [{"instruction": f"Summarise {i}.", "input": f"Order {i} is late."} for i in range(12)]
+    rows = [{"prompt": f"Summarise {i}.", "input": f"Order {i} is late."} for i in range(12)]
     assert "late" not in prompts_of_all_commands(rows, {"reward": "own.py:with_input", **older}, asked, capsys)
 
 
