@@ -12,7 +12,7 @@ from raft.cli.arguments import from_dict
 from raft.cli.inputs import check_inputs
 from raft.commands.task import evaluate
 from raft.commands.task.evaluate_config import EvaluateConfig
-from raft.core import signals
+from raft.core import distributed, signals
 from raft.core.errors import UserError
 from raft.core.terminal import note
 from raft.stages.sft import _train
@@ -40,5 +40,7 @@ def main(config: SFTConfig) -> Path:
         check_inputs(settings)
         evaluate.main(settings)
     except (UserError, MemoryError, torch.OutOfMemoryError) as error:
+        if distributed.world_size() > 1:  # the other ranks may be waiting for this one
+            raise UserError(f"the model is saved, but its responses were not measured: {error}") from error
         note(f"warning: the model is saved, but its responses were not measured: {error}\nTo measure them: {command}")
     return trained.path

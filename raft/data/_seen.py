@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 
 import numpy as np
@@ -29,9 +30,11 @@ def digests_of(conversations: Iterable[Sequence[Message]], template: PromptTempl
     """Digest the prompts in conversations: each user message with all that precedes it."""
     found = array("Q")
     for messages in conversations:
-        for start in {0, _of_system(messages)}:
-            for digests in _at_each_question(messages, start, template):
-                found.extend(digests)
+        system = _of_system(messages)
+        for digest in chain(*_at_each_question(messages, template)):
+            found.append(digest)
+            if system:
+                found.append(digest ^ system)
     return np.unique(np.asarray(found, np.uint64))
 
 
@@ -48,9 +51,10 @@ def were_seen(prompts: Sequence[Sequence[Message]], template: PromptTemplate | N
     if len({*systems}) == 1:
         systems = [0] * len(prompts)
     answers = []
-    for messages, start in zip(prompts, systems, strict=True):
-        *_, digests = _at_each_question(messages, start, template)
-        answers.append(messages[-1]["content"] != OWN_PROMPT and any(_has(seen, digest) for digest in digests))
+    for messages, system in zip(prompts, systems, strict=True):
+        *_, digests = _at_each_question(messages, template)
+        is_known = any(_has(seen, digest ^ system) for digest in digests)
+        answers.append(is_known and messages[-1]["content"] != OWN_PROMPT)
     return answers
 
 
@@ -60,7 +64,7 @@ def union(*parts: Digests) -> Digests:
 
 
 def seen_by(*models: str | None) -> Digests:
-    """Read the digests in the folders of models. Models on the hub and those of other programs have none."""
+    """Read the digests in the folders of models or runs. Models on the hub and those of other programs have none."""
     parts = []
     for file in (Path(model, FILE) for model in models if model):
         if file.is_file():
@@ -71,10 +75,12 @@ def seen_by(*models: str | None) -> Digests:
     return union(*parts)
 
 
-def save(seen: Digests, model: Path) -> None:
-    """Write the digests into the folder of a model."""
+def save(seen: Digests, folder: Path) -> None:
+    """Write the digests into the folder of a model or a run."""
     if len(seen):
-        np.save(model / FILE, seen, allow_pickle=False)
+        with (part := folder / f"{FILE}.part").open("wb") as file:
+            np.save(file, seen, allow_pickle=False)
+        part.replace(folder / FILE)
 
 
 def _has(seen: Digests, digest: int) -> bool:
@@ -87,18 +93,18 @@ def _of_system(messages: Sequence[Message]) -> int:
     return _digest(text, 0) if text else 0
 
 
-def _at_each_question(messages: Sequence[Message], start: int, template: PromptTemplate | None) -> Iterator[set[int]]:
+def _at_each_question(messages: Sequence[Message], template: PromptTemplate | None) -> Iterator[list[int]]:
     """Yield the digests up to each user message: of its text, and of that text without the template's own."""
-    before = start
-    for message in messages:
+    last = max((i for i, message in enumerate(messages) if message["role"] == "user"), default=-1)
+    digest = 0
+    for message in messages[: last + 1]:
         if message["role"] == "system":
             continue
-        text = message["content"]
+        before, digest = digest, _digest(message["content"], digest)
         if message["role"] == "user":
-            values = template._values_in(text) if template else None
-            yield {_digest(text, before), _digest(values or text, before)}
-        before = _digest(text, before)
+            values = template._values_in(message["content"]) if template else None
+            yield [digest, _digest(values, before)] if values else [digest]
 
 
 def _digest(text: str, before: int) -> int:
-    return xxh3_64_intdigest(" ".join(text.split()).encode(errors="replace"), seed=before)
+    return xxh3_64_intdigest(b" ".join(text.encode(errors="replace").split()), seed=before)

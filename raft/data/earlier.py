@@ -12,6 +12,7 @@ from decimal import Decimal
 from functools import partial
 from typing import Any
 
+from raft.core.errors import UserError
 from raft.core.versions import rules
 from raft.data._readers import NO_READERS, Readers
 from raft.data.chat.template_settings import KEY
@@ -29,6 +30,7 @@ from raft.data.files.locations import find_files
 from raft.data.files.tables import excel_rows, shown
 from raft.data.files.values import iter_values
 from raft.data.formats import RowParser
+from raft.data.nested_fields import _as_spelled_in, _is_null, field_at
 from raft.data.other_columns import as_text
 from raft.data.prompt_template import PromptTemplate
 from raft.data.reading import ReadingConfig
@@ -86,16 +88,21 @@ def reader_for(reading: ReadingConfig, kinds: Collection[str], readers: Readers 
 
 
 class _Format5(RowReader):
-    """``input`` leaves the prompt if a reward reads it, a template surrounds any row, and NaN is a text."""
+    """``input`` leaves the prompt if a reward reads it, a template surrounds any row, NaN is a text,
+    and ``--columns`` needs the exact name.
+    """
 
     def __init__(self, reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> None:
         super().__init__(reading, kinds, readers)
         self.other_columns.may_be_answers = MAY_BE_ANSWERS
 
     def _renamed(self, raw: object) -> object:
-        return self.reading.renamed(raw, as_text)
+        return self.reading._renamed(raw, lambda columns, path: path, as_text)
 
     def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
+        for path in (_as_spelled_in(row, path) for path in template.paths):
+            if path not in row and _is_null(row, path) and field_at(row, path) is None:
+                raise UserError(f"{source}: --prompt_template needs {{{path}}}, but found null")
         return template.filled(row, source)
 
     def _parts_of_prompt(self, row: Columns) -> Columns:

@@ -46,8 +46,13 @@ class PromptTemplate:
 
     def _values_in(self, prompt: str) -> str | None:
         """Remove the template's own text from a prompt; return None if the prompt lacks that text."""
-        values, rest = [], prompt
-        for text in filter(None, map(str.strip, self.texts)):
+        start, *between, end = map(str.strip, self.texts)
+        prompt = prompt.strip()
+        if start not in prompt or not prompt.endswith(end):
+            return None
+        schema, _, rest = prompt.partition(start) if start else ("", "", prompt)  # of --sql_schema
+        values, rest = [schema], rest.removesuffix(end)
+        for text in filter(None, between):
             value, found, rest = rest.partition(text)
             if not found:
                 return None

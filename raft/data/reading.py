@@ -18,6 +18,7 @@ from raft.data.other_columns import _cell_text
 from raft.data.prompt_template import PromptTemplate, parse_template
 from raft.runs.formats import FORMAT
 
+_Spelling = Callable[[Collection[str], str], str]
 _WITH_RESPONSES = ("solution", "messages", "conversations", "conversation", "chosen", "rejected")
 """Columns whose responses are not part of the prompt anyway."""
 
@@ -123,12 +124,17 @@ class ReadingConfig:
         named = (name for name in map(str, row) if any(path.startswith(f"{plain_name(name)}.") for path in starts))
         return [name for name in named if plain_name(name) not in (*REPLIES, *_WITH_RESPONSES)]
 
-    def renamed(self, row: object, as_text: Callable[[str, Any], str] = _cell_text) -> object:
-        """A row with its columns renamed; they replace others of the same name. ``as_text`` writes joined ones."""
+    def renamed(self, row: object) -> object:
+        """A row with its columns renamed; they replace others of the same name."""
+        return self._renamed(row, _as_spelled_in, _cell_text)
+
+    def _renamed(self, row: object, spell: _Spelling, as_text: Callable[[str, Any], str]) -> object:
+        """Do that. ``spell`` finds a column in the row, and ``as_text`` writes one that is joined with others."""
         if not (self.columns and isinstance(row, dict)):
             return row
-        values = self._values(row)
-        sources = {name: [part for part in self._parts(text, row) if part in values] for name, text in self._names()}
+        values = self._values(row, spell)
+        parts_of = {name: self._parts(text, row, spell) for name, text in self._names()}
+        sources = {name: [part for part in parts if part in values] for name, parts in parts_of.items()}
         sources = {name: parts for name, parts in sources.items() if parts}
         taken = {*sources, *(part for parts in sources.values() for part in parts if len(parts) == 1)}
         kept = {column: value for column, value in row.items() if column not in taken}
@@ -179,17 +185,17 @@ class ReadingConfig:
             found = f"; found the columns {', '.join(names[:MAX_NAMED])}" if "." in column else ""
             raise UserError(f"--columns: no row of {path} has the column {column}{found}.{nearest(column, names)}")
 
-    def _values(self, row: Mapping[str, Any]) -> dict[str, Any]:
+    def _values(self, row: Mapping[str, Any], spell: _Spelling = _as_spelled_in) -> dict[str, Any]:
         """Return the columns and fields that ``columns`` names, unless they are null."""
-        parts = (part for _, text in self._names() for part in self._parts(text, row))
+        parts = (part for _, text in self._names() for part in self._parts(text, row, spell))
         return {part: value for part in parts if (value := field_at(row, part)) is not None}
 
     @staticmethod
-    def _parts(text: str, known: Collection[str]) -> list[str]:
+    def _parts(text: str, known: Collection[str], spell: _Spelling = _as_spelled_in) -> list[str]:
         """Split ``a+b``, unless a column has this name, and spell the parts as the data does."""
-        if (whole := _as_spelled_in(known, text)) in known:
+        if (whole := spell(known, text)) in known:
             return [whole]
-        return [_as_spelled_in(known, part) for part in text.split("+")]
+        return [spell(known, part) for part in text.split("+")]
 
     def _names(self) -> list[tuple[str, str]]:
         """Pairs of new and old names."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from statistics import NormalDist
 
@@ -79,6 +80,13 @@ def _by_unit(values: Iterable[tuple[Hashable, float]]) -> list[float]:
         return [group[0] for group in groups.values()]
     mean, size = sum(map(sum, groups.values())) / num_values, num_values / len(groups)
     return [mean + (sum(group) - len(group) * mean) / size for group in groups.values()]
+
+
+def _share_interval(values: Sequence[tuple[Hashable, bool]]) -> tuple[float, float]:
+    """Wilson interval of a proportion from (unit, value) pairs, for Kish's effective number of units."""
+    sizes = Counter(unit for unit, _ in values).values()
+    num = len(values) ** 2 / sum(size * size for size in sizes)
+    return wilson_interval(min(num, sum(value for _, value in values) * num / len(values)), num)
 
 
 def ratio_interval(numerators: ArrayLike, denominators: ArrayLike) -> tuple[float, float] | None:

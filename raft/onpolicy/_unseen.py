@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from raft.data import _seen
 from raft.data._seen import Digests
@@ -55,21 +54,22 @@ def _were_seen(prompts: Sequence[Prompt], task: Task, seen: Digests) -> list[boo
     return _seen.were_seen([prompt.messages for prompt in prompts], task.reading.template, seen)
 
 
-@dataclass(frozen=True)
+@dataclass
 class SeenInRun:
     """What the policy of a run has seen.
 
     Attributes:
-        before: see :func:`seen_beside_prompts`.
+        digests: those of :func:`seen_beside_prompts`, and of the first ``num_drawn`` prompts in the run's order.
         prompts: to train on.
         num_held_out: the held-out prompts that are among either.
     """
 
-    before: Digests
+    digests: Digests
     prompts: Sequence[Prompt]
     template: PromptTemplate | None
     seed: int
     num_held_out: int
+    num_drawn: int = 0
 
     @classmethod
     def of(
@@ -80,9 +80,12 @@ class SeenInRun:
         own = _seen.digests_of((prompt.messages for prompt in prompts), template)
         return cls(before, prompts, template, seed, num_seen(held_out, task, _seen.union(before, own)))
 
-    def save(self, num_drawn: int, model: Path) -> None:
-        """Write the digests into the folder of a model, for which the run has drawn this many prompts."""
-        count = len(self.prompts)
-        drawn = draw_prompts(count, seed=self.seed, cursor=0, count=min(num_drawn, count))
-        digests = _seen.digests_of((self.prompts[i].messages for i in drawn), self.template)
-        _seen.save(_seen.union(self.before, digests), model)
+    def after(self, num_drawn: int) -> Digests:
+        """Return the digests once the run has drawn this many prompts."""
+        total = len(self.prompts)
+        if (count := min(num_drawn, total) - self.num_drawn) > 0:
+            drawn = draw_prompts(total, seed=self.seed, cursor=self.num_drawn, count=count)
+            new = _seen.digests_of((self.prompts[i].messages for i in drawn), self.template)
+            self.digests = _seen.union(self.digests, new)
+            self.num_drawn += count
+        return self.digests

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,6 +20,7 @@ from typing import Any
 
 from raft.core import distributed, signals
 from raft.core.memory import device_memory
+from raft.data import _seen
 from raft.engine.checkpoint import latest_states, load_latest, remove_unfinished, save_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.export import export_again, export_later
@@ -174,6 +175,7 @@ class Checkpoints:
             journal_files = self.journal.files_in_use() if within else ()
             save_checkpoint(self.engines, self.directory, number, state, keep=keep, within=within, needs=journal_files)
         if distributed.is_main():
+            self.directory.backlog.add(self._seen_writer(), self.directory.path)
             self.directory.backlog.add(_delete_earlier_best, self.directory.path, self.exported_best)
             self.directory.backlog.mark()
         self.saved_steps = self.engines["policy"].num_steps
@@ -204,7 +206,7 @@ class Checkpoints:
         with self.progress.timed("saving"):
             if not equal_exports:
                 base_model = self.config.model.model_name_or_path
-                complete = partial(self._save_seen, self.progress.cursor)
+                complete = self._seen_writer()
                 export_later(backlog, policy, self.tokenizer, path, base_model=base_model, complete=complete)
             elif name not in equal_exports:
                 if distributed.is_main():
@@ -212,9 +214,10 @@ class Checkpoints:
                 distributed.barrier()
         self.exported[name] = version
 
-    def _save_seen(self, num_drawn: int, model: Path) -> None:
-        if self.seen:
-            self.seen.save(num_drawn, model)
+    def _seen_writer(self) -> Callable[[Path], None]:
+        """Return a function that writes the digests of the prompts that the policy has seen by now."""
+        seen = self.seen.after(self.progress.cursor) if self.seen and distributed.is_main() else _seen.NOTHING
+        return partial(_seen.save, seen)
 
     def close(self) -> None:
         """End a finished run: delete the journal, and the checkpoints inside an iteration, which depend on it."""

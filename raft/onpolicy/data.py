@@ -108,7 +108,7 @@ def settle_prompts(
 
 def _describe_seen(seen: SeenInRun, task: Task, held_out: Sequence[Prompt]) -> str:
     """Say where the policy meets held-out prompts."""
-    num_before = num_seen(held_out, task, seen.before)
+    num_before = num_seen(held_out, task, seen.digests)
     if not num_before:
         return f"{seen.num_held_out} of {len(held_out)} held-out prompts also occur in the training prompts"
     return (

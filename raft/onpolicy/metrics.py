@@ -12,10 +12,10 @@ import numpy as np
 from raft.data.chat.tool_calls import UNREADABLE
 from raft.functional import ranking
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import describe_interval, describe_number, score_interval
+from raft.functional.statistics import describe_interval, describe_number
 from raft.functional.subsets import random_subset
 from raft.rewards.rewards import count_failures
-from raft.rollout._evidence import accuracy_interval, per_prompt
+from raft.rollout._evidence import accuracy_interval, reward_interval
 from raft.rollout.samples import POLICY, Sample, first_tries
 
 MAX_CHARACTERS = 1_000_000
@@ -128,7 +128,7 @@ def held_out_metrics(samples: Sequence[Sample], max_characters: float = MAX_CHAR
     return {
         "held_out/reward_mean": _mean(rewards),
         "held_out/reward_std": float(np.std(rewards)) if rewards else math.nan,
-        "held_out/reward_ci95": score_interval(per_prompt(samples, lambda sample: sample.reward)),
+        "held_out/reward_ci95": reward_interval(samples),
         **_accuracy("held_out/", samples),
         **({"held_out/accuracy_ci95": interval} if interval else {}),
         **_response_metrics("held_out/", samples),

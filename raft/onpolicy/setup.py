@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -13,6 +13,7 @@ from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import warn_once
+from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens, record_sampling, stop_strings
 from raft.data.tokens.batching import Batching
@@ -30,6 +31,7 @@ from raft.models.logprobs import SampledFrom
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase
 from raft.onpolicy import earlier
+from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.assembly import Loaded, assemble
 from raft.onpolicy.config import OnPolicyConfig
@@ -56,6 +58,7 @@ from raft.onpolicy.until_correct import check_until_correct
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.loading import describe_default, load_judges, load_rewards
 from raft.rewards.rewards import Rewards
+from raft.rollout.prompts import Prompt
 from raft.runs.journal import Journal
 from raft.runs.run_directory import RunDirectory
 
@@ -127,7 +130,7 @@ def load_run(
         candidates=task.candidates,
         agent=task.agent,
         benchmarks=task.benchmarks,
-        seen=task.seen and replace(task.seen, prompts=prompts),
+        seen=_seen_so_far(task, prompts, directory),
     )
     return OnPolicyRun(**assemble(loaded))
 
@@ -157,6 +160,12 @@ class _Models:
         for name, (flag, path) in config.other_models.items():
             digests[flag] = digest_of_model(path, self.engines[name])
         return digests
+
+
+def _seen_so_far(task: _Inputs, prompts: Sequence[Prompt], directory: RunDirectory) -> SeenInRun | None:
+    """Add what a resumed run has recorded, because it may continue on other data."""
+    recorded = _seen.seen_by(str(directory.path)) if directory.resumes else _seen.NOTHING
+    return task.seen and replace(task.seen, prompts=prompts, digests=_seen.union(task.seen.digests, recorded))
 
 
 def _with_first_responses(config: C, least: int, policy: Engine, template: ConversationTemplate, task: _Inputs) -> C:

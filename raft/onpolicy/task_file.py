@@ -18,7 +18,7 @@ from raft.rewards.references import answer_column, checks_results, reference_col
 from raft.runs import formats
 
 MAX_NAMED = 8
-OF_A_TASK = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration", "model_name_or_path"})
+OF_A_TASK = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration"})
 
 
 def _task_argument() -> Any:
@@ -44,21 +44,20 @@ def _settings_in(files: Sequence[str]) -> dict[str, Any]:
 
 
 def _decoding_in(files: Sequence[str], output_max_length: int) -> dict[str, Any]:
-    """Return the settings with which ``raft evaluate`` decodes for a task, given the default limit on responses."""
+    """Return how ``raft evaluate`` decodes for a task, in the terms of ``ModelTask``; the limit is the default."""
     settings = _settings_in(files)
     if "max_new_tokens" in settings:
         settings["output_max_length"] = settings["max_new_tokens"]
     defaults = vars(SamplingConfig()) | vars(HeldOutConfig()) | AlignConfig.checker_defaults_for(settings)
     values = defaults | {"output_max_length": output_max_length} | settings
-    types = {
-        "eval_temperature": float,
-        "top_p": float,
-        "top_k": int,
-        "output_min_length": int,
-        "output_max_length": int,
-    }
     try:
-        return {name: convert(values[name]) for name, convert in types.items()}
+        return {
+            "temperature": float(values["eval_temperature"]),
+            "top_p": float(values["top_p"]),
+            "top_k": int(values["top_k"]),
+            "min_new_tokens": int(values["output_min_length"]),
+            "max_new_tokens": int(values["output_max_length"]),
+        }
     except (TypeError, ValueError):  # the evaluation names the setting
         return {}
 
@@ -79,6 +78,10 @@ def usable_settings(
     """
     if not is_task(config_class, settings):
         return settings
+    return _own_settings(config_class, settings, runs)
+
+
+def _own_settings(config_class: type, settings: Mapping[str, Any], runs: Sequence[type]) -> Mapping[str, Any]:
     settings, ours = formats.upgraded(settings), {name: group for group, name in flags_of(config_class)}
     if flattened(settings).get("num_samples_per_prompt") is None:  # only a run takes none
         ours.pop("num_samples_per_prompt", None)

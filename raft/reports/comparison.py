@@ -8,7 +8,7 @@ from __future__ import annotations
 import html
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +16,13 @@ import numpy as np
 
 from raft.data.dialogues import Message
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import _by_unit, describe_interval, describe_number, mean_interval, wilson_interval
+from raft.functional.statistics import (
+    _by_unit,
+    _share_interval,
+    describe_interval,
+    describe_number,
+    mean_interval,
+)
 from raft.onpolicy.metrics import repeats_verdict
 from raft.runs.files import json_safe
 
@@ -49,6 +55,7 @@ class Comparison:
         responses: by model name.
         settings: sampling parameters.
         served: by the name of an endpoint that serves a run's model, its ``verdict`` and its ``findings``.
+        units: equal for the copies of a prompt, which count once in an interval. Default: all prompts differ.
     """
 
     prompt_ids: Sequence[str]
@@ -56,6 +63,7 @@ class Comparison:
     responses: Mapping[str, Sequence[Response]]
     settings: Mapping[str, Any]
     served: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    units: Sequence[Hashable] = ()
 
     @property
     def names(self) -> list[str]:
@@ -70,14 +78,14 @@ def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
     the fraction of prompts with a higher reward. Only the ``num_prompts`` prompts with both rewards count.
     """
     first = comparison.responses[comparison.names[0]]
-    units = [repr(messages) for messages in comparison.prompts]  # a repeated prompt is no further evidence
+    units = comparison.units or range(len(first))
     summaries = {}
     for name, responses in comparison.responses.items():
         rewards = [response.reward for response in responses if response.reward is not None]
         summary: dict[str, Any] = {"reward": float(np.mean(rewards))} if rewards else {}
         if verdicts := [response.correct for response in responses if response.correct is not None]:
-            count = len({unit for unit, one in zip(units, responses, strict=True) if one.correct is not None})
-            interval = wilson_interval(sum(verdicts) * count / len(verdicts), count)
+            judged = zip(units, responses, strict=True)
+            interval = _share_interval([(unit, one.correct) for unit, one in judged if one.correct is not None])
             summary |= {"accuracy": float(np.mean(verdicts)), "accuracy_ci95": interval}
         rows = zip(units, first, responses, strict=True)
         changes = [(unit, b.reward - a.reward) for unit, a, b in rows if a.reward is not None and b.reward is not None]

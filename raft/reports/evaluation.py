@@ -11,12 +11,12 @@ from typing import Any
 from raft.analysis._fields import accuracy_by_field
 from raft.analysis.answers import MAX_CHARACTERS, best_constant, labels_of
 from raft.core.terminal import table, visible
-from raft.functional.statistics import MIN_PAIRS, plausible_range, score_interval
+from raft.functional.statistics import MIN_PAIRS, plausible_range
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format
 from raft.reports.changes import Change, change_in, change_in_accuracy, describe_difference, group_name
 from raft.rewards.rewards import Rewards
-from raft.rollout._evidence import accuracy_interval, per_prompt
+from raft.rollout._evidence import accuracy_interval, reward_interval
 from raft.rollout.samples import Sample
 
 Summary = Mapping[str, Any]
@@ -104,7 +104,7 @@ def _scores(samples: Sequence[Sample]) -> dict[str, Any]:
         "accuracy": fmean(verdicts) if verdicts else None,
         "accuracy_ci95": accuracy_interval(samples),
         "reward": fmean(rewards) if rewards else None,
-        "reward_ci95": score_interval(per_prompt(samples, lambda sample: sample.reward)),
+        "reward_ci95": reward_interval(samples),
     }
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
 
-from raft.functional.statistics import _by_unit, wilson_interval
+from raft.functional.statistics import MIN_PAIRS, _by_unit, _share_interval, mean_interval
 from raft.rollout.samples import Sample
 
 Score = Callable[[Sample], float | None]
@@ -35,8 +35,16 @@ def differences_per_prompt(pairs: Iterable[tuple[Sample, Sample]], score: Score)
 
 def accuracy_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
     """Estimate the 95% interval of the accuracy; None without verdicts."""
-    verdicts = [sample.correct for sample in samples if sample.correct is not None]
-    if not verdicts:
-        return None
-    num_prompts = len(per_prompt(samples, lambda sample: sample.correct))
-    return wilson_interval(sum(verdicts) * num_prompts / len(verdicts), num_prompts)
+    verdicts = [(unit_of(sample), sample.correct) for sample in samples if sample.correct is not None]
+    return _share_interval(verdicts) if verdicts else None
+
+
+def reward_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
+    """Estimate the 95% interval of the mean reward: Wilson's if there are only two rewards, else a bootstrap."""
+    rewards = [(unit_of(sample), sample.reward) for sample in samples if sample.reward is not None]
+    levels, by_prompt = {reward for _, reward in rewards}, _by_unit(rewards)
+    if len(by_prompt) < MIN_PAIRS or len(levels) != 2:
+        return mean_interval(by_prompt)
+    worse, better = sorted(levels)
+    low, high = _share_interval([(unit, reward == better) for unit, reward in rewards])
+    return worse + (better - worse) * low, worse + (better - worse) * high

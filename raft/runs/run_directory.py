@@ -78,7 +78,7 @@ class RunDirectory:
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.provenance
         self.time: str | None = None  # of the first start, ISO 8601, local: seen by chat templates
         self.exports_template = False  # whether the run's models get --template as their chat template
-        self.shared_by_prompts: dict[str, Any] = {}  # a system message or prefill, which the run's models take along
+        self.shared_by_prompts: dict[str, Any] = {}  # such as a system message, which the run's models take along
         self.accepts_changed_inputs = False  # when resumed
         self.moved_inputs: dict[str, str] = {}  # old key of a digest -> new one
         self.has_old_journal = False  # of a format whose units this version cannot find

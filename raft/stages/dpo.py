@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
 from raft.data.rows import Row
@@ -41,7 +42,7 @@ from raft.runs.journal import Journal, use_journal
 from raft.stages.common import finish_run, open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit
-from raft.stages.supervised import SupervisedTrainer, _seen_writer, encode_split, load_data_set
+from raft.stages.supervised import SupervisedTrainer, _seen_after, encode_split, load_data_set
 
 
 @follows_its_rules
@@ -69,8 +70,9 @@ def main(config: DPOConfig) -> Path:
 
     loss = preference_loss(config.loss)
     batching = preference_batching(engine, share_prompts=config.data.share_prompts)
-    write_seen = _seen_writer(config, (pair.row for pair in train if pair.row))
-    trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe, write_seen)
+    seen = _seen_after(config, run, *([pair.row for pair in part if pair.row] for part in (train, held_out)))
+    write_seen = partial(_seen.save, seen)
+    trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe, write_seen, seen=seen)
     trainer.claim(run, config, engine, tokenizer)
     journal = Journal(run.path / "journal")
     with use_journal(journal), naming(journal.directory):

@@ -9,12 +9,14 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
 from raft.core.origins import with_derived
 from raft.core.terminal import note
+from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
 from raft.data.loading import Dataset
@@ -26,10 +28,9 @@ from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
 from raft.engine.sums import Sums
-from raft.models._task import record_task
 from raft.models.auto import check_fits_context
 from raft.models.end_token import end_to_train
-from raft.models.loading import check_context_length
+from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.task_file import _decoding_in
@@ -38,7 +39,7 @@ from raft.runs.run_directory import RunDirectory
 from raft.stages.common import finish_run, open_run
 from raft.stages.fitting import fit
 from raft.stages.sft_config import SFTConfig
-from raft.stages.supervised import SupervisedTrainer, _seen_writer, encode_split, load_data_set
+from raft.stages.supervised import SupervisedTrainer, _seen_after, encode_split, load_data_set
 
 KINDS = {"conversation", "text"}
 
@@ -68,7 +69,7 @@ def _train(config: SFTConfig) -> _Trained:
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     template = ConversationTemplate(tokenizer, config.model.template)
     train, held_out = load_data(config, template, run, data := load_data_set(config, KINDS))
-    doubt, write_seen = data.doubt, _seen_writer(config, data.rows)
+    doubt, seen = data.doubt, _seen_after(config, run, data.rows, data.held_out)
     if data.held_out_percentage is not None:
         config = with_derived(config, validation_split_percentage=data.held_out_percentage)
     del data
@@ -92,25 +93,30 @@ def _train(config: SFTConfig) -> _Trained:
         metrics["perplexity"] = math.exp(min(metrics["loss"], 50.0))
         return f"loss {metrics['loss']:.4f}, perplexity {metrics['perplexity']:.2f}"
 
-    training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen)
+    if config.data.task:  # the run's models take the decoding of their evaluation along
+        limit = _limit_for(train, held_out, max_context_length(engine.module.config))
+        run.shared_by_prompts |= _decoding_in(config.data.task, limit)
+    write_seen = partial(_seen.save, seen)
+    training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen, seen=seen)
     metrics = training.run(run, config, engine, tokenizer, save_steps=config.data.save_steps)
-    of_task = {}
-    if config.data.task:
-        of_task = {"output_max_length": _limit_for(train)}
-        settings = vars(config.reading) | _decoding_in(config.data.task, **of_task)
-        record_task(tokenizer, settings, run.shared_by_prompts)
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
     summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
-    finish_run(run, engine, summary | {"num_held_out_rows": len(held_out)} | of_task)
+    finish_run(run, engine, summary | {"num_held_out_rows": len(held_out)})
     if doubt:  # again, where the terminal stops
         note(doubt)
     return _Trained(run.path, bool(held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)
 
 
-def _limit_for(rows: Sequence[TokenRow]) -> int:
+def _limit_for(train: Sequence[TokenRow], held_out: Sequence[TokenRow], context: int) -> int:
     """Choose the limit on responses with which to evaluate a model that has learned these rows."""
-    longest = max(sum(row.loss_mask) for row in spread(rows, 1000))
-    return max(SamplingConfig.output_max_length, math.ceil(1.25 * longest))
+
+    def last_response(row: TokenRow) -> int:
+        lengths = [len([*tokens]) for is_trained, tokens in groupby(row.loss_mask) if is_trained]
+        return lengths[-1] if lengths else 0
+
+    wanted = math.ceil(1.25 * max(map(last_response, spread(train, 1000))))
+    room = context - max((len(row.tokens) - last_response(row) for row in held_out), default=0)
+    return max(SamplingConfig.output_max_length, min(wanted, room))
 
 
 def load_data(

@@ -6,8 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -51,6 +50,7 @@ class SupervisedTrainer:
         describe: returns the text to print for the metrics of an evaluation. It may also add metrics to that dict.
         complete_export: adds further files to a model in ``exports/``, given its folder.
         card_for: returns the model card for such a folder. An empty text chooses the card of a language model.
+        seen: digests of the prompts that the trained model has seen, which the run records for ``raft export``.
     """
 
     name: str
@@ -61,6 +61,7 @@ class SupervisedTrainer:
     describe: Callable[[Sums], str]
     complete_export: Callable[[Path], object] = lambda directory: None
     card_for: Callable[[Path], str] = lambda directory: ""
+    seen: _seen.Digests = field(default_factory=_seen.union)
 
     def run(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, *, save_steps: int) -> Sums:
         """Claim the run directory and train."""
@@ -71,6 +72,7 @@ class SupervisedTrainer:
         """Test that the run will be able to save its results, and then claim the run directory."""
         try_ending(run, engine, tokenizer, config, training_disk(config, engine.module))
         claim_run_directory(run, config, self.made_from(config, engine))
+        _seen.save(self.seen, run.path)
 
     def train(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, *, save_steps: int) -> Sums:
         """Train, from the last checkpoint if the run resumes. Evaluate at the start, at intervals, and at the end.
@@ -175,11 +177,16 @@ def load_data_set(config: Any, kinds: Collection[str]) -> Dataset:
     return Task.of(config).split(kinds)
 
 
-def _seen_writer(config: Any, rows: Iterable[Row]) -> Callable[[Path], None]:
-    """Return the function that tells a saved model which prompts it and the initial model have seen."""
-    earlier = _seen.seen_by(model_in(config.model.model_name_or_path))
-    own = _seen.digests_of_rows(rows, config.reading.template) if distributed.is_main() else _seen.NOTHING
-    return partial(_seen.save, _seen.union(earlier, own))
+def _seen_after(config: Any, run: RunDirectory, rows: Iterable[Row], held_out: Iterable[Row]) -> _seen.Digests:
+    """Digest the prompts that a model has seen after this run, on rank 0. Warn if it already knows held-out ones."""
+    if not distributed.is_main():
+        return _seen.NOTHING
+    earlier, template = _seen.seen_by(model_in(config.model.model_name_or_path)), config.reading.template
+    prompts = [row.as_prompt().messages for row in held_out] if len(earlier) else []
+    if count := sum(_seen.were_seen(prompts, template, earlier)):
+        print(f"warning: {count} of {len(prompts)} held-out rows have a prompt from the model's earlier training")
+    recorded = _seen.seen_by(str(run.path)) if run.resumes else _seen.NOTHING  # its data may have changed
+    return _seen.union(earlier, recorded, _seen.digests_of_rows(rows, template))
 
 
 def encode_split(data: Dataset, encode: Callable[[Sequence[Row]], tuple[list[R], Tally]]) -> tuple[list[R], list[R]]:

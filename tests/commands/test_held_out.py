@@ -46,17 +46,41 @@ def test_prompts_are_recognised_by_content_through_a_merged_model(capsys):
     assert num_seen("merged", ROWS[20:30]) == 0
 
 
+def test_a_value_may_contain_the_text_of_the_template():
+    sft([{"text": "Good. Very good", "response": "Yes"}], prompt_template="Sentiment of: {text}.")
+    assert num_seen("first/final", [{"prompt": "Good. Very good"}]) == 1
+
+
+def test_a_run_remembers_its_prompts_on_other_data_and_in_an_export():
+    write_jsonl(Path("a.jsonl"), ROWS[:20])
+    flags = {**SHORT, "model_name_or_path": "model", "dataset_path": "a.jsonl", "output_dir": "run"}
+    raft.align(**flags)
+    write_jsonl(Path("a.jsonl"), ROWS[20:40])
+    raft.align(**flags | {"num_raft_iteration": 2}, resume=True, changed_inputs="accept")
+    shutil.rmtree("run/final")
+    assert main(["export", "run", "--output_dir", "exported"]) == 0
+    assert num_seen("exported", ROWS[:20]) == 4
+
+
+def test_many_copies_of_one_prompt_are_hardly_any_evidence():
+    rows = [{"prompt": str(max(i, 900)), "answer": "y", "said": "yn"[i > 900]} for i in range(1000)]
+    result = raft.evaluate("column:said", dataset_path=rows, reward="rule:exact", output_dir="out")
+    assert result["models"][0]["accuracy_ci95"][0] < 0.25
+
+
 def test_a_system_message_counts_where_it_tells_prompts_apart():
     rows = [{"system": f"The code is {i}.", "prompt": "What is the code?", "response": str(i)} for i in range(8)]
     sft(rows[:3])
     assert num_seen("first/final", rows) == 3
 
 
-def test_every_turn_of_a_dialogue_and_both_stages_count():
+def test_every_turn_of_a_dialogue_and_both_stages_count(capsys):
     turns = [{"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, "ABCD", strict=True)]
     sft([{"messages": turns}])
     pairs = [{"prompt": "E", "chosen": "yes", "rejected": "no"}]
-    raft.dpo(model_name_or_path="first/final", dataset_path=pairs, validation_split_percentage=0, output_dir="second")
+    known = [pairs[0] | {"prompt": "A"}]
+    raft.dpo(model_name_or_path="first/final", dataset_path=pairs, eval_dataset_path=known, output_dir="second")
+    assert "1 of 1 held-out rows have a prompt from the model's earlier training" in capsys.readouterr().out
     seen = [{"prompt": turns[:1]}, {"prompt": turns[:3]}, {"prompt": "E"}]
     assert num_seen("second/final", [*seen, {"prompt": "C"}]) == 3
 

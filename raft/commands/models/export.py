@@ -97,7 +97,7 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     if not is_adapter(source.model_name_or_path) and not all(one.requires_grad for one in module.parameters()):
         saved.check_base(module, source)
     base = source.model_name_or_path
-    seen = _seen.seen_by(base, *(str(saved.run / name) for name in ("final", "best")))  # a checkpoint does not say
+    seen = _seen.seen_by(base, str(saved.run))
     export_module(module, saved.restore(module, source), tokenizer, output, base, complete=partial(_seen.save, seen))
 
 

@@ -25,6 +25,7 @@ from raft.core.folders import entries
 from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import note, visible, warn_once, without_passwords
+from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.environments.agent import load_agent
@@ -33,6 +34,7 @@ from raft.models.loading import num_token_ids
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy._stored import StoredResponses
 from raft.onpolicy._task import Task
+from raft.onpolicy._unseen import num_seen
 from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
 from raft.onpolicy.scoring import assign_rewards
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
@@ -40,6 +42,7 @@ from raft.reports.changes import paired
 from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
+from raft.rollout._evidence import unit_of
 from raft.rollout.compatibility import check_tokenizer_matches_model, refuse_unknown_tokens
 from raft.rollout.prompts import Prompt, prompt_of
 from raft.rollout.samplers.interface import one_each
@@ -92,7 +95,8 @@ def main(config: CompareConfig) -> None:
         }
         prompts = [sample.prompt for sample in first]
         ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
-        write(Comparison(ids, messages, responses, settings(config), served), options.output_file)
+        units = [*map(unit_of, first)]
+        write(Comparison(ids, messages, responses, settings(config), served, units), options.output_file)
 
 
 def as_response(sample: Sample, shown: Prompt) -> Response:
@@ -120,6 +124,8 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     )
     for source in sources:
         check_model(source, read_config(source, config.loading), samplers[source.name].template, prompts[source.name])
+        if count := num_seen(prompts[source.name], task, _seen.seen_by(source.path, source.base)):
+            warn_once(f"{count} of the {len(prompts[source.name])} prompts were in the training rows of {source.name}")
     scores = not options.blind and options.score is not False
     # Functions may need the environments while they exist; other rewards load when the models' memory is free.
     rewards = agent.connect(load_scorers(config)) if scores and agent and agent.factories else None

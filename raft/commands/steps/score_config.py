@@ -10,7 +10,7 @@ from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import argument
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.reading import ReadingConfig, ReadingWithSystem
-from raft.onpolicy.task_file import usable_settings
+from raft.onpolicy.task_file import _own_settings
 from raft.rewards.config import RemoteCodeConfig, RewardConfig
 
 
@@ -46,7 +46,7 @@ class ScoreConfig(HasInputs):
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
         """Take the config file of ``raft align``, too."""
-        return usable_settings(cls, settings, _RUNS)
+        return _own_settings(cls, settings, _RUNS)
 
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""

@@ -275,9 +275,9 @@ def _of_sft_run(run: Path, task: Sequence[str], flags: Mapping[str, Any]) -> dic
         settings |= {name: value for name, value in asdict(RewardConfig()).items() if name in of_task}
     if "prompt_max_length" not in of_task:
         settings["prompt_max_length"] = ANY_LENGTH
-    summary = json_file.read_object(run / "summary.json") if (run / "summary.json").is_file() else {}
-    if "output_max_length" in summary and not of_task.keys() & {"output_max_length", "max_new_tokens"}:
-        settings["output_max_length"] = summary["output_max_length"]  # enough for the responses that it has learned
+    limit = json_file.read_object(run / formats.ENVIRONMENT).get("shared_by_prompts", {}).get("max_new_tokens")
+    if limit and not of_task.keys() & {"output_max_length", "max_new_tokens"}:
+        settings["output_max_length"] = limit  # enough for the responses that it has learned
     if flags.keys() & _DATA:
         settings |= {"num_rows": None, "num_eval_prompts": None, "prompt_max_length": ANY_LENGTH}
     if "dataset_path" in flags:  # evaluated as a whole, unless the user splits it
