@@ -54,6 +54,7 @@ ASKING = frozenset({known.prompt or known.replies[0] for known in FORMATS} | {"p
 """Names of the columns that can give a row its prompt."""
 
 
+@functools.lru_cache(maxsize=4096)
 def plain_name(name: str) -> str:
     """Normalise the name of a column: `` System prompt`` is ``system_prompt``."""
     return "_".join(name.lower().replace("-", " ").split()).strip('"')
