@@ -6,7 +6,6 @@ This module does not import torch.
 
 from __future__ import annotations
 
-from collections import ChainMap
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -65,7 +64,7 @@ class Task:
     @classmethod
     def of(cls, config: Any, agent: Agent | None = None) -> Task:
         """Resolve the task of any command's config. A command without a reward takes it from the files of --task."""
-        flags = ChainMap(*map(vars, vars(config).values()))
+        flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
         of_files = _settings_in(flags.get("task", ()))
         reward, held_out = _group(config, RewardConfig), _group(config, HeldOutConfig)
         sources = reward.specs() if reward else _sources_with_columns(of_files)
@@ -104,7 +103,8 @@ class Task:
 
     def rows(self, kinds: Collection[str], **options: Any) -> Dataset:
         """Read ``dataset_path`` without holding out any row. The options are those of ``load_rows``."""
-        return load_rows(self.dataset_path, **self._how(kinds) | {"max_rows": self.num_rows} | options)
+        options.setdefault("max_rows", self.num_rows)
+        return load_rows(self.dataset_path, **self._how(kinds), **options)
 
     def split(self, kinds: Collection[str]) -> Dataset:
         """Read the rows to train on, and the held-out ones."""
