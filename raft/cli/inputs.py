@@ -57,8 +57,13 @@ def _check_run_directory(flags: RunConfig) -> None:
 
 
 def _stored_settings(flags: RunConfig | None) -> str:
-    """Read config.yaml of the run that a command resumes; nothing for any other command."""
-    if not (flags and flags.output_dir and flags.resume in ("true", "auto")):
+    """Read config.yaml of the run that a command resumes; nothing for a complete run, or for any other command."""
+    from raft.runs.run_directory import RunDirectory
+
+    if (
+        not (flags and flags.output_dir and flags.resume in ("true", "auto"))
+        or RunDirectory(flags.output_dir).is_complete
+    ):
         return ""
     path = Path(flags.output_dir, "config.yaml")
     return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""

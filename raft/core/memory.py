@@ -98,7 +98,12 @@ def free_memory(device: torch.device, num_processes: int) -> int:
         import torch
 
         torch.cuda.empty_cache()
-        return torch.cuda.mem_get_info(device)[0]
+        if getattr(torch.cuda.get_device_properties(device), "is_integrated", False):
+            return _free_host_memory()  # CUDA would count the page cache as used
+        try:
+            return torch.cuda.mem_get_info(device)[0]
+        except RuntimeError:  # the card has no room for another process, or admits only one
+            return 0
     return _free_host_memory() // _num_local(num_processes)
 
 

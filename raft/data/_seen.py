@@ -107,4 +107,4 @@ def _at_each_question(messages: Sequence[Message], template: PromptTemplate | No
 
 
 def _digest(text: str, before: int) -> int:
-    return xxh3_64_intdigest(b" ".join(text.encode(errors="replace").split()), seed=before)
+    return xxh3_64_intdigest(" ".join(text.split()).encode(errors="replace"), seed=before)

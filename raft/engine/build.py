@@ -12,6 +12,8 @@ import torch
 
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
+from raft.core.hub import folder_of
+from raft.core.terminal import warn_once
 from raft.data.tokens.batching import PACKED, Batch, Batching, collate_packed, padded, row_length
 from raft.data.tokens.encoding import TokenRow
 from raft.engine import earlier
@@ -116,9 +118,11 @@ def narrow_dtype(model: ModelConfig, lora: LoraConfig) -> torch.dtype | None:
     settings = load_config(name, trust_remote_code=model.trust_remote_code)
     if getattr(settings, "quantization_config", None):
         return None
-    if in_files := Path(name).is_dir() and main_dtype(Path(name), flag=MODEL_FLAG):
+    folder = folder_of(name)
+    if in_files := folder.is_dir() and main_dtype(folder, flag=MODEL_FLAG):
         return {"BF16": torch.bfloat16, "F16": torch.float16}.get(in_files)
-    return settings.dtype if settings.dtype in (torch.bfloat16, torch.float16) else None
+    # The weights are not downloaded yet, and the config may be wrong. Rounding to bf16 would keep their fingerprint.
+    return torch.bfloat16 if settings.dtype == torch.bfloat16 else None
 
 
 def load_frozen(model: ModelConfig, training: TrainingConfig) -> Any:
@@ -157,6 +161,7 @@ def text_batching(engines: Sequence[Engine], tokenizer: Any) -> Batching:
         with engine.generating(by_layer=True) as model:
             if supports_packing(model, num_rows=1):
                 return Batching(row_length, pack)
+        warn_once("with FlashAttention, this model failed the test of packed rows, so it runs more slowly")
     has_embedding = 0 <= tokenizer.pad_token_id < num_embeddings(engine.module)
     return padded(tokenizer.pad_token_id if has_embedding else 0)  # masked, so any valid ID works
 

@@ -66,6 +66,8 @@ def linear_layers_in(dtype: torch.dtype | None) -> Iterator[None]:
 @contextmanager
 def shown_in_fp32(model: nn.Module) -> Iterator[None]:
     """Give the layers of :func:`linear_layers_in` fp32 stand-ins for weights, since peft rounds adapters to theirs."""
+    if (head := getattr(model, "get_output_embeddings", lambda: None)()) is not None:
+        _widened(head)  # peft copies the rows of trained tokens from it
     layers: list[Any] = [layer for layer in model.modules() if getattr(layer, "raft_is_narrow", False)]
     weights = {layer.weight: layer.weight.data for layer in layers if layer.weight.dtype != torch.float32}
     for parameter in weights:

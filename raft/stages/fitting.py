@@ -146,6 +146,8 @@ def choose(config: StageConfig, machine: Machine, data: Any = None) -> Choice:
         choice = _with_largest_micro_batches(config, machine, data, flags)
         lacks_host_memory = machine.host_memory and choice.offloaded > TIGHT * machine.host_memory
         if lacks_host_memory and flags.get("deepspeed", "").endswith("offload"):
+            needed, free = format_bytes(choice.offloaded), format_bytes(machine.host_memory or 0)
+            warn_once(f"memory: not choosing {flags['deepspeed']}, which needs {needed} of the host's free {free}")
             continue
         tried.append(choice)
         if choice.needed <= budget:
