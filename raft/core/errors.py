@@ -16,6 +16,10 @@ class UserError(ValueError):
     """
 
 
+class UnusableCheckpoint(UserError):
+    """A checkpoint is corrupt or cannot be read. The message has its own remedy, so callers add none."""
+
+
 class AlreadyComplete(Exception):
     """The run to resume has ended, and left no checkpoint to train from. ``path``: its directory."""
 

@@ -124,7 +124,7 @@ def problem() -> str | None:
         warnings.filterwarnings("ignore", module=r"torch\.cuda")  # torch's own notes on driver and card
         is_available, cuda = torch.cuda.is_available(), torch.version.cuda
         if is_available:
-            return _missing_kernels() if cuda else None
+            return (_missing_kernels() if cuda else None) or _refusal()
     if not is_present() or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
     gpus = find_gpus()
@@ -152,6 +152,28 @@ def _missing_kernels() -> str | None:
             remedy = Gpus(find_gpus().driver, tuple(cards)).remedy()
             return f"torch {torch.__version__} has no kernels for the {torch.cuda.get_device_name(i)}. {remedy}"
     return None
+
+
+def _refusal() -> str | None:
+    """Open only this rank's GPU: a card that admits one process would then refuse the rank that it belongs to."""
+    import torch
+
+    index = int(os.environ.get("LOCAL_RANK", "0"))
+    try:
+        if index in range(torch.cuda.device_count()):
+            torch.cuda.mem_get_info(torch.device("cuda", index))
+    except RuntimeError as error:
+        return describe_refusal(index, error)
+    return None
+
+
+def describe_refusal(index: int, error: RuntimeError) -> str:
+    """Say that a card has no room for another process, or admits only one."""
+    reason = str(error).strip().partition("\n")[0]
+    return (
+        f"GPU {index} refuses this process ({reason}). See with nvidia-smi whether another program holds it, and "
+        "choose a free GPU with CUDA_VISIBLE_DEVICES."
+    )
 
 
 def _own_devices() -> range:

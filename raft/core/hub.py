@@ -24,19 +24,19 @@ OFFLINE = "HF_HUB_OFFLINE"
 
 @cache
 def check_available(name: str, kind: Literal["models", "datasets"], where: str) -> None:
-    """Check that a model or data set of the hub can be loaded: it is in the local cache, or the hub is reachable.
+    """Check that a model or data set of the hub can be loaded: it is in the local cache, or it can be downloaded.
 
     If only the cache can be used, the hub's client does not look for newer versions. Success is remembered.
 
     Raises:
         UserError: starting with ``where``.
     """
-    if (reason := unreachable()) is None:
-        return
-    if not (cache_directory() / f"{kind}--{name.replace('/', '--')}").exists():
+    reason = unreachable()
+    obstacle = f"the hub cannot be asked for it ({reason})." if reason else cache_problem()
+    if obstacle and not os.path.exists(cache_directory() / f"{kind}--{name.replace('/', '--')}"):
         hint = nearest_path(name) if Path(name).parent.is_dir() else ""
-        raise UserError(f"{where}: {name} does not exist here{hint}, and the hub cannot be asked for it ({reason}).")
-    if "huggingface_hub" not in sys.modules:  # it reads this variable when it is imported
+        raise UserError(f"{where}: {name} does not exist here{hint}, and {obstacle}")
+    if reason and "huggingface_hub" not in sys.modules:  # it reads this variable when it is imported
         os.environ[OFFLINE] = "1"
 
 
@@ -146,6 +146,16 @@ def _connect(host: str, port: int, family: socket.AddressFamily, answers: queue.
         answers.put(f"{host}: {error.strerror or error}" if family == socket.AF_INET else "")
     else:
         answers.put(None)
+
+
+def cache_problem() -> str | None:
+    """Say that the hub's client cannot store downloads, and what to do; None if it can."""
+    folder = cache_directory().absolute()
+    existing = next(path for path in (folder, *folder.parents) if os.path.exists(path))
+    if existing.is_dir() and os.access(existing, os.W_OK | os.X_OK):
+        return None
+    variable = next(filter(os.environ.get, ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE")), "HF_HOME")
+    return f"the hub's cache {folder} cannot be written to. Set {variable} to a writable directory."
 
 
 def cache_directory() -> Path:

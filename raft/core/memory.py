@@ -13,6 +13,9 @@ from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from raft.core.gpu import describe_refusal
+from raft.core.terminal import warn_once
+
 if TYPE_CHECKING:
     import torch
 
@@ -98,13 +101,21 @@ def free_memory(device: torch.device, num_processes: int) -> int:
         import torch
 
         torch.cuda.empty_cache()
-        if getattr(torch.cuda.get_device_properties(device), "is_integrated", False):
+        if has_unified_memory(device):
             return _free_host_memory()  # CUDA would count the page cache as used
         try:
             return torch.cuda.mem_get_info(device)[0]
-        except RuntimeError:  # the card has no room for another process, or admits only one
+        except RuntimeError as error:
+            warn_once(describe_refusal(device.index, error))
             return 0
     return _free_host_memory() // _num_local(num_processes)
+
+
+def has_unified_memory(gpu: torch.device) -> bool:
+    """Whether a GPU uses the host's memory, as that of a DGX Spark does."""
+    import torch
+
+    return bool(getattr(torch.cuda.get_device_properties(gpu), "is_integrated", False))
 
 
 def _num_local(num_processes: int) -> int:

@@ -1,7 +1,7 @@
 """Graceful stop: SIGTERM or SIGINT ends a run after the current unit of work (chunk, batch or step), losing nothing.
 
 The first signal only sets a flag. The code that does the work checks it after each unit, agrees with the other ranks
-and raises :class:`Stopped`. A second signal ends the process immediately.
+and raises :class:`Stopped`. A second signal ends the process immediately, but a SIGINT only ends a Python call.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
@@ -17,6 +19,7 @@ REPEATED_WITHIN = 5.0  # seconds in which a launcher forwards a signal that the 
 _number = 0
 _run = ""  # directory of the run that can be stopped
 _since = 0.0
+_in_call = False
 _old_handlers: dict[int, Any] = {}
 
 
@@ -59,6 +62,17 @@ def forget() -> None:
         signal.signal(number, handler)
 
 
+@contextmanager
+def in_python_call() -> Iterator[None]:
+    """Raise KeyboardInterrupt for a second SIGINT, because the process is the caller's, such as a notebook's."""
+    global _in_call
+    _in_call = True
+    try:
+        yield
+    finally:
+        _in_call = False
+
+
 def requested() -> int:
     """Number of the signal that this process received, or 0."""
     return _number
@@ -76,5 +90,7 @@ def _remember(number: int, frame: FrameType | None) -> None:
     elif number == signal.SIGTERM and "CROSS_RANK" in os.environ:
         return  # deepspeed/launcher/launch.py follows every signal with SIGTERM, and with SIGKILL after 30 seconds
     elif time.monotonic() - _since > (REPEATED_WITHIN if "TORCHELASTIC_RUN_ID" in os.environ else 0.0):
+        if _in_call and number == signal.SIGINT:
+            raise KeyboardInterrupt("aborted by SIGINT. Repeat the call with resume=True to continue.")
         signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)

@@ -21,6 +21,7 @@ from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.internals.of_deepspeed import full_shape, import_deepspeed
 from raft.internals.of_transformers import attention_name
+from raft.models._rope_batching import split_at_rope_switch
 from raft.models.auto import load_causal_lm
 from raft.models.forward import probe_head, supports_packing
 from raft.models.loading import DTYPES, is_stored_in_fp32
@@ -150,6 +151,10 @@ def text_batching(engines: Sequence[Engine], tokenizer: Any) -> Batching:
     Args:
         engines: the first one is a language model's; the others train on the same batches.
     """
+    return split_at_rope_switch(_packed_or_padded(engines, tokenizer), engines[0].module)
+
+
+def _packed_or_padded(engines: Sequence[Engine], tokenizer: Any) -> Batching:
     engine = engines[0]
 
     def pack(rows: Sequence[TokenRow]) -> Batch:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
-from raft.core.errors import AlreadyComplete, UserError
+from raft.core.errors import AlreadyComplete, UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.engine.engine import Engine
 from raft.engine.state import StateFiles
@@ -101,7 +101,8 @@ def _remove_old(checkpoints: Path, newest: Path, keep: int) -> None:
 
 def _all_checkpoints(checkpoints: Path) -> list[Path]:
     """List the directories named like a checkpoint, oldest first, including corrupt ones without a manifest."""
-    return sorted(path for path in checkpoints.glob("*") if re.fullmatch(r"\d{6,}(-\d{6,})?", path.name))
+    paths = checkpoints.iterdir() if checkpoints.is_dir() else ()  # glob would take an unreadable folder for empty
+    return sorted(path for path in paths if re.fullmatch(r"\d{6,}(-\d{6,})?", path.name))
 
 
 def latest_states(run: Path) -> list[dict[str, Any]]:
@@ -152,14 +153,14 @@ def load_latest(engines: Mapping[str, Engine], run: RunDirectory, *, keep: int =
     one. Deletes all but ``keep``, as saving does.
 
     Raises:
-        UserError: if all checkpoints are corrupt.
+        UnusableCheckpoint: if all checkpoints are corrupt, or a file cannot be read.
     """
     paths = distributed.broadcast(_all_checkpoints(run.path / "checkpoints"))
     while paths and (fault := manifest.find_corruption(paths[-1])):
         corrupt = paths.pop()
         problem = f"{corrupt} is corrupt: {fault}"
         if not paths and not corrupt.name.startswith(f"{0:06d}-"):  # inside the first iteration: start it again
-            raise UserError(
+            raise UnusableCheckpoint(
                 f"--resume: {problem}, and there is no other checkpoint. Start again with --overwrite_output_dir true."
             )
         distributed.barrier()

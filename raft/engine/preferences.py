@@ -19,6 +19,7 @@ from raft.engine.engine import Engine
 from raft.engine.losses import read_in_chunks
 from raft.engine.sums import LossFn, LossSums
 from raft.functional.preference_losses import LOSSES, REFERENCE_FREE, PairLogprobs, preference_metrics, sft_term
+from raft.models._rope_batching import split_at_rope_switch
 from raft.models.logprobs import PLAIN
 from raft.runs.journal import flatten_units, map_units
 
@@ -47,8 +48,7 @@ def with_reference_logprobs(
         batching: as in training, so that both policies round alike and a policy equal to its reference has reward 0.
         name: of the work unit; unique in the run.
     """
-    order = batching.arranged(pairs, range(len(pairs)))
-    batches = [order[at : at + PAIRS_AT_ONCE] for at in range(0, len(order), PAIRS_AT_ONCE)]
+    batches = batching.groups(pairs, PAIRS_AT_ONCE)
     device = next(reference.parameters()).device
 
     def compute(batch: Sequence[int]) -> list[list[float]]:
@@ -112,5 +112,5 @@ def add_reference(
 def preference_batching(engine: Engine, *, share_prompts: bool = True) -> Batching:
     """Choose how this engine batches preference pairs: as a tree, if its model reads one. On all ranks together."""
     if not (share_prompts and reads_trees(engine)):
-        return of_pairs(padded(0))
-    return earlier.pair_batching(of_pairs(PACKED), recomputes=engine.recomputes)
+        return of_pairs(split_at_rope_switch(padded(0), engine.module))
+    return earlier.pair_batching(of_pairs(split_at_rope_switch(PACKED, engine.module)), recomputes=engine.recomputes)

@@ -42,3 +42,8 @@ def tokenizer_check() -> Callable[..., None]:
     if Since.VERIFIED_TOKENIZER.applies():
         return tokenizer_files.verify
     return lambda *arguments, **options: None
+
+
+def splits_at_rope_switch() -> bool:
+    """Whether LongRoPE's long rows get their own batches. Up to format 5, a journal has mixed ones."""
+    return Since.ROPE_BATCHES.applies()

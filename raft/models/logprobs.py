@@ -115,8 +115,7 @@ def _at_targets(
         For every row the values of its targets.
     """
 
-    order = batching.arranged(rows, range(len(rows)))
-    batches = [order[at : at + batch_size] for at in range(0, len(order), batch_size)]
+    batches = batching.groups(rows, batch_size)
     device = next(model.parameters()).device
 
     def compute(part: Sequence[int]) -> list[list[float]]:
@@ -176,11 +175,10 @@ def policy_statistics(
     Returns:
         In nats: ``entropy`` and ``kl``, means over tokens; ``kl_response``, the sum per row, averaged over rows.
     """
-    ordered = [rows[i] for i in batching.arranged(rows, range(len(rows)))]
 
-    def measure(start: int, part: range) -> list[torch.Tensor]:
-        """Sum the entropy, the KL and the number of targets over a part of the batch that begins at ``start``."""
-        batch = batching.collate([ordered[start + i] for i in part]).to(next(policy.parameters()).device)
+    def measure(group: Sequence[int], part: range) -> list[torch.Tensor]:
+        """Sum the entropy, the KL and the number of targets over a part of a group of rows."""
+        batch = batching.collate([rows[group[i]] for i in part]).to(next(policy.parameters()).device)
         logits, labels = target_logits(policy, batch)
         with reference_policy(policy, reference) as initial:
             reference_logits, _ = target_logits(initial, batch)
@@ -195,9 +193,8 @@ def policy_statistics(
 
     totals = torch.zeros(3, dtype=torch.float64)
     too_large: set[int] = set()
-    for start in range(0, len(ordered), batch_size):
-        num_rows = min(batch_size, len(ordered) - start)
-        for sums in halve_on_oom(partial(measure, start), num_rows, what="responses", failed=too_large):
+    for group in batching.groups(rows, batch_size):
+        for sums in halve_on_oom(partial(measure, group), len(group), what="responses", failed=too_large):
             totals += sums
     total_entropy, total_kl, num_tokens = totals.tolist()
     return {

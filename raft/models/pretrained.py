@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import sys
@@ -119,6 +120,9 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
     except Exception as error:  # libraries raise unrelated types for invalid files
         refuse_attention(error, options.get("attn_implementation"), name)
         refuse_architecture(error, auto_class, name, flag)
+        is_denied = getattr(error.__cause__ or error, "errno", None) in (errno.EACCES, errno.EPERM, errno.EROFS)
+        if is_denied and not Path(name).is_dir() and (problem := hub.cache_problem()):
+            raise UserError(f"{flag}: could not download {name}: {problem}") from error
         kind = "" if isinstance(error, OSError | ValueError) else f"{type(error).__name__}: "
         hint = " Pass --trust_remote_code after reading the code." if "trust_remote_code" in str(error) else ""
         if "model.safetensors" in str(error) and not Path(name).is_dir():

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 
 from raft.core import distributed
-from raft.core.memory import device_memory, free_memory, resident_memory
+from raft.core.memory import device_memory, free_memory, has_unified_memory, resident_memory
 from raft.runs.files import existing_part
 
 SET_UP = 130 << 20
@@ -28,6 +28,7 @@ class Machine:
         on_gpu: whether every process has a GPU; otherwise they share the host's memory.
         host_memory: free for one process with a GPU; 0: unknown.
         taken: of ``memory``, what is in use outside the run.
+        is_unified: whether the GPU uses the host's memory, so that offloading frees nothing.
     """
 
     memory: int
@@ -37,6 +38,7 @@ class Machine:
     on_gpu: bool = False
     host_memory: int = 0
     taken: int = 0
+    is_unified: bool = False
 
     @property
     def free(self) -> int:
@@ -62,7 +64,8 @@ def this_machine(output_dir: Path, num_processes: int, memory: int | None = None
     free = {gpu: free_memory(gpu, num_processes) for gpu in _own_gpus(num_processes)}
     fullest = min(free, key=free.__getitem__)
     memory, host_memory = device_memory(fullest, num_processes), max(1, free_memory(host, num_processes))
-    return Machine(memory, 0, disk, num_processes, on_gpu=True, host_memory=host_memory, taken=memory - free[fullest])
+    taken, is_unified = memory - free[fullest], has_unified_memory(fullest)
+    return Machine(memory, 0, disk, num_processes, on_gpu, host_memory, taken, is_unified)
 
 
 def _own_gpus(num_processes: int) -> list[torch.device]:

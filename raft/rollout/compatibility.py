@@ -44,7 +44,7 @@ def rope_warning(config: Any, longest: int, *, name: str, flags: str) -> str | N
     """Warn if rotary positions will depend on the longest sequence of a batch; else None.
 
     Beyond its original context, a model with LongRoPE rotates every row of a batch by the factors of the longest one.
-    The built-in sampler avoids that, but training and log-probabilities do not.
+    Short and long rows therefore get separate batches, but a long row's first tokens were sampled as a short row.
 
     Args:
         longest: maximum tokens of prompt and response, limited by ``flags``.
@@ -54,6 +54,6 @@ def rope_warning(config: Any, longest: int, *, name: str, flags: str) -> str | N
         return None
     return (
         f"warning: sequences can reach {longest} tokens. Beyond {context}, the rotary positions of {name} depend on "
-        f"the longest sequence of a batch. That slows sampling, and changes the log-probabilities of shorter sequences "
-        f"in the same batch; lower {flags} to avoid this"
+        f"the longest sequence of a batch. That slows sampling, and changes the log-probabilities of a response that "
+        f"crosses that length; lower {flags} to avoid this"
     )

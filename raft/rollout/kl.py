@@ -9,6 +9,7 @@ import torch
 
 from raft.data.tokens.batching import padded
 from raft.data.tokens.encoding import TokenRow
+from raft.models._rope_batching import split_at_rope_switch
 from raft.models.logprobs import policy_statistics
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
@@ -35,4 +36,5 @@ def sampled_kl(
         TokenRow([*prompt, *response.tokens], [False] * len(prompt) + [True] * len(response.tokens))
         for prompt, response in zip(prompts, responses, strict=True)
     ]
-    return policy_statistics(policy, reference, rows, batching=padded(0), batch_size=len(rows))
+    batching = split_at_rope_switch(padded(0), policy)
+    return policy_statistics(policy, reference, rows, batching=batching, batch_size=len(rows))

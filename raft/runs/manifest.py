@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Mapping, Sequence
@@ -11,7 +12,7 @@ from typing import Any, BinaryIO
 import xxhash
 
 from raft.core import distributed, json_file
-from raft.core.errors import UserError
+from raft.core.errors import UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.runs.files import sync_directory, write_json
 
@@ -56,16 +57,42 @@ def write_manifest(directory: Path, others: Sequence[Path] = (), known: Mapping[
 
 
 def find_corruption(directory: Path) -> str | None:
-    """Describe the first fault of a directory with a manifest, or return None; all ranks check together."""
+    """Describe the first fault of a directory with a manifest, or return None; all ranks check together.
+
+    Raises:
+        UnusableCheckpoint: on all ranks, if one cannot read a file that may be intact.
+    """
+    mine: str | UnusableCheckpoint | None
     try:
-        files = json_file.read_object(directory / NAME).get("files")
+        mine = _own_fault(directory)
+    except UnusableCheckpoint as error:  # the other ranks must not wait for this one
+        mine = error
+    faults = distributed.all_gather(mine)
+    for fault in faults:
+        if isinstance(fault, UnusableCheckpoint):
+            raise fault
+    return next((str(fault) for fault in faults if fault), None)
+
+
+def _own_fault(directory: Path) -> str | None:
+    """Check this rank's share of the files."""
+    try:
+        files = json_file.parse_object((directory / NAME).read_bytes(), NAME).get("files")
+    except OSError as error:
+        return _absence(directory / NAME, error)
     except UserError:
         files = None
     if not isinstance(files, dict):
         return f"{NAME} cannot be read"
-    names = sorted(files)
-    mine = [_fault(directory / name, files[name]) for name in names[distributed.rank() :: distributed.world_size()]]
-    return next((fault for part in distributed.all_gather(mine) for fault in part if fault), None)
+    names = sorted(files)[distributed.rank() :: distributed.world_size()]
+    return next(filter(None, (_fault(directory / name, files[name]) for name in names)), None)
+
+
+def _absence(path: Path, error: OSError) -> str:
+    """Describe a missing file. Raise UnusableCheckpoint for any other error, which says nothing about the content."""
+    if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ENAMETOOLONG):
+        return f"{path.name}: {error.strerror}"
+    raise UnusableCheckpoint(f"{path}: cannot be read ({error.strerror or error}). Fix this, then repeat the command.")
 
 
 def _entry(path: Path) -> dict[str, Any]:
@@ -87,6 +114,6 @@ def _fault(path: Path, expected: Any) -> str | None:
             return f"{path.name} has {path.stat().st_size} bytes, expected {expected['bytes']}"
         return None if _entry(path) == expected else f"{path.name} has the wrong checksum"
     except OSError as error:
-        return f"{path.name}: {error.strerror}"
+        return _absence(path, error)
     except ValueError:  # a zero byte or half a surrogate pair
         return f"{NAME} lists an invalid file name"

@@ -169,7 +169,8 @@ def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, A
         return
     for tier in _zero_tiers(config, machine):
         for flags, name in product(recomputing, tier):
-            yield flags | {"deepspeed": f"raft:{name}"}
+            if not (machine.is_unified and name.endswith("offload")):
+                yield flags | {"deepspeed": f"raft:{name}"}
 
 
 def _zero_tiers(config: StageConfig, machine: Machine) -> list[list[str]]:

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.analysis.drift.run import RunDriftDetector, samples_file
-from raft.core.errors import UserError
+from raft.core.errors import UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.core.progress import tqdm
 from raft.onpolicy.config import OnPolicyConfig
@@ -74,6 +74,8 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     with use_journal(run.checkpoints.journal), naming(directory.path):
         try:
             yield run
+        except UnusableCheckpoint:
+            raise
         except UserError as error:
             advice = f"To continue: --output_dir {directory.path} --resume."
             if run.progress.at_the_start:

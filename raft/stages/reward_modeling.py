@@ -35,6 +35,7 @@ from raft.engine.micro_batches import micro_batches
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.losses import bradley_terry_loss
 from raft.internals.of_deepspeed import full_shape
+from raft.models._rope_batching import split_at_rope_switch
 from raft.models.forward import row_scores
 from raft.models.loading import fingerprint
 from raft.models.pretrained import MODEL_FLAG
@@ -84,7 +85,7 @@ def main(config: RewardModelingConfig) -> Path:
     separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
     engine, base, sharing = build(config, classifier, count_steps(len(train), config.training), separator)
     loss_fn = preference_loss(config.data)
-    batching = of_pairs(PACKED if sharing else padded(tokenizer.pad_token_id))
+    batching = of_pairs(split_at_rope_switch(PACKED if sharing else padded(tokenizer.pad_token_id), classifier))
     if distributed.is_main() and config.data.share_prompts and not (sharing or reader.pools):
         padding = padding_fraction(train, config.training, config.run.seed, batching)
         print(f"this model cannot share the prompt of chosen and rejected, which is slower ({padding:.0%} padding)")

@@ -140,6 +140,7 @@ def test_only_torch_sends_deepspeed_to_the_cpu(machine, monkeypatch):
 def with_card(monkeypatch, name, capability):
     monkeypatch.setattr("torch.version.cuda", "13.0")
     answers = {"is_available": True, "device_count": 1, "get_device_name": name, "get_device_capability": capability}
+    answers["mem_get_info"] = (1, 1)
     answers["get_arch_list"] = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120"]
     for function, answer in answers.items():
         monkeypatch.setattr(torch.cuda, function, lambda *_, answer=answer: answer)
@@ -152,6 +153,23 @@ def test_a_card_without_kernels_is_refused(machine, monkeypatch):
     with_card(monkeypatch, "V100", (7, 0))
     with pytest.raises(UserError, match=r"has no kernels for the V100\. Run: .*\+cu126"):
         gpu.check_usable()
+
+
+def test_a_card_that_another_process_holds_is_refused_and_a_rank_opens_only_its_own(machine, monkeypatch):
+    def memory(device):
+        if device.index == 1:
+            raise RuntimeError("CUDA error: busy or unavailable\nmore lines")
+
+    with_card(monkeypatch, "L4", (8, 9))
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", memory)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    gpu.check_usable()
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    with pytest.raises(UserError, match=r"GPU 1 .*busy or unavailable\).*nvidia-smi.*CUDA_VISIBLE_DEVICES"):
+        gpu.check_usable()
+    assert next(doctor._device()).status == "fail"
 
 
 @pytest.mark.parametrize(("capability", "is_quadratic"), [((7, 5), True), ((8, 0), False)])

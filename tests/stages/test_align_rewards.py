@@ -186,6 +186,14 @@ def test_only_a_resumed_run_waits_for_its_scorer_to_start(
     assert "Waiting up to" in capsys.readouterr().err
 
 
+def test_a_complete_run_does_not_wait_for_its_scorer(align: Align, monkeypatch: pytest.MonkeyPatch) -> None:
+    with server(by_length) as (address, _):
+        flags = ["--reward", address, "--num_raft_iteration", "1", "--resume", "auto"]
+        (align(*flags) / "report.html").touch()  # these tests skip the page, which completes a run
+    monkeypatch.setattr("raft.endpoints.http_client._sleep", lambda seconds: pytest.fail("waited for the scorer"))
+    align(*flags, code=2)
+
+
 def test_a_run_resumes_after_its_scorer_was_down(
     align: Align, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

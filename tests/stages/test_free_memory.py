@@ -3,18 +3,20 @@
 import gc
 import json
 import os
+import signal
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, RwkvConfig
 
 import raft as api
-from raft.core import memory
+from raft.core import memory, terminal
 from raft.core.config import LoraConfig, ModelConfig
 from raft.engine import build
 from raft.planning import estimate, memo
+from raft.rollout.decoding.capacity import Room
 from tests.stages.test_fitting import LEANEST, LOOP, NOTHING, chosen, gpu_of, plan, raft  # noqa: F401
 from tests.stages.test_rejection_sampling import assert_same, work  # noqa: F401
 
@@ -28,13 +30,15 @@ WIDE = f"{LOOP} --use_lora --model_shape num_hidden_layers=2 hidden_size=4096 in
 def machine(monkeypatch):
     """Give `raft plan` cards of 24 GiB with some free GiB each, and a host."""
 
-    def install(*free, host=64):
+    def install(*free, host=64, is_integrated=False):
         answers = {
             "is_available": lambda: True,
             "is_current_stream_capturing": lambda: False,
             "device_count": lambda: len(free),
             "get_device_capability": lambda *_: (8, 9),
-            "get_device_properties": lambda *_: SimpleNamespace(name="card", total_memory=24 * GIB),
+            "get_device_properties": lambda *_: SimpleNamespace(
+                name="card", total_memory=24 * GIB, is_integrated=is_integrated
+            ),
             "mem_get_info": lambda device: (int(free[device.index] * GIB), 24 * GIB),
         }
         for name, answer in answers.items():
@@ -80,6 +84,32 @@ def test_a_run_warns_of_too_little_host_memory_and_refuses_a_busy_card(gpu_of, c
     assert "of 1.00 GiB are in use" in error
 
 
+def test_unified_memory_is_what_the_host_has_free_and_is_not_offloaded(machine, capsys):
+    def chosen_stage():
+        assert raft(f"plan {WIDE.replace('--use_lora', '')} --dtype bf16 --micro_batch_tokens 1 --json") == 0
+        return json.loads(capsys.readouterr().out)["chosen"]["deepspeed"]
+
+    machine(1, host=20, is_integrated=True)  # CUDA counts the page cache as used
+    assert Room.measured() == Room(total=24 * GIB, held=4 * GIB)
+    machine(9.5, host=9.5)
+    assert chosen_stage() == "raft:zero2_offload"
+    machine(9.5, host=9.5, is_integrated=True)
+    assert chosen_stage() == "raft:zero0"
+
+
+def test_a_plan_names_a_card_that_another_process_holds(machine, monkeypatch, capsys):
+    def busy(device):
+        raise RuntimeError("CUDA error: busy or unavailable")
+
+    machine(24)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", busy)
+    terminal.warn_once.cache_clear()
+    assert raft(f"plan {LOOP}") == 0
+    out, error = capsys.readouterr()
+    assert "of 0.0 MiB free (24.00 GiB of 24.00 GiB are in use)" in out
+    assert "GPU 0 refuses this process (CUDA error: busy or unavailable). See with nvidia-smi" in error
+
+
 V2 = {"job/memory.max": 8 * GIB, "job/memory.current": 7 * GIB, "job/step/memory.max": "max"}
 V1 = {"memory/job/memory.limit_in_bytes": 8 * GIB, "memory/job/memory.usage_in_bytes": 7 * GIB}
 
@@ -121,6 +151,16 @@ def test_a_quantised_model_never_has_all_weights_in_fp32_and_is_the_same(stored,
     assert loaded == [stored, torch.float32]
     torch.testing.assert_close(lean.state_dict(), plain.state_dict(), atol=0, rtol=0)
     assert lean.raft_base_fingerprint == plain.raft_base_fingerprint
+
+
+def test_a_trained_token_starts_from_its_row_in_a_head_of_any_name():
+    settings = RwkvConfig(vocab_size=64, hidden_size=16, num_hidden_layers=2, context_length=32)
+    stored = AutoModelForCausalLM.from_config(settings).bfloat16()
+    stored.save_pretrained("rwkv")
+    lora = LoraConfig(use_lora=True, load_in_8bit=True)
+    model = build.load_trainable(ModelConfig("rwkv", dtype="fp32"), lora, seed=0, tokens=lambda _: [5])
+    (row,) = (weights for name, weights in model.named_parameters() if ".head." in name and "trainable_tokens" in name)
+    torch.testing.assert_close(row[0], stored.head.weight[5].float(), atol=0, rtol=0)
 
 
 def test_a_resumed_run_keeps_its_choice_while_that_fits(plan, gpu_of, capsys):  # noqa: F811
@@ -186,3 +226,18 @@ def test_a_call_frees_its_model_also_if_a_notebook_keeps_its_traceback(error):
         kept.append(raised)
     assert len(kept) == bool(error)
     assert num_models() == before
+
+
+def test_a_second_sigint_ends_a_call_and_not_its_process(monkeypatch):
+    def interrupted(number, metrics):
+        signal.raise_signal(signal.SIGINT)
+        signal.raise_signal(signal.SIGINT)
+
+    before = signal.getsignal(signal.SIGINT)
+    monkeypatch.setattr(os, "kill", lambda *_: pytest.fail("the process was killed"))
+    with pytest.raises(KeyboardInterrupt, match="aborted"):
+        api.align(
+            model_name_or_path="tiny", dataset_path="prompts.jsonl", reward=["r.py:vowels"], num_raft_iteration=1,
+            raft_batch_size=2, output_max_length=4, output_dir="run", on_iteration=interrupted,
+        )  # fmt: skip
+    assert signal.getsignal(signal.SIGINT) is before

@@ -32,12 +32,14 @@ class Batching:
         collate: stacks rows into a batch with a weight.
         order: sort key of a row, if rows that start alike form a micro-batch instead.
         count_tokens: replaces the sum of the lengths in :meth:`size`, such as for padded rows.
+        is_long: marks the rows that never share a batch with unmarked ones.
     """
 
     length: Callable[[Any], int]
     collate: Callable[[Sequence[Any]], Any]
     order: Callable[[Any], Any] | None = None
     count_tokens: Callable[[Sequence[Any]], int] | None = None
+    is_long: Callable[[Any], bool] | None = None
 
     def size(self, rows: Sequence[Any]) -> int:
         """Count the most tokens that the batch of these rows can have, including padding."""
@@ -49,6 +51,18 @@ class Batching:
         """Sort the indices of rows so that neighbours are best batched together."""
         key = self.order or (lambda row: -self.length(row))
         return sorted(indices, key=lambda i: key(rows[i]))
+
+    def sides(self, rows: Sequence[Any], indices: Sequence[int]) -> list[Sequence[int]]:
+        """Separate the indices of long rows from the others, keeping their order."""
+        if self.is_long is None:
+            return [indices]
+        sides = [[i for i in indices if self.is_long(rows[i]) == is_long] for is_long in (True, False)]
+        return [side for side in sides if side]
+
+    def groups(self, rows: Sequence[Any], batch_size: int) -> list[Sequence[int]]:
+        """Divide the indices of all rows into batches of neighbours."""
+        sides = self.sides(rows, self.arranged(rows, range(len(rows))))
+        return [side[at : at + batch_size] for side in sides for at in range(0, len(side), batch_size)]
 
 
 @dataclass(frozen=True)
@@ -234,7 +248,9 @@ def of_pairs(batching: Batching) -> Batching:
     def count_tokens(pairs: Sequence[PreferencePair]) -> int:
         return batching.size([row for pair in pairs for row in pair.rows])
 
-    return Batching(length, collate_both, (lambda pair: pair.rows[0].tokens) if batching.order else None, count_tokens)
+    order, is_long = (lambda pair: pair.rows[0].tokens) if batching.order else None, batching.is_long
+    has_long_row = (lambda pair: any(map(is_long, pair.rows))) if is_long else None
+    return Batching(length, collate_both, order, count_tokens, has_long_row)
 
 
 def as_batch(batch: Any) -> Batch:
@@ -297,10 +313,15 @@ def shard_rows(
         pass_cost: see :func:`shard_step`.
         max_tokens: of a micro-batch with several rows; None or 0: no limit.
     """
+    options = {"micro_batch_size": micro_batch_size, "rank": rank, "world_size": world_size}
+    if len(sides := batching.sides(rows, step)) > 1:
+        shards = (
+            shard_rows(rows, side, batching, **options, pass_cost=pass_cost, max_tokens=max_tokens) for side in sides
+        )
+        return [*itertools.chain(*shards)]
     if max_tokens:
         groups = _fill_to_limits(rows, step, batching, micro_batch_size, max_tokens)
         return _deal(groups, lambda group: batching.size([rows[i] for i in group]), world_size)[rank]
-    options = {"micro_batch_size": micro_batch_size, "rank": rank, "world_size": world_size}
     if batching.order is None:
         return shard_step(step, lambda i: batching.length(rows[i]), **options, pass_cost=pass_cost)
     order, sizes = batching.arranged(rows, step), {"micro_batch_size": micro_batch_size, "world_size": world_size}

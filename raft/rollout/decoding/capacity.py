@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from raft.core import distributed
+from raft.core.memory import device_memory, free_memory
 from raft.internals.of_deepspeed import full_shape
 from raft.models.kv_cache import measured_cache_bytes
 from raft.models.packed_attention import may_pack
@@ -41,9 +42,9 @@ class Room:
     @classmethod
     def measured(cls) -> Room:
         """Measure this rank's GPU. Memory that other programs use counts as held."""
-        torch.cuda.empty_cache()
-        free, total = torch.cuda.mem_get_info()
-        return cls(total, total - free)
+        gpu, num_processes = distributed.device(), distributed.world_size()
+        total = device_memory(gpu, num_processes)
+        return cls(total, total - free_memory(gpu, num_processes))
 
     def holding(self, more: int) -> Room:
         """Return the room that is left if ``more`` bytes are held too."""

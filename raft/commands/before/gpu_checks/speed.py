@@ -16,6 +16,7 @@ from raft.commands.before.gpu_checks.models import EOS, Shape, number_tokenizer,
 from raft.commands.before.gpu_checks.outcome import Outcome
 from raft.core import distributed
 from raft.core.config import TrainingConfig
+from raft.core.memory import free_memory
 from raft.core.precision import resolve_dtype
 from raft.data.tokens.batching import PACKED, collate, padded
 from raft.data.tokens.encoding import TokenRow
@@ -82,7 +83,7 @@ class Measurement:
 
     def load(self) -> Outcome:
         """Choose the workload, and build its engine."""
-        free = min(distributed.all_gather(torch.cuda.mem_get_info()[0]))
+        free = min(distributed.all_gather(free_memory(distributed.device(), distributed.world_size())))
         for workload in WORKLOADS:
             self._workload = workload
             self._plan = self._make_plan()

@@ -1,0 +1,76 @@
+"""With LongRoPE, the loss and log-probabilities of a short row do not depend on a long row of the same step."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoTokenizer, Phi3Config, Phi3ForCausalLM
+
+from raft.core import versions
+from raft.data.tokens.batching import PACKED, padded, shard_rows
+from raft.data.tokens.encoding import TokenRow
+from raft.models._rope_batching import split_at_rope_switch
+from raft.models.logprobs import response_logprobs
+from tests.stages.test_rejection_sampling import raft, read_jsonl, work, write_jsonl  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("no_reports")
+SWITCH = 64
+ROWS = [TokenRow([*range(10, 10 + length)], [False] + [True] * (length - 1)) for length in (9, 65, 64, 20, 70)]
+
+
+@pytest.fixture
+def phi(work):  # noqa: F811
+    torch.manual_seed(0)
+    tokenizer = AutoTokenizer.from_pretrained("tiny")
+    config = Phi3Config(
+        vocab_size=len(tokenizer), hidden_size=32, intermediate_size=32, num_hidden_layers=2, num_attention_heads=4,
+        max_position_embeddings=512, original_max_position_embeddings=SWITCH, initializer_range=0.3, pad_token_id=0,
+        rope_parameters={"rope_type": "longrope", "short_factor": [1.0] * 4, "long_factor": [8.0] * 4},
+        eos_token_id=tokenizer.eos_token_id,
+    )  # fmt: skip
+    model = Phi3ForCausalLM(config).eval()
+    model.save_pretrained("phi")
+    tokenizer.save_pretrained("phi")
+    return model
+
+
+def losses(command, flags, **answers):
+    prompts = [*(f"Say {i}" for i in range(11)), "z" * 90]
+    write_jsonl(Path("rows.jsonl"), ({"prompt": prompt} | answers for prompt in prompts))
+    raft(
+        f"{command} --model_name_or_path phi --dtype fp32 --dataset_path rows.jsonl --validation_split_percentage 0 "
+        "--max_length 256 --learning_rate 1e-20 --num_train_epochs 1 --per_device_train_batch_size 4 "
+        f"--gradient_accumulation_steps 1 --output_dir run --overwrite_output_dir {flags}"
+    )
+    return [row["train/loss"] for row in read_jsonl(Path("run/metrics.jsonl")) if "train/loss" in row]
+
+
+@pytest.mark.parametrize("flags", ["", "--no_share_prompts"])
+def test_a_policy_equal_to_its_reference_has_a_loss_of_log_2(flags, phi):
+    assert losses("dpo", flags, chosen="It is so.", rejected="Not at all.") == pytest.approx([0.69315] * 3, abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("command", "answers"), [("sft", {"response": "It is so."}), ("reward", {"chosen": "It is so.", "rejected": "No."})]
+)
+def test_the_loss_is_that_of_single_rows(command, answers, phi):
+    together, single = (losses(command, f"--micro_batch_tokens {limit}", **answers) for limit in (1000, 1))
+    assert together == pytest.approx(single, abs=1e-4)
+
+
+def test_log_probabilities_are_those_of_single_rows(phi):
+    batching = split_at_rope_switch(padded(0), phi)
+    together, single = (response_logprobs(phi, ROWS, batching=batching, batch_size=n, name="rows") for n in (5, 1))
+    assert together == pytest.approx(single, rel=1e-5)
+
+
+@pytest.mark.parametrize("batching", [PACKED, padded(0)])
+def test_ranks_get_equally_many_unmixed_batches_and_a_stored_run_keeps_its_own(batching, phi):
+    def shards():
+        split = split_at_rope_switch(batching, phi)
+        return [shard_rows(ROWS, range(5), split, micro_batch_size=5, rank=rank, world_size=2) for rank in (0, 1)]
+
+    long, short = (sorted(first + second) for first, second in zip(*shards(), strict=True))
+    assert (long, short) == ([1, 4], [0, 2, 3])
+    with versions.following(5):
+        assert [*map(len, shards())] == [1, 1]
