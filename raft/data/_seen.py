@@ -102,8 +102,8 @@ def _at_each_question(messages: Sequence[Message], template: PromptTemplate | No
             continue
         before, digest = digest, _digest(message["content"], digest)
         if message["role"] == "user":
-            values = template._values_in(message["content"]) if template else None
-            yield [digest, _digest(values, before)] if values else [digest]
+            contents = template._contents_of(message["content"]) if template else []
+            yield [digest, *(_digest(text, before) for text in contents)]
 
 
 def _digest(text: str, before: int) -> int:

@@ -61,11 +61,13 @@ def _as_spelled_in(columns: Collection[str], path: str) -> str:
 
 def _is_null(row: Mapping[str, Any], path: str) -> bool:
     """Whether a path for which :func:`field_at` finds nothing meets a null, and not an unknown name."""
-    if path in row or any(name in row and row[name] is None for name in _prefixes(path)):
+    if path in row:
         return True
     parent, _, name = path.rpartition(".")
-    value = structured(field_at(row, parent)) if parent else None
-    return isinstance(value, Mapping) and name in value
+    if not parent:
+        return False
+    value = structured(field_at(row, parent))
+    return _is_null(row, parent) if value is None else isinstance(value, Mapping) and name in value
 
 
 def _prefixes(path: str) -> list[str]:

@@ -79,6 +79,7 @@ class OtherColumns:
         self._responses: dict[str, set[str]] = defaultdict(set)  # up to two for each label
         self._beside_texts: dict[str, None] = {}
         self._num_labelled = 0
+        self._template_text = ""  # without its places
         self._has_dialogues = False  # a dialogue contains its answers, so --columns response=... would not help
 
     def completed(self, row: Row, raw: Mapping[str, Any], origins: Mapping[str, str], reading: Reading) -> Row:
@@ -92,6 +93,7 @@ class OtherColumns:
         used = {*row.columns, *(_as_spelled_in(row.extra, name) for name in reading.joined)}
         if template:
             used |= {name for name in row.extra if template.reads(origins.get(name, name))}
+            self._template_text = "".join(template.texts)
             self.shown |= dict.fromkeys(name for name in (*references, *REPLIES) if template.reads(name))
         others = {name: value for name, value in row.extra.items() if name not in used and not _is_empty(value)}
         if isinstance(others.get("history"), list) and len(row.messages) > 2 * len(others["history"]):
@@ -195,13 +197,21 @@ class OtherColumns:
         for name in self.shown:
             remedy = f"--reference_columns {name} hides it" if name in self.joined else "remove it from the template"
             yield f"warning: the prompt shows the column {name}. If that is the answer, {remedy}"
+        for name in self.unused:
+            if f"{{{name}}}" in self._template_text and not name.isidentifier():
+                remedy = f"write {{short}} and add --columns {quote(f'short={name}')}"
+                yield f"warning: {{{name}}} stays text in the prompt. To fill it, {remedy}"
         if self._num_labelled and not self.labels_are_classes and self.trains:
             self.unused.pop("label", None)  # it selects rows
         if lists_unused:
             yield from self._note_on_unused()
 
     def _note_on_unused(self) -> Iterator[str]:
-        unused = [in_file for in_file, name in self.unused.items() if not any(map(self._is_read, {in_file, name}))]
+        unused = []
+        for in_file, name in self.unused.items():
+            is_passage = name in (*PASSAGES, "passage", "story", "text") and in_file not in self.withheld
+            if is_passage or not any(map(self._is_read, {in_file, name})):  # the model may need a passage, too
+                unused.append(in_file)
         if not unused:
             return
         reply = next((name for name in unused if plain_name(name) in (*REPLIES, "solution")), None)

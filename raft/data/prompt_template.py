@@ -44,20 +44,24 @@ class PromptTemplate:
         """Whether a row has nothing for any place."""
         return not any(_text_of(row, path, source).strip() for path in self.paths)
 
-    def _values_in(self, prompt: str) -> str | None:
-        """Remove the template's own text from a prompt; return None if the prompt lacks that text."""
+    def _contents_of(self, prompt: str) -> list[str]:
+        """Return a prompt without the template's first and last text, and without all of its texts.
+
+        The list is empty if the template has not built this prompt.
+        """
         start, *between, end = map(str.strip, self.texts)
         prompt = prompt.strip()
         if start not in prompt or not prompt.endswith(end):
-            return None
+            return []
         schema, _, rest = prompt.partition(start) if start else ("", "", prompt)  # of --sql_schema
-        values, rest = [schema], rest.removesuffix(end)
+        rest = rest.removesuffix(end)
+        inner, values = f"{schema} {rest}", [schema]
         for text in filter(None, between):
             value, found, rest = rest.partition(text)
             if not found:
-                return None
+                return []
             values.append(value)
-        return " ".join([*values, rest])
+        return [inner, " ".join([*values, rest])]
 
 
 @lru_cache(maxsize=16)

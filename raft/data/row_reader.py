@@ -26,7 +26,6 @@ from raft.data.tally import Tally
 
 Columns = dict[str, Any]
 MAX_ROW = 10_000_000  # characters; a tokenizer needs over 100 bytes for each
-_PARTS_OF_PROMPTS = ("instruction", "input", "question", "query")
 _WITH_TURNS = ("messages", "conversations", "prompt", "chosen")
 
 
@@ -135,10 +134,12 @@ class RowReader:
         for parsed in self.parse(columns, source):
             if template and has_turns and not self._has_template(parsed, template):
                 parsed = _with_template(parsed, template, in_file | row)
-            extra = {**self._parts_of_prompt(row), **parsed.extra, **references}
+            extra = {**parsed.extra, **references}
             extra |= {name: kept[old] for name in extra if (old := origins.get(name, name)) in as_json}
             parsed = replace(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
-            rows.append(self.other_columns.completed(parsed, row, origins, self.reading))
+            parsed = self.other_columns.completed(parsed, row, origins, self.reading)
+            missing = self._asked_for(in_file | row, parsed.extra)
+            rows.append(replace(parsed, extra={**parsed.extra, **missing}) if missing else parsed)
         return rows
 
     def _renamed(self, raw: object) -> object:
@@ -148,16 +149,21 @@ class RowReader:
         """Build a prompt. It is empty if the row has no text, as it is without a template."""
         return "" if template._is_blank(row, source) else template.filled(row, source)
 
-    def _parts_of_prompt(self, row: Columns) -> Columns:
-        """Return the columns that a reward asks for, although a format may have made them a part of the prompt."""
-        is_named = self.other_columns.is_named_by_reward
-        return {name: row[name] for name in _PARTS_OF_PROMPTS if name in row and is_named(name)}
+    def _asked_for(self, row: Columns, present: Collection[str]) -> Columns:
+        """Return the columns that a reward asks for and would not get, because they have become the prompt."""
+        columns = {}
+        for in_file, value in row.items():
+            for name in (str(in_file), plain_name(str(in_file))):
+                is_lost = name not in present and name not in ("prompt", *REPLIES) and not _is_missing(value)
+                if is_lost and self.other_columns.is_named_by_reward(name):
+                    columns[name] = value
+        return columns
 
     def _has_template(self, row: Row, template: PromptTemplate) -> bool:
         """Whether a row is a sample that raft has written, for a prompt that this template has built."""
         if not {"sample_id", "finish_reason"} <= row.extra.keys():
             return False
-        return any(template._values_in(one["content"]) for one in row.messages if one["role"] == "user")
+        return any(template._contents_of(one["content"]) for one in row.messages if one["role"] == "user")
 
     def json_replies(self, row: Columns, source: str) -> dict[str, str]:
         """Write the replies as text that ``rule:json`` or ``--reference_columns`` declares to be JSON, by column.

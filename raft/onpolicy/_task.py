@@ -6,17 +6,21 @@ This module does not import torch.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raft.core.origins import is_given
+from raft.core.terminal import warn_once
 from raft.data._readers import Readers
+from raft.data.chat.turns import SYSTEM
 from raft.data.files.locations import HELD_OUT
 from raft.data.loading import Dataset, load_rows, load_split
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.environments.config import ActingConfig
+from raft.models._task import ModelTask
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.task_file import _settings_in
 from raft.rewards.columns import sources_name, sources_read
@@ -29,6 +33,7 @@ from raft.rollout.length_limits import prompt_limit
 if TYPE_CHECKING:
     from raft.data.chat.templates import ConversationTemplate
     from raft.environments.agent import Agent
+    from raft.rollout.prompts import Prompt
 
 G = TypeVar("G")
 
@@ -135,6 +140,17 @@ class Task:
             return self.prompt_max_length
         rows = [*data.rows, *data.held_out]
         return prompt_limit(rows, template, system=self.system, least=self.prompt_max_length, room=room)
+
+    def warn_of_other_training(self, name: str, tokenizer: Any, prompts: Sequence[Prompt]) -> None:
+        """Warn if a model was trained with a system message or a prompt template that these prompts lack."""
+        if tokenizer.init_kwargs.get(SYSTEM) and all(prompt.messages[0]["role"] != "system" for prompt in prompts):
+            warn_once(f"{name} was trained with a system message, and these prompts have none. Pass --system")
+        trained = ModelTask.of_tokenizer(tokenizer)
+        if self.reading.template or not (trained and trained.template):
+            return
+        if not any(trained.template._contents_of(prompt.messages[-1]["content"]) for prompt in prompts):
+            flag = f"--prompt_template {shlex.quote(trained.prompt_template or '')}"
+            warn_once(f"{name} was trained with {flag}, and these prompts are built without it")
 
     def _how(self, kinds: Collection[str]) -> dict[str, Any]:
         """Return the loader's arguments that give each column its role."""

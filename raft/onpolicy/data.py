@@ -79,6 +79,7 @@ def settle_prompts(
     held_out_prompts = limited(held_out_prompts, config)
     seen = SeenInRun.of(seen_before, task, prompts, held_out_prompts, config.run.seed)
     check_columns(config, prompts, held_out_prompts)
+    task.warn_of_other_training(config.model.model_name_or_path, template.tokenizer, prompts)
     config = with_budget_defaults(config, len(prompts), len(held_out_prompts))
     if distributed.is_main():
         counts += held_out_counts

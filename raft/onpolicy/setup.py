@@ -15,7 +15,7 @@ from raft.core.resources import named
 from raft.core.terminal import warn_once
 from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.chat.turns import end_tokens, record_sampling, stop_strings
+from raft.data.chat.turns import SYSTEM, end_tokens, record_sampling, stop_strings
 from raft.data.tokens.batching import Batching
 from raft.engine.build import (
     build_policy,
@@ -84,8 +84,9 @@ def load_run(
         tokenizer = load_tokenizer(config.model)
         template = ConversationTemplate(tokenizer, config.model.template)
         config = with_settings(config, sampling={"stop": config.sampling.stop or [*stop_strings(tokenizer)]})
+        record_sampling(tokenizer, config.sampling.stop, tokenizer.init_kwargs.get(SYSTEM))
+        config, task = settle_task(config, template, directory)  # it compares the prompts with that system message
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
-        config, task = settle_task(config, template, directory)
         least_limit = config.sampling.output_max_length
         length = max(len(prompt.tokens) for prompt in task.prompts)
         config = fitted_to_longest_responses(config, task.longest_context, lambda flags: fit(flags, directory, length))

@@ -51,6 +51,20 @@ def test_a_value_may_contain_the_text_of_the_template():
     assert num_seen("first/final", [{"prompt": "Good. Very good"}]) == 1
 
 
+def test_choices_are_recognised_whether_a_template_or_the_loader_has_added_them():
+    rows = [{"question": f"Code {i}?", "A": "x", "B": "y", "answer": "A"} for i in range(3)]
+    sft(rows[:2])
+    assert num_seen("first/final", rows, prompt_template="{question}\nA. {A}\nB. {B}\nAnswer:") == 2
+
+
+def test_the_next_stage_is_told_of_the_prompts_that_its_model_knows(capsys):
+    sft(ROWS[:4], name="briefly", system="Be brief.", prompt_template="Decode: {question}")
+    raft.align(model_name_or_path="briefly/final", dataset_path=ROWS[4:], output_dir="run", **SHORT)
+    said = capsys.readouterr().err
+    assert "was trained with a system message, and these prompts have none" in said
+    assert "was trained with --prompt_template 'Decode: {question}'" in said
+
+
 def test_a_run_remembers_its_prompts_on_other_data_and_in_an_export():
     write_jsonl(Path("a.jsonl"), ROWS[:20])
     flags = {**SHORT, "model_name_or_path": "model", "dataset_path": "a.jsonl", "output_dir": "run"}

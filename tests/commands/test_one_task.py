@@ -168,6 +168,25 @@ def test_the_single_steps_take_the_config_and_build_each_prompt_once(column, ask
     assert [text.count("Be exact: ") for text in texts] == [1] * 9
 
 
+@pytest.mark.parametrize("column", ["Question", "problem", "text"])
+def test_a_reward_gets_the_column_that_has_become_the_prompt(column):
+    Path("more.py").write_text(f"def length(responses, {column.lower()}): return [len(x) for x in {column.lower()}]")
+    flags = {"columns": ["prompt=text"]} if column == "text" else {}
+    (row,) = raft.score([{column: "Why?", "response": "So."}], reward="more.py:length", **flags)
+    assert row["score"] == 4
+
+
+def test_columns_that_the_model_may_miss_are_named(capsys):
+    Path("more.py").write_text("def length(responses, article): return [len(x) for x in article]")
+    raft.score([{"prompt": "Summarise.", "article": "Long.", "response": "So."}], reward="more.py:length")
+    assert "columns that the model does not see: article" in capsys.readouterr().err
+    rows = [{"id": 1, "Tweet (EN)": "Hi", "response": "So."}]
+    raft.score(rows, reward="own.py:short", prompt_template="{id}: {Tweet (EN)}")
+    assert "{Tweet (EN)} stays text in the prompt" in capsys.readouterr().err
+    (row,) = raft.score(rows, reward="own.py:short", prompt_template="{id}: {short}", columns=["short=Tweet (EN)"])
+    assert "1: Hi" in str(row["prompt"])
+
+
 def test_a_query_that_is_the_only_prompt_is_shown(asked, capsys):
     rows = [{"query": f"Lakes over {i}?"} for i in range(12)]
     assert "Lakes over 0?" in prompts_of_all_commands(rows, {"reward": "own.py:with_query"}, asked, capsys)

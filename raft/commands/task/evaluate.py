@@ -24,7 +24,6 @@ from raft.core.versions import FORMAT
 from raft.core.yaml_file import load_yaml
 from raft.data import _seen
 from raft.data.chat import clock
-from raft.data.chat.turns import SYSTEM
 from raft.data.earlier import is_spread
 from raft.environments.agent import Agent
 from raft.environments.episodes import RESET_TOKENS, acting
@@ -151,7 +150,8 @@ def _load_subjects(config: EvaluateConfig, agent: Agent | None) -> tuple[list[Su
         subject = Subject(without_passwords(names[i]), without_passwords(texts[i]), sampler, prompts[i], benchmarks[i])
         sampler.check_tokenizer()
         sampler.check_prompts(subject.prompts)
-        _warn_of_missing_system(subject)
+        if sampler.template:
+            task.warn_of_other_training(subject.name, sampler.template.tokenizer, subject.prompts)
         if not len(seen[i]):
             _warn_of_trained_prompts(config, subject, about_prompts["held_out_percentage"] or 100)
         subjects.append(replace(subject, num_seen=num_seen(subject.prompts, task, seen[i])))
@@ -183,15 +183,6 @@ def _sampler_options(config: EvaluateConfig) -> SamplerOptions:
     options = SamplerOptions(LoadingConfig.of(config.model), config.backend)
     remote = replace(options.remote, retries=config.reward.reward_retries, requests=config.reward.reward_requests)
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
-
-
-def _warn_of_missing_system(subject: Subject) -> None:
-    """Warn if a model was trained with a system message, and no prompt has one."""
-    template = subject.sampler.template
-    if template is None or not template.tokenizer.init_kwargs.get(SYSTEM):
-        return
-    if all(prompt.messages[0]["role"] != "system" for prompt in subject.prompts):
-        warn_once(f"{subject.name} was trained with a system message, and these prompts have none. Pass --system")
 
 
 def _warn_of_trained_prompts(config: EvaluateConfig, subject: Subject, evaluated_percent: float) -> None:
