@@ -178,7 +178,7 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
 
     distributed.renew_counters()
     try:
-        with signals.in_python_call(), _freeing_models(), showing_usage():
+        with signals._in_python_call(), _freeing_models(), showing_usage():
             return importlib.import_module(COMMANDS[name].module).main(config, **options)
     except AlreadyComplete as complete:
         return complete.path

@@ -163,11 +163,11 @@ def _refusal() -> str | None:
         if index in range(torch.cuda.device_count()):
             torch.cuda.mem_get_info(torch.device("cuda", index))
     except RuntimeError as error:
-        return describe_refusal(index, error)
+        return _describe_refusal(index, error)
     return None
 
 
-def describe_refusal(index: int, error: RuntimeError) -> str:
+def _describe_refusal(index: int, error: RuntimeError) -> str:
     """Say that a card has no room for another process, or admits only one."""
     reason = str(error).strip().partition("\n")[0]
     return (

@@ -13,7 +13,7 @@ from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from raft.core.gpu import describe_refusal
+from raft.core.gpu import _describe_refusal
 from raft.core.terminal import warn_once
 
 if TYPE_CHECKING:
@@ -101,17 +101,17 @@ def free_memory(device: torch.device, num_processes: int) -> int:
         import torch
 
         torch.cuda.empty_cache()
-        if has_unified_memory(device):
+        if _has_unified_memory(device):
             return _free_host_memory()  # CUDA would count the page cache as used
         try:
             return torch.cuda.mem_get_info(device)[0]
         except RuntimeError as error:
-            warn_once(describe_refusal(device.index, error))
+            warn_once(_describe_refusal(device.index, error))
             return 0
     return _free_host_memory() // _num_local(num_processes)
 
 
-def has_unified_memory(gpu: torch.device) -> bool:
+def _has_unified_memory(gpu: torch.device) -> bool:
     """Whether a GPU uses the host's memory, as that of a DGX Spark does."""
     import torch
 

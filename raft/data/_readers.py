@@ -1,4 +1,4 @@
-"""What reads the columns of a task, besides the model."""
+"""The readers of a task's columns, besides the model."""
 
 from __future__ import annotations
 

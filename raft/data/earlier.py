@@ -62,7 +62,7 @@ def _perplexity_follows_task(reading: ReadingConfig) -> bool:
 
 
 def _holds_out_only_unseen(reading: ReadingConfig) -> bool:
-    """Whether an evaluation leaves out the held-out rows that the model has seen before."""
+    """Whether an evaluation skips the held-out rows that the model has seen before."""
     return format_to_read(reading) > 5
 
 

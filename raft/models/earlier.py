@@ -44,6 +44,6 @@ def tokenizer_check() -> Callable[..., None]:
     return lambda *arguments, **options: None
 
 
-def splits_at_rope_switch() -> bool:
+def _splits_at_rope_switch() -> bool:
     """Whether LongRoPE's long rows get their own batches. Up to format 5, a journal has mixed ones."""
     return Since.ROPE_BATCHES.applies()

@@ -121,7 +121,7 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
         refuse_attention(error, options.get("attn_implementation"), name)
         refuse_architecture(error, auto_class, name, flag)
         is_denied = getattr(error.__cause__ or error, "errno", None) in (errno.EACCES, errno.EPERM, errno.EROFS)
-        if is_denied and not Path(name).is_dir() and (problem := hub.cache_problem()):
+        if is_denied and not Path(name).is_dir() and (problem := hub._cache_problem()):
             raise UserError(f"{flag}: could not download {name}: {problem}") from error
         kind = "" if isinstance(error, OSError | ValueError) else f"{type(error).__name__}: "
         hint = " Pass --trust_remote_code after reading the code." if "trust_remote_code" in str(error) else ""

@@ -41,7 +41,7 @@ class StoredResponses:
     def read(self, sampler: Sampler, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> list[Sample]:
         """Return the run's first responses without their scores, if sampling would give the same; else nothing.
 
-        All ranks call this. The sampler must be running. With vLLM, its weights are not at hand to be compared.
+        All ranks call this. The sampler must be running. With vLLM, its weights cannot be compared.
         """
         stored, model = [], sampler.language_model
         if distributed.is_main() and model is not None:

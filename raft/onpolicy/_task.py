@@ -40,7 +40,7 @@ G = TypeVar("G")
 
 @dataclass(frozen=True)
 class Task:
-    """What a model is asked, and what judges its responses. Most attributes are the flags of the same name.
+    """The prompts of a model, and the rewards of its responses. Most attributes are the flags of the same name.
 
     Attributes:
         reading: renames columns, names the references, and builds the prompt.

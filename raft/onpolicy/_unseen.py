@@ -56,7 +56,7 @@ def _were_seen(prompts: Sequence[Prompt], task: Task, seen: Digests) -> list[boo
 
 @dataclass
 class SeenInRun:
-    """What the policy of a run has seen.
+    """The prompts that the policy of a run has seen.
 
     Attributes:
         digests: those of :func:`seen_beside_prompts`, and of the first ``num_drawn`` prompts in the run's order.

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 
 from raft.core import distributed
-from raft.core.memory import device_memory, free_memory, has_unified_memory, resident_memory
+from raft.core.memory import _has_unified_memory, device_memory, free_memory, resident_memory
 from raft.runs.files import existing_part
 
 SET_UP = 130 << 20
@@ -64,7 +64,7 @@ def this_machine(output_dir: Path, num_processes: int, memory: int | None = None
     free = {gpu: free_memory(gpu, num_processes) for gpu in _own_gpus(num_processes)}
     fullest = min(free, key=free.__getitem__)
     memory, host_memory = device_memory(fullest, num_processes), max(1, free_memory(host, num_processes))
-    taken, is_unified = memory - free[fullest], has_unified_memory(fullest)
+    taken, is_unified = memory - free[fullest], _has_unified_memory(fullest)
     return Machine(memory, 0, disk, num_processes, on_gpu, host_memory, taken, is_unified)
 
 

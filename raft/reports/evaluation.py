@@ -192,7 +192,7 @@ def describe_rows(rows: Summary) -> str:
         return f"{count} prompts: {path}" if rows["first_rows"] and not share else f"{count} prompts: all {source}"
     reasons = [f"{rows['num_dropped']} are dropped, see --prompt_max_length"] * bool(rows["num_dropped"])
     if num_seen := rows.get("num_seen", 0):
-        reasons.append(f"{num_seen} are left out, because a model has seen them")
+        reasons.append(f"{num_seen} are skipped, because a model has seen them")
     if count < total - rows["num_dropped"] - num_seen:
         reasons.append("--num_eval_prompts none takes all")
     return f"{count} prompts of the {total} {source} ({'; '.join(reasons)})"

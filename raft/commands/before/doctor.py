@@ -24,7 +24,7 @@ from raft.core import gpu
 from raft.core.argument import argument
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError, nearest
-from raft.core.hub import cache_problem
+from raft.core.hub import _cache_problem
 from raft.core.memory import host_memory
 from raft.core.requirements import TESTED, declared, install_command, read_requirements
 from raft.rewards.spec import TOKEN_VARIABLE
@@ -253,7 +253,7 @@ def _hub() -> Finding:
 
     if constants.HF_HUB_OFFLINE:
         return Finding("hub", "ok", "HF_HUB_OFFLINE is set: only local files and cached models")
-    if problem := cache_problem():
+    if problem := _cache_problem():
         return Finding("hub", "warn", f"only local and cached models: {problem}")
     file = f"{ModelConfig().model_name_or_path}/resolve/main/config.json"
     try:
