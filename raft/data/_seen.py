@@ -16,12 +16,13 @@ import numpy as np
 from numpy.typing import NDArray
 from xxhash import xxh3_64_intdigest
 
-from raft.core.errors import UserError
+from raft.core.config import require
 from raft.data.dialogues import OWN_PROMPT, Message, user
 from raft.data.prompt_template import PromptTemplate
 from raft.data.rows import Row
 
-FILE = "raft_seen_prompts.npy"
+FILE = "raft_seen_prompts.digests"
+_STORED = "<u8"  # the file is nothing but these numbers
 Digests = NDArray[np.uint64]
 NOTHING: Digests = np.empty(0, np.uint64)
 
@@ -68,18 +69,19 @@ def seen_by(*models: str | None) -> Digests:
     parts = []
     for file in (Path(model, FILE) for model in models if model):
         if file.is_file():
-            try:
-                parts.append(np.load(file, allow_pickle=False).astype(np.uint64, casting="equiv").ravel())
-            except (OSError, ValueError, TypeError, EOFError, AttributeError) as error:
-                raise UserError(f"{file} is damaged: {error}. Delete it; only held-out checks read it.") from error
+            contents = file.read_bytes()
+            require(
+                len(contents) % 8 == 0, f"{file} is truncated. Delete it; only the checks of held-out rows read it."
+            )
+            parts.append(np.frombuffer(contents, _STORED))
     return union(*parts)
 
 
 def save(seen: Digests, folder: Path) -> None:
     """Write the digests into the folder of a model or a run."""
     if len(seen):
-        with (part := folder / f"{FILE}.part").open("wb") as file:
-            np.save(file, seen, allow_pickle=False)
+        part = folder / f"{FILE}.part"
+        part.write_bytes(seen.astype(_STORED).tobytes())
         part.replace(folder / FILE)
 
 

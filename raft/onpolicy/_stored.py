@@ -22,7 +22,7 @@ from raft.rollout.samplers.model_sampler import make_samples
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.provenance import digest
 
-KEY_FILE, RESPONSES = "held_out/0000.json", "held_out/0000.jsonl"
+KEY_FILE, RESPONSES = "first_responses.json", "held_out/0000.jsonl"
 
 
 def key_of(model: Any, dtype: str, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> dict[str, str]:

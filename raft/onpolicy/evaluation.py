@@ -121,16 +121,16 @@ class Evaluation:
         """
         early_scoring = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), None)
         with self.progress.timed("evaluation"), early_scoring as on_ended:
-            yield partial(self._answers, replace(self.draw(), on_ended=on_ended))
+            draw = replace(self.draw(), on_ended=on_ended)
+            sample = partial(self.sampler.sample, self.prompts, 1, self._settings.params, draw)
+            is_episode = self.sampler is not self.unaided  # which depends on the user's code, too
+            yield partial(self._stored_or, sample, self.stored_in) if self.stored_in and not is_episode else sample
 
-    def _answers(self, draw: Draw) -> list[Sample]:
-        prompts, params = self.prompts, self._settings.params
-        if self.stored_in is None or self.sampler is not self.unaided:  # an episode depends on the user's code, too
-            return self.sampler.sample(prompts, 1, params, draw)
-        width = max(len(prompt.context) for prompt in prompts) + params.max_tokens
+    def _stored_or(self, sample: Callable[[], list[Sample]], stored: StoredResponses) -> list[Sample]:
+        prompts, settings = self.prompts, self._settings
+        width = max(len(prompt.context) for prompt in prompts) + settings.params.max_tokens
         with self.sampler.running(width, len(prompts)):
-            stored = self.stored_in.read(self.sampler, prompts, params, draw.seed)
-            return stored or self.sampler.sample(prompts, 1, params, draw)
+            return stored.read(self.sampler, prompts, settings.params, settings.seed) or sample()
 
     def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:
         """Sample and score one response to each prompt.

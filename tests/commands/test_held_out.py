@@ -180,9 +180,9 @@ def test_evaluation_reuses_the_first_responses_only_if_nothing_differs(calls):
     )
     assert len(calls) == 2
 
-    Path("run/held_out/0000.json").rename("key.json")
+    Path("run/first_responses.json").rename("key.json")
     assert evaluated() == (2, reused)
-    Path("key.json").rename("run/held_out/0000.json")
+    Path("key.json").rename("run/first_responses.json")
     sft(ROWS[70:], learning_rate=0.01)  # other weights at the same path
     shutil.copyfile("first/final/model.safetensors", "model/model.safetensors")
     calls.clear()

@@ -114,7 +114,7 @@ def test_the_column_of_a_rule_is_never_shown(column):
     ("row", "flags"),
     [
         ({"query": "SECRET"}, "--reward own.py:by_query"),
-        ({"input": "SECRET"}, "--reward own.py:by_input"),
+        ({"input": "SECRET"}, "--reward own.py:by_input --reference_columns input"),
         ({"query": "SECRET"}, "--reward rule:eos --judge rule:exact,column=query"),
         ({"context": {"gold": "SECRET"}}, "--reward rule:exact,column=context.gold"),
         ({"context": "SECRET"}, "--reward own.py:grounded --reference_columns context"),
@@ -217,9 +217,9 @@ def test_one_config_trains_samples_and_evaluates_the_same_prompts(is_grouped, ca
     run("sample --config task.yaml --output_file samples.jsonl")
     system, question = read_jsonl(Path("samples.jsonl"))[0]["prompt"]
     assert (system["content"], question["content"][:9]) == ("Sort", "Ticket: T")
-    assert "may have trained" not in capsys.readouterr().err
+    assert "in the training rows" not in capsys.readouterr().err
     run("evaluate sft --config task.yaml --validation_split_percentage 50 --output_dir out")
-    assert "sft may have trained on these prompts" in capsys.readouterr().err
+    assert "were in the training rows or worked examples of sft" in capsys.readouterr().err
 
 
 def test_rewards_get_the_system_message_of_raft_score():
@@ -253,7 +253,7 @@ def test_a_later_config_keeps_the_split_of_an_earlier_one(capsys):
     assert json.loads(Path("run/summary.json").read_text())["num_held_out_rows"] == 10
     run("evaluate run --dataset_path ./rows.jsonl --reward rule:exact --output_max_length 1 --output_dir out")
     printed = capsys.readouterr().err
-    assert ("plain text" in printed, "may have trained on these prompts" in printed) == (False, True)
+    assert ("plain text" in printed, "were in the training rows" in printed) == (False, True)
 
 
 def test_flags_add_to_what_a_config_hides_and_trains_on(capsys):
@@ -313,9 +313,7 @@ def test_a_long_text_in_a_flag_is_not_taken_for_a_path():
     assert yaml.safe_load(Path("run/config.yaml").read_text())["reading"]["system"] == "x" * 300
 
 
-@pytest.mark.parametrize(
-    "later", ["--reference_columns context", "--config passage.yaml", "--columns prompt=question"]
-)
+@pytest.mark.parametrize("later", ["--reference_columns context", "--config passage.yaml", "--columns prompt=question"])
 def test_the_last_reward_decides_whatever_follows_it(later, capsys):
     write_jsonl(Path("rows.jsonl"), [{"question": "Why?", "query": "SECRET", "gold": "OLD"}] * 2)
     Path("first.yaml").write_text("dataset_path: rows.jsonl\nreward: ['rule:exact,column=gold']")

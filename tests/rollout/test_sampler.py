@@ -358,6 +358,7 @@ def scripted(tokenizer: Any, text: str) -> Loaded:
             super().__init__()
             self.embedding, self.step = torch.nn.Embedding(len(tokenizer), 1), 0
             self.config = SimpleNamespace(_attn_implementation="none", model_type="script")
+            self.config.get_text_config = lambda: self.config
 
         def get_input_embeddings(self) -> torch.nn.Module:
             return self.embedding

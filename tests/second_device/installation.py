@@ -53,6 +53,11 @@ def _new_group(original, ranks=None, timeout=None, backend=None, **options):
     return group
 
 
+def _backend(original, group=None):
+    """DeepSpeed 0.20 would otherwise copy tensors to the host and back, which undoes an in-place reduce-scatter."""
+    return "nccl" if (group or dist.group.WORLD).group_name in state.nccl_only else original(group)
+
+
 class _Nccl:
     """A group of one process that is built without ``init_process_group``."""
 
@@ -110,6 +115,7 @@ def install(capability: tuple[int, int] = (9, 0), memory: int = 80 << 30) -> Non
     checkpoint._allowed_determinism_checks_to_fns["default"] = lambda one: {"shape": one.shape, "dtype": one.dtype}
     _wrap(dist, "init_process_group", _init_group)
     _wrap(dist, "new_group", _new_group)
+    _wrap(dist, "get_backend", _backend)
     _wrap(torch.autograd, "_engine_run_backward", _within(Appearance))  # for hooks and recomputation
     _wrap(threading.Thread, "_bootstrap_inner", _within(Appearance, Rules))  # modes belong to a thread
     Appearance().__enter__()

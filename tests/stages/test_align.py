@@ -134,13 +134,13 @@ def assert_same_run(one: Path, other: Path, *, directories: Iterable[str] = ("fi
         assert_same_files(one / directory, other / directory)
 
 
-def assert_same_files(one: Path, other: Path) -> None:
+def assert_same_files(one: Path, other: Path, but=()) -> None:
     curves = {"reward.png", "loss.png"}
     names, others = ({path.name for path in directory.iterdir()} - curves for directory in (one, other))
     assert names == others
     assert any(name.endswith(".safetensors") for name in names)
     for name in names:
-        if name != "README.md":
+        if name not in ("README.md", *but):
             assert (one / name).read_bytes() == (other / name).read_bytes(), name
 
 
@@ -151,11 +151,11 @@ def test_the_files_of_a_run(first_run: tuple[Path, str]) -> None:
     run, output = first_run
     model = {
         "Modelfile", "README.md", "chat_template.jinja", "config.json", "generation_config.json", "model.safetensors",
-        "reward.png",
+        "reward.png", "raft_seen_prompts.digests",
         "tokenizer.json", "tokenizer_config.json",
     }  # fmt: skip
     expected = {"config.yaml", "environment.json", "metrics.jsonl", "summary.json", "before_after.md", "report.html"}
-    expected |= {"tensorboard/events"}
+    expected |= {"tensorboard/events", "first_responses.json", "raft_seen_prompts.digests"}
     expected |= {f"final/{name}" for name in model}
     written = ("samples.jsonl", "selected.jsonl", "metrics.json", "drift.json", "drift_state.json")
     expected |= {f"iterations/000{i}/{name}" for i in (1, 2) for name in written}
@@ -588,7 +588,8 @@ def test_k_1_equals_sft_on_the_same_text_bit_for_bit(
         arguments = [*overriding(same, [*command_line(**settings), *extra]), "--seed", "0"]
     dataset = str(run / "iterations/0001/selected.jsonl")
     assert cli.main(["sft", *arguments, "--dataset_path", dataset, "--output_dir", str(tmp_path / "sft")]) == 0
-    assert_same_files(run / "final", tmp_path / "sft/final")
+    decoding = ("Modelfile", "generation_config.json", "tokenizer_config.json")  # of the run's evaluation
+    assert_same_files(run / "final", tmp_path / "sft/final", but=decoding)
     steps = [[row for row in metrics_of(directory) if "step" in row] for directory in (run, tmp_path / "sft")]
     assert steps[0] == steps[1]
     assert len(steps[0]) == 2 * (4 if "--gradient_accumulation_steps" in extra else 7)

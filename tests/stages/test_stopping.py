@@ -23,8 +23,8 @@ BOTH = StoppingConfig(early_stopping="both")
 
 
 def held_out(*rewards: float | None) -> list[Sample]:
-    prompt = Prompt("p", ({"role": "user", "content": "hi"},), [1], {})
-    return [Sample(i, i, prompt, "a b", [1, 2], "eos", reward=reward) for i, reward in enumerate(rewards)]
+    prompts = [Prompt("p", ({"role": "user", "content": f"hi {i}"},), [1], {}) for i in range(len(rewards))]
+    return [Sample(i, i, prompts[i], "a b", [1, 2], "eos", reward=reward) for i, reward in enumerate(rewards)]
 
 
 def evaluate(
