@@ -32,7 +32,7 @@ SETTINGS = {
     **{rate: f"--learning_rate {rate}" for rate in ("5e-6", "1e-5", "2e-5", "5e-5", "1e-4", "5e-4")},
     "warm-up": "--learning_rate 5e-4 --warmup_ratio 0.3",
     "16-rows": "--learning_rate 5e-4 --per_device_train_batch_size 16",
-    "teacher": "--candidates column:category",
+    "teacher": "--candidates column:answer",
 }
 """The flags of a run, by name."""
 

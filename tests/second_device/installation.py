@@ -41,12 +41,15 @@ def _within(*modes):
 
 def _init_group(original, backend=None, *arguments, **options):
     original("gloo", *arguments, **options)
+    state.backends[dist.group.WORLD.group_name] = backend
     if backend == "nccl":
         state.nccl_only.add(dist.group.WORLD.group_name)
 
 
 def _new_group(original, ranks=None, timeout=None, backend=None, **options):
     group = original(ranks, timeout, "gloo")
+    if isinstance(group, dist.ProcessGroup):
+        state.backends[group.group_name] = backend or state.backends.get(dist.group.WORLD.group_name)
     inherits = backend is None and dist.group.WORLD.group_name in state.nccl_only
     if (backend == "nccl" or inherits) and isinstance(group, dist.ProcessGroup):
         state.nccl_only.add(group.group_name)
@@ -54,8 +57,8 @@ def _new_group(original, ranks=None, timeout=None, backend=None, **options):
 
 
 def _backend(original, group=None):
-    """DeepSpeed 0.20 would otherwise copy tensors to the host and back, which undoes an in-place reduce-scatter."""
-    return "nccl" if (group or dist.group.WORLD).group_name in state.nccl_only else original(group)
+    """Report the backend that was asked for. For gloo, DeepSpeed 0.20 copies tensors to the host and back."""
+    return state.backends.get((group or dist.group.WORLD).group_name) or original(group)
 
 
 class _Nccl:

@@ -18,7 +18,7 @@ HOST, GPU, OPEN = "host", "gpu", "open"  # OPEN: made by torch's C++ without inp
 refusals: list[str] = []  # also those that the program caught
 counts: Counter[str] = Counter()
 card = SimpleNamespace(name="stand-in", major=9, minor=0, total_memory=80 << 30, multi_processor_count=1)
-state = SimpleNamespace(capture=None, allocated=0, peak=0, generator=torch.Generator(), nccl_only=set())
+state = SimpleNamespace(capture=None, allocated=0, peak=0, generator=torch.Generator(), nccl_only=set(), backends={})
 
 
 def refuse(reason: str, kind: type[Exception] = RuntimeError) -> None:
