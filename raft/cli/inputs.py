@@ -57,16 +57,15 @@ def _check_run_directory(flags: RunConfig) -> None:
 
 
 def _stored_settings(flags: RunConfig | None) -> str:
-    """Read config.yaml of the run that a command resumes; nothing for a complete run, or for any other command."""
+    """Read config.yaml of the run that a command resumes; nothing if it cannot train any further."""
     from raft.runs.run_directory import RunDirectory
 
-    if (
-        not (flags and flags.output_dir and flags.resume in ("true", "auto"))
-        or RunDirectory(flags.output_dir).is_complete
-    ):
+    if not (flags and flags.output_dir and flags.resume in ("true", "auto")):
         return ""
-    path = Path(flags.output_dir, "config.yaml")
-    return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""
+    run = RunDirectory(flags.output_dir)
+    if not run.has_run or (run.is_complete and not (run.path / "checkpoints").is_dir()):
+        return ""
+    return (run.path / "config.yaml").read_text(encoding="utf-8", errors="replace")
 
 
 def _check_file(path: str, flag: str) -> None:

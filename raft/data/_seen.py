@@ -22,7 +22,7 @@ from raft.data.prompt_template import PromptTemplate
 from raft.data.rows import Row
 
 FILE = "raft_seen_prompts.digests"
-_STORED = "<u8"  # the file is nothing but these numbers
+_STORED = "<u8"  # the file has the number of digests, and then the digests
 Digests = NDArray[np.uint64]
 NOTHING: Digests = np.empty(0, np.uint64)
 
@@ -70,10 +70,9 @@ def seen_by(*models: str | None) -> Digests:
     for file in (Path(model, FILE) for model in models if model):
         if file.is_file():
             contents = file.read_bytes()
-            require(
-                len(contents) % 8 == 0, f"{file} is truncated. Delete it; only the checks of held-out rows read it."
-            )
-            parts.append(np.frombuffer(contents, _STORED))
+            is_whole = len(contents) == 8 * (1 + int.from_bytes(contents[:8], "little"))
+            require(is_whole, f"{file} is damaged. Copy it again, or delete it: only checks of held-out rows read it.")
+            parts.append(np.frombuffer(contents, _STORED)[1:])
     return union(*parts)
 
 
@@ -81,7 +80,7 @@ def save(seen: Digests, folder: Path) -> None:
     """Write the digests into the folder of a model or a run."""
     if len(seen):
         part = folder / f"{FILE}.part"
-        part.write_bytes(seen.astype(_STORED).tobytes())
+        part.write_bytes(len(seen).to_bytes(8, "little") + seen.astype(_STORED).tobytes())
         part.replace(folder / FILE)
 
 

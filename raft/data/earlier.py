@@ -105,7 +105,7 @@ class _Format5(RowReader):
                 raise UserError(f"{source}: --prompt_template needs {{{path}}}, but found null")
         return template.filled(row, source)
 
-    def _asked_for(self, row: Columns, present: Collection[str]) -> Columns:
+    def _asked_for(self, row: Columns, in_file: Columns, present: Collection[str]) -> Columns:
         return {}
 
     def _has_template(self, row: Row, template: PromptTemplate) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.data._json_values import json_text
 from raft.data._readers import NO_READERS, Readers
-from raft.data.columns import REPLIES, ColumnFormat, format_of, plain_name
+from raft.data.columns import ASKING, REPLIES, ColumnFormat, format_of, plain_name
 from raft.data.dialects import SCALARS, standardized
 from raft.data.dialogues import OWN_PROMPT, assistant, raise_field_error, user
 from raft.data.files.locations import find_files, iter_hub_values
@@ -138,7 +138,7 @@ class RowReader:
             extra |= {name: kept[old] for name in extra if (old := origins.get(name, name)) in as_json}
             parsed = replace(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
             parsed = self.other_columns.completed(parsed, row, origins, self.reading)
-            missing = self._asked_for(in_file | row, parsed.extra)
+            missing = self._asked_for(row, in_file, parsed.extra)
             rows.append(replace(parsed, extra={**parsed.extra, **missing}) if missing else parsed)
         return rows
 
@@ -149,12 +149,15 @@ class RowReader:
         """Build a prompt. It is empty if the row has no text, as it is without a template."""
         return "" if template._is_blank(row, source) else template.filled(row, source)
 
-    def _asked_for(self, row: Columns, present: Collection[str]) -> Columns:
+    def _asked_for(self, row: Columns, in_file: Columns, present: Collection[str]) -> Columns:
         """Return the columns that a reward asks for and would not get, because they have become the prompt."""
+        if self.trains:
+            return {}
+        renamed = {old: in_file[old] for new, old in self.reading._names() if new in ASKING and old in in_file}
         columns = {}
-        for in_file, value in row.items():
-            for name in (str(in_file), plain_name(str(in_file))):
-                is_lost = name not in present and name not in ("prompt", *REPLIES) and not _is_missing(value)
+        for column, value in (renamed | row).items():
+            for name in (str(column), plain_name(str(column))):
+                is_lost = name not in present and name not in ("prompt", *REPLIES) and value is not None
                 if is_lost and self.other_columns.is_named_by_reward(name):
                     columns[name] = value
         return columns

@@ -46,6 +46,15 @@ def test_prompts_are_recognised_by_content_through_a_merged_model(capsys):
     assert num_seen("merged", ROWS[20:30]) == 0
 
 
+@pytest.mark.parametrize("size", [0, 16])
+def test_a_truncated_record_is_refused(size):
+    sft(ROWS[:4])
+    record = Path("first/final/raft_seen_prompts.digests")
+    record.write_bytes(record.read_bytes()[:size])
+    with pytest.raises(ValueError, match="is damaged"):
+        num_seen("first/final", ROWS[:4])
+
+
 def test_a_value_may_contain_the_text_of_the_template():
     sft([{"text": "Good. Very good", "response": "Yes"}], prompt_template="Sentiment of: {text}.")
     assert num_seen("first/final", [{"prompt": "Good. Very good"}]) == 1

@@ -176,6 +176,18 @@ def test_a_reward_gets_the_column_that_has_become_the_prompt(column):
     assert row["score"] == 4
 
 
+def test_an_empty_input_reaches_a_reward_as_a_text():
+    rows = [{"instruction": "Go.", "input": text, "output": "a"} for text in ("b", "")]
+    assert [row["score"] for row in raft.score(rows, reward="own.py:with_input")] == [97 + 98, 97]
+
+
+def test_sft_keeps_both_classes_of_a_label_that_a_rule_checks(capsys):
+    write_jsonl(Path("rows.jsonl"), [{"text": f"Film {i}", "label": i % 2} for i in range(6)])
+    task = {"dataset_path": "rows.jsonl", "prompt_template": "Good? {text}", "reward": "rule:exact,column=label"}
+    Path("task.yaml").write_text(yaml.safe_dump(task | {"model_name_or_path": "model"}))
+    assert len(texts_of_sft(capsys)) == 6
+
+
 def test_columns_that_the_model_may_miss_are_named(capsys):
     Path("more.py").write_text("def length(responses, article): return [len(x) for x in article]")
     raft.score([{"prompt": "Summarise.", "article": "Long.", "response": "So."}], reward="more.py:length")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -186,10 +187,12 @@ def test_only_a_resumed_run_waits_for_its_scorer_to_start(
     assert "Waiting up to" in capsys.readouterr().err
 
 
-def test_a_complete_run_does_not_wait_for_its_scorer(align: Align, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_complete_run_without_a_checkpoint_does_not_wait(align: Align, monkeypatch: pytest.MonkeyPatch) -> None:
     with server(by_length) as (address, _):
         flags = ["--reward", address, "--num_raft_iteration", "1", "--resume", "auto"]
-        (align(*flags) / "report.html").touch()  # these tests skip the page, which completes a run
+        run = align(*flags)
+    (run / "report.html").touch()  # these tests skip the page, which completes a run
+    shutil.rmtree(run / "checkpoints", ignore_errors=True)
     monkeypatch.setattr("raft.endpoints.http_client._sleep", lambda seconds: pytest.fail("waited for the scorer"))
     align(*flags, code=2)
 
