@@ -59,7 +59,7 @@ class NonfiniteHandler:
         if training.nonfinite_steps == "stop":
             raise UserError(
                 f"{problem} Continue from the last checkpoint with --resume; add --nonfinite_steps skip to skip such "
-                "steps."
+                "steps. If the weights have diverged, start a new run with a lower --learning_rate."
             )
         if engine.skipped_in_a_row + 1 >= training.max_nonfinite_steps:
             raise UserError(

@@ -26,7 +26,7 @@ from raft.engine.engine import Engine
 from raft.models.movement import Record, kl_since, record_of, rounding_kl
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.progress import Progress
-from raft.onpolicy.step_size_config import TARGET_STEP, highest_rate
+from raft.onpolicy.step_size_config import TARGET_STEP, _rate_scale, highest_rate
 
 T = TypeVar("T")
 _MEMORY = "step_size"  # the key of the state in the run's progress
@@ -227,6 +227,8 @@ class StepSize:
             state.ceiling = peak
         so_far = moved * _sum_of_squares(state.peaks) / _sum_of_squares(state.rates)  # as if without the schedule
         at_the_end = so_far * self._num_steps * peak**2 / _sum_of_squares(state.peaks)
+        if so_far > self._largest and moved <= (state.rounding_kl or 0.0) * self._evidence.num_tokens:
+            return  # the small steps of a warm-up, which rounding hides
         if so_far > self._largest:  # an earlier measurement may have lowered the peak for the same steps already
             mean_peak = math.sqrt(_sum_of_squares(state.peaks) / len(state.peaks))
             state.peak = min(peak, mean_peak * math.sqrt(self._largest / so_far))
@@ -234,10 +236,11 @@ class StepSize:
             state.peak = min(peak * math.sqrt(_RANGE), state.ceiling)
         elif at_the_end < self._smallest:
             growth = min(math.sqrt(self._smallest * _RANGE / at_the_end), _MOST_GROWTH)
-            highest = highest_rate(self._config.training.learning_rate, use_lora=self._config.lora.use_lora)
+            lora, first_rate = self._config.lora, self._config.training.learning_rate
+            highest = highest_rate(first_rate, use_lora=lora.use_lora, scale=_rate_scale(vars(lora)))
             state.peak = min(peak * growth, highest)
             return  # the search continues
-        if state.ceiling is None:
+        if state.ceiling is None and self._smallest > 0:  # responses that all tie say nothing about the rate
             state.ceiling = max(self.peak, self._config.training.learning_rate)
 
     def _warning(self, moved: float) -> str:

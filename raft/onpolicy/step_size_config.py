@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raft.core.argument import argument
-from raft.core.config import require
+from raft.core.config import LoraConfig, require
 from raft.core.origins import Origin, origin_of
 
 TARGET_STEP = 4.0
@@ -44,8 +44,19 @@ def step_size_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
         return {}
     return {
         "target_step": TARGET_STEP,
-        "learning_rate": scale * _FIRST_RATE["lora" if given.get("use_lora") else "full"],
+        "learning_rate": scale * _rate_scale(given) * _FIRST_RATE["lora" if given.get("use_lora") else "full"],
     }
+
+
+def _rate_scale(flags: Mapping[str, Any]) -> float:
+    """Return the factor by which a rate takes the same steps with these LoRA flags as with the default ones.
+
+    A step of Adam changes the merged weights in proportion to alpha, whatever the rank. rsLoRA adds sqrt(rank).
+    """
+    alpha, rank = flags.get("lora_alpha", LoraConfig.lora_alpha), flags.get("lora_r", LoraConfig.lora_r)
+    if not (flags.get("use_lora") and 0 < alpha < math.inf and rank > 0):  # LoraConfig reports invalid ones
+        return 1.0
+    return float(LoraConfig.lora_alpha / alpha / (math.sqrt(rank) if flags.get("use_rslora") else 1.0))
 
 
 def overruled_in_files(given: Mapping[str, Any]) -> set[str]:
@@ -78,6 +89,6 @@ def describe_step_size(target_step: float, first_rate: float, origin: Origin, or
     return f"learning rate: starts at {first_rate:g}, and then follows the measured steps ({target})"
 
 
-def highest_rate(first_rate: float, *, use_lora: bool) -> float:
+def highest_rate(first_rate: float, *, use_lora: bool, scale: float = 1.0) -> float:
     """Return the rate that the control never exceeds, even if the policy hardly moves."""
-    return max(first_rate, _HIGHEST_RATE["lora" if use_lora else "full"])
+    return max(first_rate, scale * _HIGHEST_RATE["lora" if use_lora else "full"])

@@ -18,6 +18,7 @@ from raft.rollout.samples import Row, Sample, as_sample
 
 Change = dict[str, Any]
 Pair = tuple[Sample, Sample]
+_TOO_SMALL = 1e-3  # of the justified KL; the rate is then at least 30 times too low
 
 
 def paired(before: Iterable[Sample], after: Iterable[Sample]) -> list[Pair]:
@@ -198,7 +199,14 @@ def causes_of_no_change(metrics: Sequence[Mapping[str, Any]]) -> Iterator[tuple[
         rules = f", or relax the --discard_* flags ({discarded} discarded)" if discarded > total / 2 else ""
         remedy = f"raise --raft_batch_size or --num_raft_iteration{rules}"
         yield "longer", f"Only {selected} of {total} samples were selected: {remedy}."
+    moved, justified = (max(values(f"step_size/{name}"), default=None) for name in ("kl", "justified"))
     changed = values("held_out/weights_changed_share")
     if selected and changed and changed[-1] < MIN_CHANGED:
         flag = "--target_step" if values("step_size/target") else "--learning_rate"
         yield "larger_steps", f"Hardly any weight changed ({changed[-1]:.2%} in bf16 precision): raise {flag}."
+    elif moved is not None and justified and moved < _TOO_SMALL * justified and not values("step_size/target"):
+        yield (
+            "larger_steps",
+            f"No iteration moved the model by more than {moved:.1g} nats, and {justified:.1f} were justified: raise "
+            "--learning_rate, or remove it.",
+        )

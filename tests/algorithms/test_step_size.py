@@ -15,6 +15,7 @@ from raft.cli.arguments import parse
 from raft.core.argument import to_yaml
 from raft.core.errors import UserError
 from raft.onpolicy.config import AlignConfig
+from raft.reports.changes import causes_of_no_change
 from raft.runs.files import read_jsonl
 from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
 from tests.conftest import run_raft
@@ -211,3 +212,29 @@ def test_a_rate_that_is_edited_into_a_stored_config_is_not_overruled_in_silence(
 def test_other_algorithms_refuse_the_flag():
     with pytest.raises(UserError, match=r"--target_step: got 1\.0 with --algorithm grpo, expected raft"):
         settings("--algorithm grpo --target_step 1")
+
+
+def test_the_steps_of_lora_do_not_depend_on_its_scale(command):
+    scales = {"usual": "", "small": "--lora_alpha 1", "large": "--use_rslora"}  # 1/32 and 4 times the usual one
+    for name, flags in scales.items():
+        assert cli.main(command(name, f"--use_lora --num_raft_iteration 1 {flags}")) == 0
+    assert [rates(name)[0] for name in scales] == pytest.approx([1e-4, 32e-4, 1e-4 / 4])
+    moved = [logged(name, "step_size/kl")[0] for name in scales]
+    assert max(moved) < 10 * min(moved)  # the KL grows with the square of the scale
+
+
+def test_an_iteration_of_ties_does_not_end_the_search(command):
+    Path("rewards.py").write_text(
+        REWARDS.replace("def noise", "def varied")
+        + "def noise(responses, trainer_state, prompts):\n"
+        + "    is_first = trainer_state.global_step == 0 and len(responses) > 8\n"
+        + "    return [1.0] * len(responses) if is_first else varied(responses)\n"
+    )
+    assert cli.main(command("tied", "--num_raft_iteration 3 --num_eval_prompts 3")) == 0
+    assert logged("tied", "step_size/learning_rate") == pytest.approx([2e-6, 2e-6, 2e-5])
+
+
+def test_the_verdict_names_a_rate_that_is_far_too_low():
+    metrics = [{"step_size/kl": 1e-9, "step_size/justified": 2.0}]
+    assert [step for step, _ in causes_of_no_change(metrics)] == ["larger_steps"]
+    assert not [*causes_of_no_change([metrics[0] | {"step_size/kl": 0.1}])]
