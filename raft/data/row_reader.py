@@ -16,6 +16,7 @@ from raft.data.dialogues import OWN_PROMPT, assistant, raise_field_error, user
 from raft.data.files.locations import find_files, iter_hub_values
 from raft.data.files.values import has_one_schema, is_local, iter_values
 from raft.data.formats import RowParser, instances_of, parse_row
+from raft.data.nested_fields import _as_spelled_in
 from raft.data.other_columns import QUALITY_TAGS, OtherColumns, label_of
 from raft.data.pairs import SKIPPED_UNWANTED
 from raft.data.prompt_template import PromptTemplate
@@ -153,7 +154,8 @@ class RowReader:
         """Return the columns that a reward asks for and would not get, because they have become the prompt."""
         if self.trains:
             return {}
-        renamed = {old: in_file[old] for new, old in self.reading._names() if new in ASKING and old in in_file}
+        asking = [_as_spelled_in(in_file, old) for new, old in self.reading._names() if new in ASKING]
+        renamed = {old: in_file[old] for old in asking if old in in_file}
         columns = {}
         for column, value in (renamed | row).items():
             for name in (str(column), plain_name(str(column))):

@@ -224,10 +224,11 @@ class StepSize:
             return
         state, peak = self._state, self.peak
         if state.ceiling is None and state.num_iterations > _SEARCH_ITERATIONS:
-            state.ceiling = peak
+            state.ceiling = max(peak, self._config.training.learning_rate)
         so_far = moved * _sum_of_squares(state.peaks) / _sum_of_squares(state.rates)  # as if without the schedule
         at_the_end = so_far * self._num_steps * peak**2 / _sum_of_squares(state.peaks)
-        if so_far > self._largest and moved <= (state.rounding_kl or 0.0) * self._evidence.num_tokens:
+        of_rounding = (state.rounding_kl or 0.0) * self._evidence.num_tokens
+        if moved <= of_rounding and moved <= self._largest < so_far:
             return  # the small steps of a warm-up, which rounding hides
         if so_far > self._largest:  # an earlier measurement may have lowered the peak for the same steps already
             mean_peak = math.sqrt(_sum_of_squares(state.peaks) / len(state.peaks))

@@ -74,11 +74,13 @@ def _starts_with_raft(given: Mapping[str, Any]) -> bool:
     return bool(given.get("algorithm", "raft").split(",")[0] == "raft")
 
 
-def describe_step_size(target_step: float, first_rate: float, origin: Origin, origin_of_target: Origin) -> str:
+def describe_step_size(
+    target_step: float, first_rate: float, origin: Origin, origin_of_target: Origin, of_lora: float = 1.0
+) -> str:
     """Say that a run adapts its learning rate, with a warning if the user may believe that it is fixed."""
     target = f"--target_step {target_step:g}"
     is_own = any(
-        math.isclose(first_rate, rate * scale)
+        math.isclose(first_rate, rate * scale * of_lora)
         for rate in _FIRST_RATE.values()
         for scale in (1, target_step / TARGET_STEP)
     )

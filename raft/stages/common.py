@@ -31,7 +31,7 @@ from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
-from raft.onpolicy.step_size_config import describe_step_size
+from raft.onpolicy.step_size_config import _rate_scale, describe_step_size
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import formats, provenance, resume_policy
 from raft.runs.nodes import check_nodes, other_input, refuse_difference
@@ -212,7 +212,7 @@ def unused_flags(config: Any) -> Iterator[str]:
     if isinstance(config, AlignConfig):
         if target_step := config.step.target_step:
             origins = origin_of(config, "learning_rate"), origin_of(config, "target_step")
-            yield describe_step_size(target_step, training.learning_rate, *origins)
+            yield describe_step_size(target_step, training.learning_rate, *origins, _rate_scale(vars(config.lora)))
         if config.needs.pairs and config.discard.discard_unfinished:
             yield (
                 "--discard_unfinished with online-dpo: truncated responses are never the rejected ones, so responses "
