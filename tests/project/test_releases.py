@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import math
 import shutil
 import subprocess
 import sys
@@ -27,7 +28,9 @@ from tests.documented import NO_CURVES
 from tests.processes import ROOT, Forked
 
 RELEASES = ROOT / "tests/releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH = COMMITS = ("e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = COMMITS = (
+    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c"
+)  # fmt: skip
 STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
 
 
@@ -129,6 +132,17 @@ def test_a_stored_run_with_a_checker_keeps_its_linear_schedule(raft):
         row["train/learning_rate"] for row in read_jsonl(Path("align_checker_stopped/metrics.jsonl")) if "step" in row
     ]
     assert rates == pytest.approx([5e-4 * (12 - step) / 12 for step in range(12)])
+
+
+@pytest.mark.parametrize("commit", [SIXTH])
+def test_a_stored_run_keeps_its_step_control_and_its_discards(raft):
+    raft("align --resume --output_dir align_defaults_stopped")
+    last = json.loads(Path("align_defaults_stopped/iterations/0003/metrics.json").read_text())
+    assert last["step_size/justified"] > math.log(8), "the low temperature counts"
+    cut_off = [
+        row for row in read_jsonl(Path("align_defaults_stopped/iterations/0003/samples.jsonl")) if row["discarded"]
+    ]
+    assert len(cut_off) == last["samples/num"] * (1 - last["response/eos_share"]) > 0
 
 
 @pytest.mark.parametrize("commit", COMMITS)
