@@ -7,9 +7,10 @@ b is ``--raft_batch_size``. ``--collection_strategy`` decides which responses co
     top     sample one response to each of b*k prompts, and keep the best b of them all
     random  sample as for local, but keep a random response; this is a control for experiments
 
-This code deviates from the paper in three ways. The optimizer and the learning-rate schedule continue from one
-iteration to the next. Held-out responses have a temperature of their own. Without ``--learning_rate``, the run finds
-its own rate: see ``raft.onpolicy.step_size``.
+This code deviates from the paper in four ways. The optimizer and the learning-rate schedule continue from one
+iteration to the next. Held-out responses have a temperature of their own. The loss has the temperature of the samples:
+see ``raft.data.tokens._sampled``. Without ``--learning_rate``, the run finds its own rate: see
+``raft.onpolicy.step_size``.
 
     raft align --collection_strategy local --num_samples_per_prompt 8
 """
@@ -26,6 +27,7 @@ import torch
 
 from raft.core import distributed
 from raft.core.config import TrainingConfig
+from raft.data.tokens._sampled import fitted_as_sampled
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
@@ -61,13 +63,16 @@ class Raft(Configured):
         generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
         indices = select(self.config.raft, samples, generator)
         selected = run.keep(samples, indices)
-        rows = [sample.token_row() for sample in selected]
 
         pool_metrics = {}
         pool_iterations = self.config.pool.pool_iterations
         if pool_iterations > 1:
-            rows = _without_duplicates([*earlier_rows(run, pool_iterations - 1), *rows])
-            pool_metrics["samples/num_pooled"] = len(rows)
+            selected = _without_duplicates([*_earlier_samples(run, pool_iterations - 1), *selected])
+            pool_metrics["samples/num_pooled"] = len(selected)
+
+        rows = [sample.token_row() for sample in selected]
+        if self.config.raft.loss_distribution == "sampling":
+            rows = fitted_as_sampled(rows, [sample.sampled_with for sample in selected])
 
         resumes_training = run.progress.steps_taken > 0  # then the restart has already happened
         if self.initial and rows and not resumes_training:
@@ -149,22 +154,26 @@ def max_kept(config: AlignConfig) -> int:
 
 
 def earlier_rows(run: OnPolicyRun, count: int) -> list[TokenRow]:
-    """Read the selected samples of the previous ``count`` iterations from the run's files."""
+    """Read the selected samples of the previous ``count`` iterations from the run's files, as token rows."""
+    return [sample.token_row() for sample in _earlier_samples(run, count)]
+
+
+def _earlier_samples(run: OnPolicyRun, count: int) -> list[Sample]:
     # Rank 0 may still be writing these files.
     run.directory.backlog.wait()
     distributed.barrier()
     current = run.progress.iteration
-    rows = []
+    samples = []
     for iteration in range(max(1, current - count), current):
         path = run.directory.path / run.directory.iteration(iteration) / "selected.jsonl"
         for sample in read_samples(path):
             prompt_tokens = run.template.encode_prompt(sample.prompt.messages)  # the file has only the messages
             sample.prompt = replace(sample.prompt, tokens=prompt_tokens)
-            rows.append(sample.token_row())
-    return rows
+            samples.append(sample)
+    return samples
 
 
-def _without_duplicates(rows: Sequence[TokenRow]) -> list[TokenRow]:
-    """Remove rows with the same tokens. The latest of them is kept, and takes the position of the earliest."""
-    by_tokens = {tuple(row.tokens): row for row in rows}
+def _without_duplicates(samples: Sequence[Sample]) -> list[Sample]:
+    """Remove samples with the same tokens. The latest of them is kept, and takes the position of the earliest."""
+    by_tokens = {tuple(sample.token_row().tokens): sample for sample in samples}
     return list(by_tokens.values())

@@ -35,6 +35,7 @@ class _SftData(TypedDict, total=False):
     overlong: Literal["drop", "truncate"]
     packing: bool
     task: Text | Sequence[Text]
+    loss_distribution: Literal["sampling", "model"]
 
 
 class _SftReading(TypedDict, total=False):
@@ -157,6 +158,7 @@ class _AlignRaft(TypedDict, total=False):
     write_in_background: bool | None
     skip_solved: Text | None
     max_minutes: float | None
+    loss_distribution: Literal["sampling", "model"]
 
 
 class _AlignAlgorithm(TypedDict, total=False):
@@ -347,6 +349,7 @@ class _PpoRaft(TypedDict, total=False):
     write_in_background: bool | None
     skip_solved: Text | None
     max_minutes: float | None
+    loss_distribution: Literal["sampling", "model"]
 
 
 class _PpoPpo(TypedDict, total=False):

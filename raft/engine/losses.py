@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -10,8 +10,10 @@ from typing import Any
 import torch
 from torch.utils.checkpoint import checkpoint
 
+from raft.data.tokens._sampled import PLAIN
 from raft.data.tokens.batching import Batch
 from raft.engine.sums import LossSums
+from raft.functional._as_sampled import as_sampled
 from raft.functional.losses import sft_loss
 from raft.internals.of_deepspeed import full_shape, is_partitioned
 from raft.internals.patching import patched
@@ -25,17 +27,22 @@ MAX_LOGITS = 1 << 26
 def next_token_loss(model: Any, batch: Batch) -> LossSums:
     """Compute the loss of supervised fine-tuning: see ``raft.functional.losses.sft_loss``.
 
+    Rows that carry sampling settings are fitted under them: see ``raft.data.tokens._sampled``.
+
     With a large batch and a large vocabulary, the logits would take more memory than everything else together. They are
     then computed for one chunk of positions at a time, if the model allows it.
     """
+    settings = {name: batch.at_targets(name) for name in PLAIN if name in batch.values}
     positions_per_chunk = _positions_per_chunk(model)
     if len(batch.input_ids) * len(batch.columns) > positions_per_chunk:
-        in_chunks = partial(_loss_in_chunks, targets=batch.targets, positions_per_chunk=positions_per_chunk)
+        in_chunks = partial(
+            _loss_in_chunks, targets=batch.targets, settings=settings, positions_per_chunk=positions_per_chunk
+        )
         if (loss := _in_place_of_head(model, batch, in_chunks)) is not None:
             return LossSums(loss.sum())
 
     logits, targets = target_logits(model, batch)
-    return LossSums(sft_loss(logits, targets))
+    return LossSums(sft_loss(as_sampled(logits, targets, **settings), targets))
 
 
 def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], torch.Tensor]) -> torch.Tensor:
@@ -85,6 +92,7 @@ def _loss_in_chunks(
     hidden_states: torch.Tensor,
     *,
     targets: torch.Tensor,
+    settings: Mapping[str, torch.Tensor],
     positions_per_chunk: int,
 ) -> torch.Tensor:
     """Sum the loss over chunks of positions. The backward pass recomputes each chunk's logits instead of storing them.
@@ -92,18 +100,16 @@ def _loss_in_chunks(
     Args:
         hidden_states: the inputs of the head, (batch, positions, hidden size).
         targets: (batch, positions).
+        settings: the sampling settings of the targets by name, each (batch, positions).
 
     Returns:
         The loss in the shape (1, 1, 1), so that it can pass through the model as if it were logits.
     """
 
-    def loss_of(hidden_chunk: torch.Tensor, target_chunk: torch.Tensor) -> torch.Tensor:
-        return sft_loss(head(hidden_chunk), target_chunk)
+    def loss_of(hidden_chunk: torch.Tensor, target_chunk: torch.Tensor, *values: torch.Tensor) -> torch.Tensor:
+        logits = as_sampled(head(hidden_chunk), target_chunk, **dict(zip(settings, values, strict=True)))
+        return sft_loss(logits, target_chunk)
 
-    hidden_chunks = hidden_states.flatten(0, 1).split(positions_per_chunk)
-    target_chunks = targets.flatten(0, 1).split(positions_per_chunk)
-    losses = [
-        checkpoint(loss_of, hidden_chunk, target_chunk, use_reentrant=False)
-        for hidden_chunk, target_chunk in zip(hidden_chunks, target_chunks, strict=True)
-    ]
+    chunks = (part.flatten(0, 1).split(positions_per_chunk) for part in (hidden_states, targets, *settings.values()))
+    losses = [checkpoint(loss_of, *chunk, use_reentrant=False) for chunk in zip(*chunks, strict=True)]
     return torch.stack(losses).sum().view(1, 1, 1)

@@ -171,7 +171,8 @@ class Collector:
             samples = renumbered(self.sampler.sample(list(prompts.values()), k, params, draw), list(prompts))
         if not is_retry:  # retries may be only of prompts on which a sound tool fails
             check_calls(samples, draw)  # stops the run if a tool is broken
-        return [replace(sample, is_retry=is_retry) for sample in samples]
+        sampled_with = config.sampling.sampled_with(config.model.model_name_or_path)
+        return [replace(sample, is_retry=is_retry, sampled_with=sampled_with) for sample in samples]
 
     def take_candidates(self, phase: Phase, policy_samples: Sequence[Sample]) -> list[Sample]:
         """Get the candidates for the prompts that the policy has answered, and score them."""

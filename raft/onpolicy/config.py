@@ -21,6 +21,7 @@ from raft.core.inputs import HasInputs, Inputs
 from raft.core.origins import as_defaults
 from raft.core.resources import GYM, held_out_of
 from raft.data.reading import ReadingConfig
+from raft.data.tokens._sampled import SampledWith, loss_distribution_argument
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS, ActingConfig
 from raft.onpolicy.algorithm_config import (
     LEARNING_RATE,
@@ -135,6 +136,7 @@ class RaftConfig:
         "ends with it. A run takes at least one iteration.",
         on_resume="next_iteration",
     )
+    loss_distribution: Literal["sampling", "model"] = loss_distribution_argument()
 
     def __post_init__(self) -> None:
         minutes = self.max_minutes
@@ -248,6 +250,10 @@ class SamplingConfig:
         """``inference_batch_size_per_device``, once it is resolved."""
         assert self.inference_batch_size_per_device is not None, "resolved before the first sample"
         return self.inference_batch_size_per_device
+
+    def sampled_with(self, model: str) -> SampledWith | None:
+        """Describe the training samples of a model, for their loss."""
+        return SampledWith.of(model, self.temperature, self.top_p, self.top_k)
 
     def for_training(self) -> SamplingParams:
         """Parameters of training samples, whose maximum length may vary."""

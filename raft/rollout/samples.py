@@ -13,6 +13,7 @@ from raft.core.errors import UserError, brief
 from raft.data.chat.thoughts import Reading, read
 from raft.data.chat.tool_calls import Call, calls_in, structured, transcript, with_calls
 from raft.data.dialogues import Message
+from raft.data.tokens import _sampled
 from raft.data.tokens.encoding import TokenRow
 from raft.rewards.candidate import Candidate
 from raft.rewards.earlier import translated_candidate
@@ -104,6 +105,8 @@ class Sample:
         judged: the verdicts on criteria, by the name of the LLM judge: see ``raft.rewards.scores.Judged``.
         as_sent: the parts of an endpoint's message that the next request must repeat, as JSON text.
         is_retry: whether it was sampled because earlier responses to its prompt failed: see :func:`first_tries`.
+        sampled_with: the settings that changed the distribution of the model that sampled it. None if there are none,
+            and for the candidates and held-out responses of a run.
     """
 
     sample_id: int
@@ -128,6 +131,7 @@ class Sample:
     judged: dict[str, Verdicts] = field(default_factory=dict)
     as_sent: str | None = None
     is_retry: bool = False
+    sampled_with: _sampled.SampledWith | None = None
 
     @property
     def reading(self) -> Reading:
@@ -232,6 +236,8 @@ class Sample:
             row["judged"] = self.judged
         if self.is_retry:
             row["retry"] = True
+        if self.sampled_with:
+            row[_sampled.KEY] = self.sampled_with.as_json()
         if self.source != POLICY:
             row["source"] = self.source
         if self.episode:
@@ -280,6 +286,7 @@ class Sample:
             failures={name: str(text) for name, text in get("failures", {}).items()},
             judged=stored.judged(),
             is_retry=get("retry", False),
+            sampled_with=stored.sampled_with(),
         )
 
 

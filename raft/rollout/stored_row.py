@@ -12,6 +12,7 @@ from typing import Any
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.data.dialogues import Message
+from raft.data.tokens import _sampled
 from raft.rewards.scores import Verdicts
 
 _TEXT, _LIST, _OBJECT, _INTEGER = (str, "a string"), (list, "a list"), (dict, "an object"), (int, "an integer")
@@ -87,6 +88,13 @@ class StoredRow:
         if isinstance(prompt, str):
             prompt = [prompt]
         return tuple(map(_message, prompt))
+
+    def sampled_with(self) -> _sampled.SampledWith | None:
+        """Read the sampling settings, unless they are malformed."""
+        try:
+            return _sampled.SampledWith.from_json(self.row.get(_sampled.KEY), self.where)
+        except UserError:
+            return None
 
     def judged(self) -> dict[str, Verdicts]:
         """Read the verdicts of each judge, without any that are malformed."""

@@ -22,6 +22,7 @@ from raft.data.chat.turns import record_sampling
 from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.split import enough_to_hold_out, spread
+from raft.data.tokens._sampled import KEY, SampledWith, fitted_as_sampled
 from raft.data.tokens.encoding import Tally, TokenRow, encode_rows, refuse_unknown_ids, unpack
 from raft.engine.build import build_policy, isolates_documents, num_embeddings, text_batching
 from raft.engine.export import adopt_template, export
@@ -31,7 +32,7 @@ from raft.engine.sums import Sums
 from raft.models.auto import check_fits_context
 from raft.models.end_token import end_to_train
 from raft.models.loading import check_context_length, max_context_length
-from raft.models.pretrained import load_tokenizer
+from raft.models.pretrained import load_tokenizer, model_in
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.task_file import _decoding_in, _matches_references
 from raft.runs.formats import follows_its_rules
@@ -174,7 +175,25 @@ def load_data(
         return [len(row.tokens) for row in encode_part(rows)[0]]
 
     check_fits_context(config.model, data.rows, lengths, flags="--max_length")
-    return encode_split(data, encode_part)
+    train, held_out = encode_split(data, encode_part)
+    if config.data.loss_distribution == "sampling":
+        train = _with_sampling_settings(train, data.rows, config.model.model_name_or_path)
+    return train, held_out
+
+
+def _with_sampling_settings(encoded: list[TokenRow], rows: Sequence[Row], model: str) -> list[TokenRow]:
+    """Fit the model's own samples as RAFT does. Those of other models are texts to imitate, as all other rows are."""
+    records = {row.source: SampledWith.from_json(row.extra[KEY], row.source) for row in rows if KEY in row.extra}
+    names = {record.model for record in records.values() if record}
+    own_names = {name for name in names if Path(model_in(name)).resolve() == Path(model_in(model)).resolve()}
+    found = [records.get(row.source or "") for row in encoded]
+    own = [record if record and record.model in own_names else None for record in found]
+    if num_own := sum(map(bool, own)):
+        note(
+            f"{num_own} of {len(encoded)} rows are this model's own samples, and are fitted with the settings that "
+            "they were sampled with. For the plain loss, pass --loss_distribution model."
+        )
+    return fitted_as_sampled(encoded, own)
 
 
 def unpack_if_unsupported(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import DRY_RUN, argument
@@ -12,6 +12,7 @@ from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig,
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.origins import is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
+from raft.data.tokens._sampled import loss_distribution_argument
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.step_size_config import _rate_scale
@@ -33,6 +34,7 @@ class SupervisedDataConfig(DataConfig):
     )
     packing: bool = argument(True, "Pack several plain texts into a row without cross-document attention.")
     task: list[str] = _task_argument()
+    loss_distribution: Literal["sampling", "model"] = loss_distribution_argument()
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -55,6 +55,8 @@ def main(config: SampleConfig) -> str:
         raise UserError(f"{MODEL_FLAG}: {source} gave no response.")
     if distributed.is_main():
         samples = [with_thoughts_as_wanted(sample, step.teacher_thoughts) for sample in samples]
+        if sampler.template is not None:  # a model that raft sft could train
+            samples = [replace(sample, sampled_with=config.sampling.sampled_with(source)) for sample in samples]
         write_jsonl(output, (sample.as_json(standalone=True) for sample in samples))
         print(f"wrote {len(samples)} samples to {output}")
     distributed.barrier()

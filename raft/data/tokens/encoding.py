@@ -323,9 +323,9 @@ def unpack(rows: Iterable[TokenRow]) -> list[TokenRow]:
         if len(starts) < 2:
             documents.append(row)
             continue
-        assert not row.values, "packed documents have no values per token"
         for start, end in pairwise([*starts, len(row.tokens)]):
-            documents.append(TokenRow(row.tokens[start:end], row.loss_mask[start:end]))
+            values = {name: per_token[start:end] for name, per_token in row.values.items()}
+            documents.append(TokenRow(row.tokens[start:end], row.loss_mask[start:end], values=values))
     return documents
 
 

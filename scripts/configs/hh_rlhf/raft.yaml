@@ -14,6 +14,7 @@ discard_regex: ["#"]
 eval_dataset_path: null
 num_eval_prompts: 512
 eval_every_n_iterations: 5
+loss_distribution: model # the published loss; remove this line to keep more variety
 num_train_epochs: 4
 learning_rate: 2.0e-5
 lr_scheduler_type: constant
