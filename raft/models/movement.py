@@ -25,7 +25,7 @@ class Record(TypedDict):
 
     Attributes:
         tokens, logprobs: one list for each response token.
-        sampling_kl: the sum over these tokens of ``raft.functional.step_size.sampling_kl``.
+        sampling_kl: the sum over these tokens of ``raft.functional.step_size.sampling_kl``; 0 unless requested.
     """
 
     tokens: list[list[int]]
@@ -33,14 +33,17 @@ class Record(TypedDict):
     sampling_kl: float
 
 
-def record_of(model: Any, rows: Sequence[TokenRow], batching: Batching, sampling: tuple[float, float, int]) -> Record:
+def record_of(
+    model: Any, rows: Sequence[TokenRow], batching: Batching, sampling: tuple[float, float, int] | None = None
+) -> Record:
     """Record the predictions of a model in eval mode. ``sampling`` is the temperature, top-p and top-k."""
     record = Record(tokens=[], logprobs=[], sampling_kl=0.0)
     for logits in _response_logits(model, rows, batching):
         logprobs, tokens = torch.log_softmax(logits.float(), -1).topk(min(_NUM_RECORDED, logits.shape[-1]))
         record["tokens"] += tokens.tolist()
         record["logprobs"] += logprobs.clamp(min=-1e4).tolist()  # JSON has no -inf
-        record["sampling_kl"] += float(sampling_kl(logits, *sampling).sum())
+        if sampling:
+            record["sampling_kl"] += float(sampling_kl(logits, *sampling).sum())
     return record
 
 

@@ -117,7 +117,9 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
         "phases": _phases(loaded, parts.phases),
         "collector": collector,
         "measures": loaded.measures,
-        "trainer": Trainer(directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints),
+        "trainer": Trainer(
+            directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints, parts.step_size
+        ),
         "evaluator": evaluator,
         "checkpoints": checkpoints,
         "reporter": loaded.reporter,

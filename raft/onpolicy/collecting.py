@@ -17,7 +17,7 @@ from raft.engine.engine import Engine
 from raft.environments.failures import check_calls
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT, RoundsConfig
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.cut_off import discard_cut_off
+from raft.onpolicy.cut_off import discard_cut_off, keep_ranking
 from raft.onpolicy.decoys import PROMPTS_IN_A_RUN, holes_of
 from raft.onpolicy.phases import Phase
 from raft.onpolicy.policy_metrics import PolicyMetrics
@@ -94,12 +94,17 @@ class Collector:
             samples.sort(key=lambda sample: sample.prompt_index)
             for sample_id, sample in enumerate(samples):
                 sample.sample_id = sample_id
+        self.settle_cut_off(config, samples)
         if self.progress.iteration == 1:
             self.check_rewards(phase.config, samples)
             self.try_decoys(phase, samples)
         if not scores_together:
             candidates = self.take_candidates(phase, samples)
         return samples + candidates
+
+    def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
+        """Keep the responses that were cut off where the reward needs them, now that no round can find better ones."""
+        keep_ranking(config, samples)
 
     @contextmanager
     def _sampler_kept_ready(self, config: OnPolicyConfig) -> Iterator[None]:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.progress import Progress
-from raft.rewards.discard_rules import NO_EOS
+from raft.rollout._cut_off import is_cut_off, restore_best, set_aside
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, first_tries
 
@@ -24,19 +24,27 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
     Args:
         is_raw: as for :func:`cut_off_warning`.
     """
-    cuts_on_purpose = config.sampling.output_max_length_from is not None
-    if config.discard.discard_unfinished is not None or not config.needs.selects or cuts_on_purpose:
+    if not _has_default(config):
         return
     if _ENDS not in progress.memory:
         own = first_tries(samples)
-        num_ended = sum(not _is_cut_off(sample) for sample in own)
+        num_ended = sum(not is_cut_off(sample) for sample in own)
         progress.memory[_ENDS] = ends_responses(num_ended, len(own), is_raw=is_raw)
-    if not progress.memory[_ENDS]:
-        return
-    for sample in samples:
-        if _is_cut_off(sample) and not sample.discarded:
-            sample.low_reward = sample.reward  # so that the mean reward still describes all responses
-            sample.discarded, sample.reward = NO_EOS, None
+    if progress.memory[_ENDS]:
+        set_aside(samples)
+
+
+def keep_ranking(config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
+    """Take back :func:`discard_cut_off` where it would undo the ranking. ``samples`` are all of the iteration."""
+    if _has_default(config):
+        raft = config.raft
+        prompts = [sample.prompt_index for sample in samples]
+        restore_best(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept)
+
+
+def _has_default(config: OnPolicyConfig) -> bool:
+    cuts_on_purpose = config.sampling.output_max_length_from is not None
+    return config.discard.discard_unfinished is None and config.needs.selects and not cuts_on_purpose
 
 
 def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw: bool) -> str | None:
@@ -48,7 +56,7 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         is_raw: whether the template is ``raw``, so that a response continues a text.
     """
     sampling, selected = config.sampling, [sample for sample in samples if sample.selected]
-    cut, all_cut = [*filter(_is_cut_off, selected)], [*filter(_is_cut_off, samples)]
+    cut, all_cut = [*filter(is_cut_off, selected)], [*filter(is_cut_off, samples)]
     of_all = len(all_cut) / len(samples)
     has_fixed_length = sampling.output_min_length >= (sampling.output_max_length_from or sampling.output_max_length)
     has_end = bool(sampling.stop) or any(sample.correct is not None for sample in samples)
@@ -64,7 +72,8 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         num_discarded = sum(bool(sample.discarded) for sample in all_cut)
         is_by_default = config.needs.selects and config.discard.discard_unfinished is None
         if is_by_default and num_discarded > MANY_CUT_OFF * len(samples):
-            return f"warning: {counted}, and are not trained on. Raise that limit, unless you want short responses."
+            remedy = "Raise that limit, unless you want short responses."
+            return f"warning: {counted}, and {num_discarded} of them were discarded. {remedy}"
         return None
     remedy = "add --discard_unfinished" if config.needs.selects else "add --missing_eos_penalty 1"
     if config.raft.missing_eos_penalty and not config.needs.selects:
@@ -86,11 +95,6 @@ def _limit(config: OnPolicyConfig, cut: Sequence[Sample]) -> str:
     if 2 * sum(_is_out_of_turns(sample, turns) for sample in cut) > len(cut):
         return f"--max_turns {turns}"
     return f"--output_max_length {config.sampling.output_max_length}"
-
-
-def _is_cut_off(sample: Sample) -> bool:
-    """Whether a limit ended the model's work; a user who still replies after a complete answer does not count."""
-    return sample.finish_reason == "length" and sample.turns[-1].role != "user"
 
 
 def _is_out_of_turns(sample: Sample, max_turns: int) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from raft.core.versions import Since
+from raft.models.movement import record_of, rounding_kl
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.metrics import MAX_CHARACTERS
@@ -20,6 +21,7 @@ from raft.onpolicy.refusals import (
 )
 from raft.onpolicy.rounds import NO_SIGNAL
 from raft.onpolicy.schedule import Schedule
+from raft.onpolicy.step_size import StepSize
 from raft.rollout.samples import Sample
 
 
@@ -42,6 +44,7 @@ class Parts:
     check_first_rewards: Callable[..., None] = check_first_rewards
     may_stream: bool = True
     max_characters: float = MAX_CHARACTERS
+    step_size: type[StepSize] = StepSize
 
 
 def _spaces_evaluations() -> bool:
@@ -50,9 +53,13 @@ def _spaces_evaluations() -> bool:
 
 def parts() -> Parts:
     """Translate the format of the run."""
+    latest = Parts(
+        step_size=StepSize if Since.BOUNDED_STEPS.applies() else _Format6StepSize,
+        collector=Collector if Since.RANKED_CUT_OFF.applies() else _Format6Collector,
+    )
     if Since.BOUNDED_DIVERSITY.applies():
-        return Parts()
-    format_4 = Parts(max_characters=math.inf)
+        return latest
+    format_4 = replace(latest, max_characters=math.inf)
     if Since.TODAYS_LOOP.applies():
         return format_4
     format_3 = replace(
@@ -83,7 +90,53 @@ class _PhasesFromTheStart(Phases):
         return self.progress.iteration - 1
 
 
-class _Format3Collector(Collector):
+class _Format6Collector(Collector):
+    """Never takes back the discarding of a response that was cut off."""
+
+    def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
+        pass
+
+
+class _Format6StepSize(StepSize):
+    """Counts the sharpening by a low temperature as justified, and takes each measurement at its face value."""
+
+    def _record(self) -> None:
+        state, sampling = self._state, self._config.sampling
+        settings = (sampling.temperature, sampling.top_p, sampling.top_k)
+        record = self._with_policy(lambda policy: record_of(policy, self._probes, self._batching, settings))
+        state.record, state.sampling_kl = record, record["sampling_kl"] / self._num_tokens
+        if state.rounding_kl is None and self._config.model.dtype == "bf16":
+            state.rounding_kl = self._compare(rounding_kl) / self._num_tokens
+
+    def _justified(self, factor: float) -> float:
+        return super()._justified(factor) + self._evidence.own_tokens * min(self._state.sampling_kl, 0.05)
+
+    def _is_blind(self, moved: float | None) -> bool:
+        return False
+
+    def _correct_rate(self, moved: float | None) -> None:
+        if moved is None:
+            return
+        state, peak, first_rate = self._state, self.peak, self._config.training.learning_rate
+        if state.ceiling is None and state.num_iterations > 2:
+            state.ceiling = max(peak, first_rate)
+        of_peaks, of_rates = (math.fsum(rate**2 for rate in rates) for rates in (state.peaks, state.rates))
+        so_far = moved * of_peaks / of_rates
+        at_the_end = so_far * self._num_steps * peak**2 / of_peaks
+        if moved <= self._rounding and moved <= self._largest < so_far:
+            return
+        if so_far > self._largest:
+            state.peak = min(peak, math.sqrt(of_peaks / len(state.peaks)) * math.sqrt(self._largest / so_far))
+        elif at_the_end < self._smallest and state.ceiling is not None:
+            state.peak = min(2 * peak, state.ceiling)
+        elif at_the_end < self._smallest:
+            state.peak = min(peak * min(math.sqrt(4 * self._smallest / at_the_end), 10.0), self._highest_rate)
+            return
+        if state.ceiling is None and self._smallest > 0:
+            state.ceiling = max(self.peak, first_rate)
+
+
+class _Format3Collector(_Format6Collector):
     """Forgets the rewards of the prompts that dynamic sampling drops, and lets an environment's reward always pass."""
 
     @property

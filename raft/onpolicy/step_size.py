@@ -8,7 +8,12 @@ depends only weakly on the rate until the rate does harm. So the rate changes on
     below a quarter of that                       the rate rises
 
 A policy that has learned most of its task moves little at any rate, and a higher one would only add noise. So only
-the start of a run can raise the rate above its first value. The schedule applies to the rate as to any other peak.
+the start of a run, the *search*, can raise the rate above its first value. The schedule applies to the rate as to any
+other peak.
+
+A measurement may cover little of an iteration: one step of 256, or the small steps of a warm-up. In bf16, rounding
+hides such a step. So a measurement has two bounds. Only the upper one raises the rate, and only the lower one lowers
+it or ends the search.
 """
 
 from __future__ import annotations
@@ -34,9 +39,11 @@ _MEMORY = "step_size"  # the key of the state in the run's progress
 _RANGE = 4.0  # the largest acceptable step, divided by the smallest
 _ENOUGH_PROMPTS = 32  # a smaller batch is weaker evidence, and needs only that fraction of the smallest step
 _LEAST_JUSTIFIED = 0.2  # nats per response; a policy that is sure of its answers still learns from the right ones
-_MOST_PER_TOKEN = 0.05  # nats that a teacher's token justifies, and at most a low temperature
-_SEARCH_ITERATIONS = 2  # only these can raise the rate above its first value
+_TEACHER_PER_TOKEN = 0.05  # nats that a teacher's token justifies
+_SEARCH_ITERATIONS = 2  # of those whose step could be seen
 _MOST_GROWTH = 10.0  # of the rate, by one measurement
+_MOST_EXTRAPOLATION = 8.0  # of a lower bound, because the first steps of Adam move further than later ones
+_ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding differ, on 128 tokens of real models
 _MEASURE_EVERY = 3  # iterations, after the search
 _FAR_TOO_LARGE = 8.0  # times the justified KL
 
@@ -68,7 +75,9 @@ class _State:
     Attributes:
         peak: the learning rate before the schedule lowers it; None until a measurement has set it.
         ceiling: the highest peak from now on; None while the run still searches for a large enough step.
-        sampling_kl, rounding_kl: per token, from the sampling parameters and from bf16.
+        rounding_kl: per token, from bf16.
+        sampling_kl: per token, from the sampling parameters. Only runs of format 6 have it.
+        num_blind: iterations of the search that do not count, because their step could not be seen.
         record: the predictions before this iteration's first step, if it is measured.
         rates, peaks: the learning rates of this iteration's steps so far, with and without the schedule.
     """
@@ -82,6 +91,7 @@ class _State:
     record: Record | None = None
     rates: Sequence[float] = ()
     peaks: Sequence[float] = ()
+    num_blind: int = 0
 
 
 class StepSize:
@@ -110,19 +120,13 @@ class StepSize:
         self._state = _State(**progress.memory.get(_MEMORY, {}))
 
     def start(self) -> None:
-        """Record the policy before its first step, in the first two iterations and then in every third."""
+        """Record the policy before its first step, in each iteration of the search and then in every third."""
         state = self._state
         if self._progress.steps_taken:  # the run has resumed inside this iteration
             return
         state.num_iterations += 1
-        if state.num_iterations == 1 or (state.num_iterations - _SEARCH_ITERATIONS) % _MEASURE_EVERY == 0:
-            sampling = self._config.sampling
-            parameters = (sampling.temperature, sampling.top_p, sampling.top_k)
-            record = self._with_policy(lambda policy: record_of(policy, self._probes, self._batching, parameters))
-            state.record = record
-            state.sampling_kl = record["sampling_kl"] / self._num_tokens
-            if state.rounding_kl is None and self._config.model.dtype == "bf16":
-                state.rounding_kl = self._compare(rounding_kl) / self._num_tokens
+        if self._age == 1 or (self._age - _SEARCH_ITERATIONS) % _MEASURE_EVERY == 0:
+            self._record()
         self._save()
 
     @property
@@ -133,14 +137,14 @@ class StepSize:
         return self._config.training.learning_rate
 
     def count_step(self, rate: float) -> None:
-        """Note a step. The first iteration is also measured after 1, 4, 16, ... steps, to correct its rate early."""
+        """Note a step. Until an iteration has been seen, also measure after 1, 4, 16, ... steps."""
         state = self._state
         state.rates = [*state.rates, rate]
         state.peaks = [*state.peaks, self.peak]
         num_taken = len(state.rates)
         is_power_of_four = math.log2(num_taken) % 2 == 0
         is_early = num_taken == 1 < self._num_steps or num_taken < self._num_steps / 2
-        if self._adapts and state.num_iterations == 1 and is_power_of_four and is_early:
+        if self._adapts and self._age == 1 and is_power_of_four and is_early:
             self._correct_rate(self._measure())
         self._save()
 
@@ -155,6 +159,7 @@ class StepSize:
         moved = self._measure()
         if self._adapts:
             self._correct_rate(moved)
+            state.num_blind += self._is_blind(moved)
         warning = ""
         if moved is not None:
             metrics["step_size/kl"] = moved
@@ -169,21 +174,36 @@ class StepSize:
         return self._config.step.target_step > 0
 
     @property
-    def _largest(self) -> float:
-        """The KL per response that an iteration may reach at the peak of the schedule.
+    def _age(self) -> int:
+        """The number of this iteration, counted from the first one whose step could be seen."""
+        return self._state.num_iterations - self._state.num_blind
 
-        With the default ``--target_step``, it is at least the KL of bf16's rounding, which would hide a smaller step.
-        """
-        factor = self._config.step.target_step
-        of_rounding = (self._state.rounding_kl or 0.0) * self._evidence.num_tokens
-        return max(self._justified(factor) * self._num_repeated, of_rounding * factor / TARGET_STEP)
+    @property
+    def _rounding(self) -> float:
+        """The KL per response that bf16 causes without any step."""
+        return (self._state.rounding_kl or 0.0) * self._evidence.num_tokens
+
+    @property
+    def _least_target(self) -> float:
+        """The smallest KL to aim at. With the default ``--target_step``, rounding would hide a smaller one."""
+        return self._rounding * self._config.step.target_step / TARGET_STEP
+
+    @property
+    def _largest(self) -> float:
+        """The KL per response that an iteration may reach at the peak of the schedule."""
+        return max(self._justified(self._config.step.target_step) * self._num_repeated, self._least_target)
+
+    @property
+    def _highest_rate(self) -> float:
+        lora = self._config.lora
+        return highest_rate(self._config.training.learning_rate, use_lora=lora.use_lora, scale=_rate_scale(vars(lora)))
 
     @property
     def _smallest(self) -> float:
         """The KL per response below which the rate rises. Only a real selection can raise it above its first value."""
         if self._state.ceiling is not None:
             return self._largest / _RANGE
-        found = self._evidence.selection_kl + self._evidence.other_tokens * _MOST_PER_TOKEN
+        found = self._evidence.selection_kl + self._evidence.other_tokens * _TEACHER_PER_TOKEN
         weight = min(1.0, self._config.raft.raft_batch_size / _ENOUGH_PROMPTS)
         return self._config.step.target_step / _RANGE * found * weight * self._num_repeated
 
@@ -193,15 +213,15 @@ class StepSize:
         return self._progress.iteration if self._config.pool.restart_from_initial else 1
 
     def _justified(self, factor: float) -> float:
-        """Add the KL per response that comes from the selection, times a factor, to that which comes with each token.
-
-        Training on samples of a low temperature sharpens the policy at every token, also without any selection.
-        """
+        """Add the KL per response of the selection to that of a teacher's tokens, and multiply it by a factor."""
         evidence = self._evidence
-        of_selection = max(evidence.selection_kl, _LEAST_JUSTIFIED)
-        of_own_tokens = evidence.own_tokens * min(self._state.sampling_kl, _MOST_PER_TOKEN)
-        of_other_tokens = evidence.other_tokens * _MOST_PER_TOKEN
-        return factor * (of_selection + of_other_tokens) + of_own_tokens
+        return factor * (max(evidence.selection_kl, _LEAST_JUSTIFIED) + evidence.other_tokens * _TEACHER_PER_TOKEN)
+
+    def _record(self) -> None:
+        """Record the policy's predictions, and measure how much rounding changes them."""
+        self._state.record = self._with_policy(lambda policy: record_of(policy, self._probes, self._batching))
+        if self._config.model.dtype == "bf16":
+            self._state.rounding_kl = self._compare(rounding_kl) / self._num_tokens
 
     def _measure(self) -> float | None:
         """Return the KL per response since the record, or None if nothing can be measured."""
@@ -211,38 +231,58 @@ class StepSize:
         measured = self._compare(kl_since) / self._num_tokens
         if not math.isfinite(measured):
             return None
-        # The rounding is only an estimate, so a part of the measured KL always counts.
+        # The rounding is only an estimate, so a step that it hides is reported as small, and not as 0.
         per_token = max(measured - (state.rounding_kl or 0.0), measured / 10, 1e-12)
         return per_token * self._evidence.num_tokens
 
-    def _correct_rate(self, moved: float | None) -> None:
-        """Change the peak if the steps so far have gone too far, or if the whole iteration would not go far enough.
+    def _is_hidden(self, moved: float) -> bool:
+        """Whether a measured step could be nothing but rounding."""
+        return moved <= min(self._rounding, self._largest)
+
+    def _extrapolation(self, peak: float) -> float:
+        """Return the KL of a whole iteration at this rate, divided by that of the steps so far.
 
         The KL is taken to grow with the square of the rate, and in proportion to the number of steps.
         """
+        return self._num_steps * peak**2 / _sum_of_squares(self._state.rates)
+
+    def _is_blind(self, moved: float | None) -> bool:
+        """Whether the search has not yet seen an iteration: all were hidden, or early in a warm-up."""
+        state = self._state
+        if self._age > 1 or state.ceiling is not None or self.peak >= self._highest_rate:
+            return False
+        is_warming_up = _sum_of_squares(state.peaks) > _MOST_EXTRAPOLATION * _sum_of_squares(state.rates)
+        return is_warming_up or (moved is not None and self._is_hidden(moved))
+
+    def _correct_rate(self, moved: float | None) -> None:
+        """Change the peak if the steps so far have gone too far, or if the whole iteration would not go far enough."""
         if moved is None:
             return
-        state, peak = self._state, self.peak
-        if state.ceiling is None and state.num_iterations > _SEARCH_ITERATIONS:
-            state.ceiling = max(peak, self._config.training.learning_rate)
-        so_far = moved * _sum_of_squares(state.peaks) / _sum_of_squares(state.rates)  # as if without the schedule
-        at_the_end = so_far * self._num_steps * peak**2 / _sum_of_squares(state.peaks)
-        of_rounding = (state.rounding_kl or 0.0) * self._evidence.num_tokens
-        if moved <= of_rounding and moved <= self._largest < so_far:
-            return  # the small steps of a warm-up, which rounding hides
+        state, peak, first_rate = self._state, self.peak, self._config.training.learning_rate
+        if state.ceiling is None and self._age > _SEARCH_ITERATIONS:
+            state.ceiling = max(peak, first_rate)
+        is_hidden, to_the_end = self._is_hidden(moved), self._extrapolation(peak)
+        lower, upper = 0.0 if is_hidden else moved, moved + _ROUNDING_ERROR * self._rounding
+        # A hidden step cannot show that it is large enough, so it grows as far as its upper bound allows.
+        target = max(self._smallest * _RANGE, self._least_target) if self._smallest else 0.0
+        is_too_small = upper * to_the_end < (target if is_hidden else self._smallest)
+        without_schedule = _sum_of_squares(state.peaks) / _sum_of_squares(state.rates)
+        so_far = lower * min(without_schedule, _MOST_EXTRAPOLATION)
+
         if so_far > self._largest:  # an earlier measurement may have lowered the peak for the same steps already
             mean_peak = math.sqrt(_sum_of_squares(state.peaks) / len(state.peaks))
             state.peak = min(peak, mean_peak * math.sqrt(self._largest / so_far))
-        elif at_the_end < self._smallest and state.ceiling is not None:
-            state.peak = min(peak * math.sqrt(_RANGE), state.ceiling)
-        elif at_the_end < self._smallest:
-            growth = min(math.sqrt(self._smallest * _RANGE / at_the_end), _MOST_GROWTH)
-            lora, first_rate = self._config.lora, self._config.training.learning_rate
-            highest = highest_rate(first_rate, use_lora=lora.use_lora, scale=_rate_scale(vars(lora)))
-            state.peak = min(peak * growth, highest)
-            return  # the search continues
+        elif is_too_small:
+            growth = math.sqrt(target / (upper * to_the_end))
+            if state.ceiling is None:
+                state.peak = min(peak * min(growth, _MOST_GROWTH), self._highest_rate)
+            else:
+                state.peak = min(peak * min(growth, math.sqrt(_RANGE)), state.ceiling)
+            return
+        elif lower * min(to_the_end, _MOST_EXTRAPOLATION) < self._smallest:
+            return  # the bounds do not tell yet
         if state.ceiling is None and self._smallest > 0:  # responses that all tie say nothing about the rate
-            state.ceiling = max(self.peak, self._config.training.learning_rate)
+            state.ceiling = max(self.peak, first_rate)
 
     def _warning(self, moved: float) -> str:
         """Warn once if the user's learning rate moves the policy much further than the selection justifies."""

@@ -36,6 +36,7 @@ class Trainer:
         batching: turns token rows into batches, unless an algorithm passes a batching for another kind of row.
         replay: supervised rows to mix into each step, or None.
         schedule: sets the learning rate of each step.
+        control: measures the steps of an iteration, and adapts the schedule's peak.
     """
 
     directory: RunDirectory
@@ -45,6 +46,7 @@ class Trainer:
     replay: Replay | None
     schedule: Schedule
     checkpoints: Checkpoints
+    control: type[StepSize] = StepSize
 
     def train(
         self,
@@ -99,7 +101,7 @@ class Trainer:
         if isinstance(config, AlignConfig) and config.step.target_step and not evidence:
             evidence = _assumed_evidence(config, rows)
         if evidence and isinstance(config, AlignConfig):
-            step_size = StepSize(config, policy, self.batching, progress, rows, evidence, num_steps)
+            step_size = self.control(config, policy, self.batching, progress, rows, evidence, num_steps)
             step_size.start()
 
         def set_next_learning_rate() -> None:

@@ -134,7 +134,7 @@ def test_the_measured_step_is_the_kl_between_the_models(command, talkative_model
     assert logged("one", "step_size/justified") == [pytest.approx(log(4))]
 
 
-def test_teachers_and_a_low_temperature_justify_more(command, prompts):
+def test_a_teacher_justifies_more_and_a_low_temperature_does_not(command, prompts):
     rows = [row | {"gold": "thank you very much"} for row in read_jsonl(Path(prompts))]
     Path("gold.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     Path("gold.py").write_text(
@@ -145,10 +145,10 @@ def test_teachers_and_a_low_temperature_justify_more(command, prompts):
     assert cli.main(command("taught", taught, "gold.jsonl")) == 0
     assert cli.main(command("cold", f"{once} --temperature 0.3")) == 0
 
-    for name, selection in {"taught": log(5), "cold": log(4)}.items():
-        selected = read_jsonl(Path(name, "run/iterations/0001/selected.jsonl"))
-        length = sum(len(row["response_tokens"]) for row in selected) / 4
-        assert logged(name, "step_size/justified") == [pytest.approx(selection + 0.05 * length)]
+    selected = read_jsonl(Path("taught/run/iterations/0001/selected.jsonl"))
+    length = sum(len(row["response_tokens"]) for row in selected) / 4
+    assert logged("taught", "step_size/justified") == [pytest.approx(log(5) + 0.05 * length)]
+    assert logged("cold", "step_size/justified") == [pytest.approx(log(4))]
 
 
 def test_the_rounding_of_bf16_does_not_count_as_a_step(command, monkeypatch):

@@ -91,18 +91,6 @@ def test_the_limit_of_responses(ended, template, expected):
 
 
 @pytest.mark.parametrize(
-    ("flags", "trains_on_them"),
-    [("", False), ("--no_discard_unfinished", True), ("--model_name_or_path BASE", True), ("--algorithm grpo", True)],
-)
-def test_cut_off_responses_are_not_trained_on(align, tiny_model, flags, trains_on_them):
-    align(f"--raft_batch_size 16 --output_max_length 6 {flags.replace('BASE', tiny_model)}")
-    cut_off = [row for row in first_samples() if row["finish_reason"] == "length"]
-    assert cut_off
-    assert any(row["selected"] for row in cut_off) == trains_on_them
-    assert any(row["selected"] for row in first_samples())
-
-
-@pytest.mark.parametrize(
     ("num_rows", "flags", "expected"),
     [(40, "", 2), (150, "", 30), (2000, "", 200), (150, "--validation_split_percentage 5", 8)],
 )

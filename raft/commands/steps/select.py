@@ -19,6 +19,7 @@ from raft.data.tally import listed
 from raft.functional.selection import select
 from raft.onpolicy.rejection_config import num_kept
 from raft.rewards.discard_rules import NO_EOS, discard_reason
+from raft.rollout._cut_off import is_cut_off, restore_best, set_aside
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
@@ -34,7 +35,6 @@ def main(config: SelectConfig) -> str:
     lines = [line for file in files for line in json_file.read_lines(file)]
     with following(min(map(rules_of_samples, files))):
         samples = [_judged(row, where, config) for where, row in lines]
-    _discard_cut_off(samples, [row for _, row in lines], config)
     # A run may draw a prompt twice in an iteration; several files number their prompts differently.
     # An environment may add another text to each episode of a prompt.
     asked = [(one.episode and one.prompt.prompt_id) or one.prompt.messages for one in samples]
@@ -42,6 +42,7 @@ def main(config: SelectConfig) -> str:
         json.dumps([prompt, len(files) == 1 and one.prompt_index]) for prompt, one in zip(asked, samples, strict=True)
     ]
     texts, per_prompt = [one.text for one in samples], num_kept(step.keep_per_prompt, step.collection_strategy)
+    _discard_cut_off(samples, [row for _, row in lines], prompts, config)
     kept = select(
         step.collection_strategy,
         rewards_of(samples),
@@ -62,17 +63,22 @@ def main(config: SelectConfig) -> str:
     return str(output)
 
 
-def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]], config: SelectConfig) -> None:
+def _discard_cut_off(
+    samples: Sequence[Sample], rows: Sequence[dict[str, Any]], prompts: Sequence[str], config: SelectConfig
+) -> None:
     """Apply the default of ``--discard_unfinished``. The samples of a run keep that run's decision."""
     if config.discard.discard_unfinished is not None:
         return
-    cut_off = [sample.finish_reason == "length" and sample.turns[-1].role != "user" for sample in samples]
-    ends = ends_responses(cut_off.count(False), len(samples), is_raw=False)
-    for sample, row, is_cut_off in zip(samples, rows, cut_off, strict=True):
+    ends = ends_responses(sum(not is_cut_off(sample) for sample in samples), len(samples), is_raw=False)
+    for sample, row in zip(samples, rows, strict=True):
         is_of_a_run = "score" not in row
-        discards = row.get("discarded") == NO_EOS if is_of_a_run else is_cut_off and ends
-        if discards:
-            sample.discarded, sample.reward = sample.discarded or NO_EOS, None
+        if is_of_a_run and row.get("discarded") == NO_EOS:
+            sample.discarded, sample.reward, sample.low_reward = sample.discarded or NO_EOS, None, None
+        elif ends and not is_of_a_run:
+            set_aside([sample])
+    step = config.step
+    per_prompt = num_kept(step.keep_per_prompt, step.collection_strategy)
+    restore_best(samples, prompts, step.collection_strategy, step.raft_batch_size or len(samples), per_prompt)
 
 
 def _judged(row: dict[str, Any], where: str, config: SelectConfig) -> Sample:

@@ -1,0 +1,66 @@
+"""The default of ``--discard_unfinished``, for runs and for ``raft select``. Does not import torch.
+
+Training on responses without an end teaches the model not to stop, so they give way to finished ones. But a reward
+may prefer them, and the finished responses are then the worst. A default must not train on those.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Iterable, Sequence
+from statistics import fmean
+
+from raft.rewards.discard_rules import NO_EOS
+from raft.rollout.samples import POLICY, Sample
+
+_LEAST_GAIN = 0.5  # the fraction of the selection's gain over the mean reward that the finished responses must keep
+
+
+def is_cut_off(sample: Sample) -> bool:
+    """Whether a limit ended the model's work; a user who still replies after a complete answer does not count."""
+    return sample.finish_reason == "length" and sample.turns[-1].role != "user"
+
+
+def set_aside(samples: Iterable[Sample]) -> None:
+    """Discard the samples that were cut off, but remember their rewards, which still count in the mean."""
+    for sample in samples:
+        if is_cut_off(sample) and not sample.discarded:
+            sample.discarded, sample.low_reward, sample.reward = NO_EOS, sample.reward, None
+
+
+def restore_best(
+    samples: Sequence[Sample], prompts: Sequence[Hashable], strategy: str, batch_size: int, per_prompt: int
+) -> None:
+    """Undo :func:`set_aside` among competing samples, if their finished ones are much worse or if there are none.
+
+    A random selection gets all of them back: as a control, it must depend neither on rewards nor on lengths.
+
+    Args:
+        prompts: equal for the samples of one prompt.
+        strategy, batch_size, per_prompt: ``--collection_strategy``, ``--raft_batch_size`` and ``--keep_per_prompt``.
+    """
+    num_kept = batch_size if strategy == "top" else per_prompt
+    by_group: dict[Hashable, list[Sample]] = {}
+    for prompt, sample in zip(prompts, samples, strict=True):
+        by_group.setdefault(None if strategy == "top" else prompt, []).append(sample)
+
+    for members in by_group.values():
+        aside = {
+            place: sample.low_reward
+            for place, sample in enumerate(members)
+            if sample.discarded == NO_EOS and sample.low_reward is not None and sample.source == POLICY
+        }
+        finished = [sample.reward for sample in members if sample.reward is not None]
+        known = [sample.known_reward for sample in members if sample.known_reward is not None]
+        if not aside:
+            continue
+        if strategy == "random" or not (finished and _keeps_gain(finished, [*aside.values()], fmean(known), num_kept)):
+            for place, reward in aside.items():
+                members[place].discarded, members[place].low_reward, members[place].reward = None, None, reward
+
+
+def _keeps_gain(finished: list[float], cut_off: list[float], mean: float, num_kept: int) -> bool:
+    """Whether a selection from only the finished responses gains enough, next to one from all."""
+    of_finished, of_all = (fmean(sorted(rewards)[-num_kept:]) for rewards in (finished, finished + cut_off))
+    needed = min(of_all, mean + _LEAST_GAIN * (of_all - mean))
+    return of_finished >= needed or math.isclose(of_finished, needed)

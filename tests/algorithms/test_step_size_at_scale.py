@@ -1,0 +1,93 @@
+"""The step control finds the same rate in bf16 as in fp32, whatever the steps of an iteration and their responses.
+
+The policy is simulated: its KL per token grows with the sum of the squared rates. Rounding adds 0.001 or 0.005 nats,
+as it does for SmolLM2-135M and distilgpt2, and each measurement of it errs.
+"""
+
+from contextlib import nullcontext
+from math import log, sqrt
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from raft.cli.arguments import parse
+from raft.data.tokens.encoding import TokenRow
+from raft.onpolicy import step_size
+from raft.onpolicy.config import AlignConfig
+from raft.onpolicy.progress import Progress
+from raft.onpolicy.step_size import Evidence, StepSize
+
+FIRST_RATE, LARGEST, NUM_ITERATIONS = 2e-6, 4 * log(8), 20
+ENGINE = SimpleNamespace(generating=lambda by_layer: nullcontext())
+
+
+@pytest.fixture(scope="module")
+def config():
+    return parse(AlignConfig, ["--reward", "rewards.py:any", "--dtype", "bf16", "--raft_batch_size", "64"], prog="")
+
+
+@pytest.fixture
+def simulate(config, monkeypatch):
+    def run(right_rate, num_steps, num_tokens, rounding, warm_up=0, exponent=1.0, seed=0):
+        """Return the KL per response of each iteration. At the right rate, that is ``LARGEST`` for a whole one."""
+        random, progress, rates, moved = Random(seed), Progress(), [], []
+        rows = [TokenRow([0] * (num_tokens + 1), [False] + [True] * num_tokens)] * 64
+
+        def true_kl():
+            squares = [(rate / right_rate) ** 2 for rate in rates]
+            return LARGEST * sum(squares) / len(rates) * (len(rates) / num_steps) ** exponent
+
+        def noise(record, model, probes, batching):
+            return rounding * num_tokens * len(probes) * random.lognormvariate(0, 0.05 + 0.5 / sqrt(num_tokens))
+
+        monkeypatch.setattr(step_size, "record_of", lambda *arguments: {"sampling_kl": 0.0})
+        monkeypatch.setattr(step_size, "rounding_kl", noise)
+        monkeypatch.setattr(step_size, "kl_since", lambda *arguments: noise(*arguments) + true_kl() * 8)
+        for iteration in range(NUM_ITERATIONS):
+            rates.clear()
+            control = StepSize(config, ENGINE, None, progress, rows, Evidence(log(8), num_tokens, 0), num_steps)
+            control.start()
+            for step in range(num_steps):
+                rates.append(control.peak * (min(1, (iteration + step / num_steps) / warm_up) if warm_up else 1))
+                control.count_step(rates[-1])
+            control.end()
+            moved.append(true_kl())
+        return moved
+
+    return run
+
+
+SIZES = pytest.mark.parametrize(
+    ("num_steps", "num_tokens"), [(steps, tokens) for steps in (4, 16, 64, 256) for tokens in (16, 128, 1024)]
+)
+
+
+@SIZES
+@pytest.mark.parametrize("rounding", [0.0, 0.001, 0.005])
+@pytest.mark.parametrize("warm_up", [0, 2], ids=["no warm-up", "a warm-up of two iterations"])
+def test_a_rate_that_is_far_too_low_rises_until_the_step_is_justified(
+    simulate, num_steps, num_tokens, rounding, warm_up
+):
+    for seed in range(3):
+        moved = simulate(25 * FIRST_RATE, num_steps, num_tokens, rounding, warm_up, seed=seed)
+        assert min(moved[5:]) > LARGEST / 5
+        assert max(moved) < 2 * LARGEST
+
+
+@SIZES
+@pytest.mark.parametrize("warm_up", [0, 2])
+@pytest.mark.parametrize("right_rate", [FIRST_RATE / 5, FIRST_RATE])
+def test_rounding_neither_hides_a_high_rate_nor_lowers_a_right_one(
+    simulate, num_steps, num_tokens, warm_up, right_rate
+):
+    moved = simulate(right_rate, num_steps, num_tokens, 0.005, warm_up)
+    assert LARGEST / 5 < min(moved[2:]) <= max(moved[2:]) < 1.5 * LARGEST
+
+
+@pytest.mark.parametrize("rounding", [0.0, 0.001])
+def test_a_large_first_step_of_many_does_not_end_the_search(simulate, rounding):
+    moved = simulate(25 * FIRST_RATE, 256, 128, rounding, exponent=0.0)
+    assert min(moved[2:]) > LARGEST / 5
+    moved = simulate(4 * FIRST_RATE, 256, 128, rounding, exponent=0.5)
+    assert min(moved[2:]) > LARGEST / 5

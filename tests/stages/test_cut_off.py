@@ -1,0 +1,107 @@
+"""By default, responses that were cut off give way to finished ones, but never so that the ranking is reversed."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from raft.cli import main as cli
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.test_policy_gradient import undrawn  # noqa: F401
+
+REWARDS = """
+def length(responses, finish_reasons):
+    return [len(text) + 50 * (reason == "length") for text, reason in zip(responses, finish_reasons)]
+
+def equal(responses):
+    return [1.0] * len(responses)
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rewards.py").write_text(REWARDS)
+
+
+def selected_from(*prompts, flags=""):
+    """Select among the scores of each prompt. Those in brackets belong to responses that were cut off."""
+    rows = [
+        {
+            "prompt": f"prompt {number}",
+            "response": f"{score} at {place}",
+            "response_tokens": [5],
+            "score": float(score.strip("()")),
+            "finish_reason": "length" if "(" in score else "eos",
+        }
+        for number, scores in enumerate(prompts)
+        for place, score in enumerate(scores.split())
+    ]
+    write_jsonl(Path("scored.jsonl"), rows)
+    assert cli.main(f"select --dataset_path scored.jsonl --output_file kept.jsonl {flags}".split()) == 0
+    return " ".join(row["response"].split()[0] for row in read_jsonl(Path("kept.jsonl")))
+
+
+@pytest.mark.parametrize(
+    ("scores", "flags", "expected"),
+    [
+        ("(8) 6 1 1", "", "6"),  # the mean is 4, so 6 has half of the gain
+        ("(8) 5.9 1.1 1", "", "(8)"),
+        ("(-2) -4 -9 -9", "", "-4"),
+        ("(0.1) (0.1) 0.1", "", "0.1"),
+        ("(3) (4)", "", "(4)"),
+        ("(8) (7) 1", "--discard_unfinished", "1"),
+        ("(8) 6 1 1", "--no_discard_unfinished", "(8)"),
+        ("(9) (8) 8 6 0 0 0 0", "--keep_per_prompt 2", "8 6"),
+        ("(9) (8) 8 0 0 0 0 0", "--keep_per_prompt 2", "(9) (8)"),  # the second finished response is below the mean
+    ],
+)
+def test_finished_responses_must_keep_half_of_the_gain(scores, flags, expected):
+    assert selected_from(scores, "0 1", flags=flags).startswith(f"{expected} ")
+
+
+def test_top_compares_the_responses_to_all_prompts():
+    flags = "--collection_strategy top --raft_batch_size 2"
+    assert selected_from("(9)", "8", "7", "0", "0", "0", flags=flags) == "8 7"
+    assert selected_from("(9)", "(8)", "(7)", "6", "0", "0", flags=flags) == "(9) (8)"
+
+
+@pytest.fixture
+def align(talkative_model, prompts):
+    def run(reward, flags=""):
+        line = f"align --model_name_or_path {talkative_model} --dataset_path {prompts} --reward rewards.py:{reward}"
+        line += " --num_raft_iteration 1 --raft_batch_size 16 --output_max_length 6 --kl_num_responses 0 --dtype fp32"
+        assert cli.main(f"{line} --report_to none --output_dir run {flags}".split()) == 0
+        folder = Path("run/iterations/0001")
+        return read_jsonl(folder / "samples.jsonl"), json.loads((folder / "metrics.json").read_text())
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "flags", ["", "--collection_strategy top", "--algorithm raft++", "--sampling_strategy adaptive"]
+)
+def test_a_reward_that_prefers_cut_off_responses_still_selects_above_the_mean(align, flags):
+    _, metrics = align("length", flags)
+    assert 0.1 < metrics["response/eos_share"] < 0.9
+    assert metrics["reward/selected_mean"] > metrics["reward/all_mean"]
+    assert metrics["response/selected_eos_share"] < metrics["response/eos_share"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "prefers_finished"),
+    [("", True), ("--no_discard_unfinished", False), ("--collection_strategy random", False)],
+)
+def test_among_equal_responses_a_finished_one_is_trained_on(align, flags, prefers_finished):
+    rows, metrics = align("equal", flags)
+    can_finish = {row["sample_id"] // 8 for row in rows if row["finish_reason"] == "eos"}
+    ends = {row["finish_reason"] for row in rows if row["selected"] and row["sample_id"] // 8 in can_finish}
+    assert (ends == {"eos"}) == prefers_finished
+    assert metrics["samples/num_selected"] == 16
+
+
+@pytest.mark.parametrize("flags", ["--model_name_or_path BASE", "--algorithm grpo"])
+def test_base_models_and_policy_gradients_keep_all_responses(align, tiny_model, flags):
+    rows, _ = align("length", flags.replace("BASE", tiny_model))
+    assert any(row["selected"] and row["finish_reason"] == "length" for row in rows)
+    assert not any(row["discarded"] for row in rows)
