@@ -89,22 +89,24 @@ class Collector:
                 if scores_together:
                     candidates = self.ask_candidates(phase, responses)
                 self.score(phase, [*responses, *candidates])
+                if config.rounds.sampling_strategy == "dynamic":  # a prompt with a response needs no replacement
+                    self.settle_cut_off(config, responses)
                 samples += responses
         if stops_early:  # training sees the order of fixed sampling
             samples.sort(key=lambda sample: sample.prompt_index)
             for sample_id, sample in enumerate(samples):
                 sample.sample_id = sample_id
-        self.settle_cut_off(config, samples)
         if self.progress.iteration == 1:
             self.check_rewards(phase.config, samples)
             self.try_decoys(phase, samples)
         if not scores_together:
             candidates = self.take_candidates(phase, samples)
+        self.settle_cut_off(config, samples + candidates)
         return samples + candidates
 
     def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
-        """Keep the responses that were cut off where the reward needs them, now that no round can find better ones."""
-        keep_ranking(config, samples)
+        """Keep the responses that were cut off where the reward needs them, once their prompts get no more."""
+        keep_ranking(config, self.progress, samples)
 
     @contextmanager
     def _sampler_kept_ready(self, config: OnPolicyConfig) -> Iterator[None]:

@@ -34,9 +34,10 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
         set_aside(samples)
 
 
-def keep_ranking(config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
-    """Take back :func:`discard_cut_off` where it would undo the ranking. ``samples`` are all of the iteration."""
-    if _has_default(config):
+def keep_ranking(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample]) -> None:
+    """Take back :func:`discard_cut_off` where it would undo the ranking. A call with more samples decides anew."""
+    if _has_default(config) and progress.memory.get(_ENDS):
+        set_aside(samples)
         raft = config.raft
         prompts = [sample.prompt_index for sample in samples]
         restore_best(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept)
@@ -75,12 +76,14 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
             remedy = "Raise that limit, unless you want short responses."
             return f"warning: {counted}, and {num_discarded} of them were discarded. {remedy}"
         return None
-    remedy = "add --discard_unfinished" if config.needs.selects else "add --missing_eos_penalty 1"
+    remedy = ", or add --discard_unfinished" if config.needs.selects else ", or add --missing_eos_penalty 1"
     if config.raft.missing_eos_penalty and not config.needs.selects:
-        remedy = "raise --missing_eos_penalty"
+        remedy = ", or raise --missing_eos_penalty"
+    elif _has_default(config) and of_all < NEARLY_ALL:  # that flag would select the worst responses
+        remedy = ""
     return (
         f"warning: {len(cut)} of the {len(selected)} {'selected' if config.needs.selects else 'favoured'} responses "
-        f"were cut off at {_limit(config, cut)}, {_NOT_STOPPING}. Raise that limit, or {remedy}."
+        f"were cut off at {_limit(config, cut)}, {_NOT_STOPPING}. Raise that limit{remedy}."
     )
 
 

@@ -111,8 +111,8 @@ class _Format6StepSize(StepSize):
     def _justified(self, factor: float) -> float:
         return super()._justified(factor) + self._evidence.own_tokens * min(self._state.sampling_kl, 0.05)
 
-    def _is_blind(self, moved: float | None) -> bool:
-        return False
+    def _prolong_search(self, moved: float | None) -> None:
+        pass
 
     def _correct_rate(self, moved: float | None) -> None:
         if moved is None:

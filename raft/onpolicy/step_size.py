@@ -41,6 +41,7 @@ _ENOUGH_PROMPTS = 32  # a smaller batch is weaker evidence, and needs only that 
 _LEAST_JUSTIFIED = 0.2  # nats per response; a policy that is sure of its answers still learns from the right ones
 _TEACHER_PER_TOKEN = 0.05  # nats that a teacher's token justifies
 _SEARCH_ITERATIONS = 2  # of those whose step could be seen
+_HIDDEN_ITERATIONS = 3  # by which rounding can prolong the search
 _MOST_GROWTH = 10.0  # of the rate, by one measurement
 _MOST_EXTRAPOLATION = 8.0  # of a lower bound, because the first steps of Adam move further than later ones
 _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding differ, on 128 tokens of real models
@@ -77,7 +78,8 @@ class _State:
         ceiling: the highest peak from now on; None while the run still searches for a large enough step.
         rounding_kl: per token, from bf16.
         sampling_kl: per token, from the sampling parameters. Only runs of format 6 have it.
-        num_blind: iterations of the search that do not count, because their step could not be seen.
+        num_warming_up, num_hidden: iterations that do not count for the search, because their steps were early in a
+            warm-up, or hidden by rounding.
         record: the predictions before this iteration's first step, if it is measured.
         rates, peaks: the learning rates of this iteration's steps so far, with and without the schedule.
     """
@@ -91,7 +93,8 @@ class _State:
     record: Record | None = None
     rates: Sequence[float] = ()
     peaks: Sequence[float] = ()
-    num_blind: int = 0
+    num_warming_up: int = 0
+    num_hidden: int = 0
 
 
 class StepSize:
@@ -159,7 +162,7 @@ class StepSize:
         moved = self._measure()
         if self._adapts:
             self._correct_rate(moved)
-            state.num_blind += self._is_blind(moved)
+            self._prolong_search(moved)
         warning = ""
         if moved is not None:
             metrics["step_size/kl"] = moved
@@ -176,7 +179,8 @@ class StepSize:
     @property
     def _age(self) -> int:
         """The number of this iteration, counted from the first one whose step could be seen."""
-        return self._state.num_iterations - self._state.num_blind
+        state = self._state
+        return state.num_iterations - state.num_warming_up - state.num_hidden
 
     @property
     def _rounding(self) -> float:
@@ -246,13 +250,15 @@ class StepSize:
         """
         return self._num_steps * peak**2 / _sum_of_squares(self._state.rates)
 
-    def _is_blind(self, moved: float | None) -> bool:
-        """Whether the search has not yet seen an iteration: all were hidden, or early in a warm-up."""
+    def _prolong_search(self, moved: float | None) -> None:
+        """Do not count this iteration for the search if neither its step nor an earlier one could be seen."""
         state = self._state
         if self._age > 1 or state.ceiling is not None or self.peak >= self._highest_rate:
-            return False
-        is_warming_up = _sum_of_squares(state.peaks) > _MOST_EXTRAPOLATION * _sum_of_squares(state.rates)
-        return is_warming_up or (moved is not None and self._is_hidden(moved))
+            return
+        if _sum_of_squares(state.peaks) > _MOST_EXTRAPOLATION * _sum_of_squares(state.rates):
+            state.num_warming_up += 1
+        elif moved is not None and self._is_hidden(moved) and self._smallest > 0:
+            state.num_hidden = min(state.num_hidden + 1, _HIDDEN_ITERATIONS)
 
     def _correct_rate(self, moved: float | None) -> None:
         """Change the peak if the steps so far have gone too far, or if the whole iteration would not go far enough."""
@@ -264,7 +270,9 @@ class StepSize:
         is_hidden, to_the_end = self._is_hidden(moved), self._extrapolation(peak)
         lower, upper = 0.0 if is_hidden else moved, moved + _ROUNDING_ERROR * self._rounding
         # A hidden step cannot show that it is large enough, so it grows as far as its upper bound allows.
-        target = max(self._smallest * _RANGE, self._least_target) if self._smallest else 0.0
+        target = self._smallest * _RANGE
+        if self._evidence.selection_kl >= _LEAST_JUSTIFIED:  # a policy that has learned need not outgrow the rounding
+            target = max(target, self._least_target)
         is_too_small = upper * to_the_end < (target if is_hidden else self._smallest)
         without_schedule = _sum_of_squares(state.peaks) / _sum_of_squares(state.rates)
         so_far = lower * min(without_schedule, _MOST_EXTRAPOLATION)

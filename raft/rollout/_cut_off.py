@@ -11,7 +11,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from statistics import fmean
 
 from raft.rewards.discard_rules import NO_EOS
-from raft.rollout.samples import POLICY, Sample
+from raft.rollout.samples import Sample
 
 _LEAST_GAIN = 0.5  # the fraction of the selection's gain over the mean reward that the finished responses must keep
 
@@ -48,7 +48,7 @@ def restore_best(
         aside = {
             place: sample.low_reward
             for place, sample in enumerate(members)
-            if sample.discarded == NO_EOS and sample.low_reward is not None and sample.source == POLICY
+            if sample.discarded == NO_EOS and sample.low_reward is not None
         }
         finished = [sample.reward for sample in members if sample.reward is not None]
         known = [sample.known_reward for sample in members if sample.known_reward is not None]

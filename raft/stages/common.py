@@ -224,6 +224,11 @@ def unused_flags(config: Any) -> Iterator[str]:
             algorithm = config.algorithm.algorithm
             yield f"--gradient_accumulation_steps has no effect with {algorithm}: see --updates_per_iteration"
 
+    if isinstance(config, OnPolicyConfig) and not config.needs.pool:
+        is_plain = config.raft.loss_distribution == "model"
+        if is_plain and origin_of(config, "loss_distribution") == "user":
+            yield "--loss_distribution model has no effect: it applies only to --algorithm raft"
+
     is_plain_zero2 = deepspeed_config(training, bf16=False)["zero_optimization"] == {"stage": 2}
     if is_plain_zero2 and accumulation > 1 and distributed.world_size() > 1:
         yield (

@@ -6,6 +6,7 @@ raft sft --dataset_path conversations.jsonl --output_dir output_models/sft
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -183,16 +184,18 @@ def load_data(
 
 def _with_sampling_settings(encoded: list[TokenRow], rows: Sequence[Row], model: str) -> list[TokenRow]:
     """Fit the model's own samples as RAFT does. Those of other models are texts to imitate, as all other rows are."""
-    records = {row.source: SampledWith.from_json(row.extra[KEY], row.source) for row in rows if KEY in row.extra}
-    names = {record.model for record in records.values() if record}
-    own_names = {name for name in names if Path(model_in(name)).resolve() == Path(model_in(model)).resolve()}
+    samples = (row for row in rows if "sample_id" in row.extra)
+    records = {row.source: SampledWith.from_json(row.extra.get(KEY), row.source) for row in samples}
     found = [records.get(row.source or "") for row in encoded]
+    counts = Counter(record.model for record in found if record)
+    own_names = {name for name in counts if Path(model_in(name)).resolve() == Path(model_in(model)).resolve()}
+    for name, count in counts.items():
+        if name in own_names:
+            how = "the model in training, and are fitted as they were sampled (--loss_distribution model: plainly)"
+        else:
+            how = "which is not the model in training, and are fitted as plain texts"
+        note(f"{count} of {len(encoded)} rows are samples of {name}, {how}")
     own = [record if record and record.model in own_names else None for record in found]
-    if num_own := sum(map(bool, own)):
-        note(
-            f"{num_own} of {len(encoded)} rows are this model's own samples, and are fitted with the settings that "
-            "they were sampled with. For the plain loss, pass --loss_distribution model."
-        )
     return fitted_as_sampled(encoded, own)
 
 

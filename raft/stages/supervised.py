@@ -266,7 +266,7 @@ def _encode_part(name: str, rows: Sequence[Row], encode: Callable[[Sequence[Row]
 def _contents(row: TokenRow | PreferencePair) -> tuple[Any, ...]:
     """List the parts of a row that training depends on. Stored runs have their digest, so they must not change."""
     if isinstance(row, TokenRow):
-        return row.tokens, row.loss_mask, row.positions
+        return row.tokens, row.loss_mask, row.positions, *row.values.values()
     chosen, rejected = row.rows
     if row.margin is None:
         return *_contents(chosen), *_contents(rejected)

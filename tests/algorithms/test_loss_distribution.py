@@ -140,13 +140,13 @@ def test_sft_fits_only_the_samples_of_its_own_model_as_sampled(raft, talkative_m
     fitted = settings | {"greedy": {}}
     expected = mean_loss(talkative_model, rows, lambda row: fitted[row["name"]] if is_tempered else {})
     assert losses("sft") == pytest.approx([expected], rel=1e-4)
-    assert ("this model's own samples" in "".join(capsys.readouterr())) == is_tempered
+    assert ("fitted as they were sampled" in "".join(capsys.readouterr())) == is_tempered
 
 
 @pytest.mark.parametrize(
     "record", [0.85, {"temperature": 0.85}, {"model": "m", "top_p": 0}, {"model": "m", "top_k": "5"}]
 )
 def test_sft_names_a_malformed_record(raft, record, capsys):
-    write_jsonl(Path("edited.jsonl"), [{"prompt": "dog", "response": "thank you", "sampled_with": record}])
+    write_jsonl(Path("edited.jsonl"), [{"prompt": "dog", "response": "thanks", "sample_id": 0, "sampled_with": record}])
     raft("sft --dataset_path edited.jsonl --output_dir sft", code=2)
     assert 'edited.jsonl:1: "sampled_with": found' in capsys.readouterr().err

@@ -29,14 +29,14 @@ def config():
 
 @pytest.fixture
 def simulate(config, monkeypatch):
-    def run(right_rate, num_steps, num_tokens, rounding, warm_up=0, exponent=1.0, seed=0):
-        """Return the KL per response of each iteration. At the right rate, that is ``LARGEST`` for a whole one."""
+    def run(right_rate, num_steps, num_tokens, rounding, warm_up=0, exponent=1.0, seed=0, selections=None, decay=1.0):
+        """Return the KL per response of each iteration. At the right rate, the first one moves by ``LARGEST``."""
         random, progress, rates, moved = Random(seed), Progress(), [], []
         rows = [TokenRow([0] * (num_tokens + 1), [False] + [True] * num_tokens)] * 64
 
         def true_kl():
             squares = [(rate / right_rate) ** 2 for rate in rates]
-            return LARGEST * sum(squares) / len(rates) * (len(rates) / num_steps) ** exponent
+            return LARGEST * decay ** len(moved) * sum(squares) / len(rates) * (len(rates) / num_steps) ** exponent
 
         def noise(record, model, probes, batching):
             return rounding * num_tokens * len(probes) * random.lognormvariate(0, 0.05 + 0.5 / sqrt(num_tokens))
@@ -46,7 +46,8 @@ def simulate(config, monkeypatch):
         monkeypatch.setattr(step_size, "kl_since", lambda *arguments: noise(*arguments) + true_kl() * 8)
         for iteration in range(NUM_ITERATIONS):
             rates.clear()
-            control = StepSize(config, ENGINE, None, progress, rows, Evidence(log(8), num_tokens, 0), num_steps)
+            evidence = Evidence(selections[iteration] if selections else log(8), num_tokens, 0)
+            control = StepSize(config, ENGINE, None, progress, rows, evidence, num_steps)
             control.start()
             for step in range(num_steps):
                 rates.append(control.peak * (min(1, (iteration + step / num_steps) / warm_up) if warm_up else 1))
@@ -91,3 +92,14 @@ def test_a_large_first_step_of_many_does_not_end_the_search(simulate, rounding):
     assert min(moved[2:]) > LARGEST / 5
     moved = simulate(4 * FIRST_RATE, 256, 128, rounding, exponent=0.5)
     assert min(moved[2:]) > LARGEST / 5
+
+
+def test_a_policy_that_moves_less_as_it_learns_gets_no_ever_higher_rate(simulate):
+    moved = simulate(4 * FIRST_RATE, 8, 256, 0.005, selections=[0.3] * NUM_ITERATIONS, decay=0.7)
+    at_one_rate = [kl / 0.7**iteration for iteration, kl in enumerate(moved)]
+    assert at_one_rate[5:] == pytest.approx([at_one_rate[5]] * 15)
+
+
+@pytest.mark.parametrize("selections", [[0.0] * 10 + [0.05] * 10, [0.01] * 20], ids=["ties at first", "nearly solved"])
+def test_a_selection_that_justifies_hardly_any_step_keeps_the_first_rate(simulate, selections):
+    assert simulate(30 * FIRST_RATE, 8, 256, 0.005, selections=selections) == pytest.approx([LARGEST / 900] * 20)

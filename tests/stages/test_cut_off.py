@@ -31,6 +31,7 @@ def selected_from(*prompts, flags=""):
             "prompt": f"prompt {number}",
             "response": f"{score} at {place}",
             "response_tokens": [5],
+            "source": f"sampled.jsonl:{place}",
             "score": float(score.strip("()")),
             "finish_reason": "length" if "(" in score else "eos",
         }
@@ -67,9 +68,11 @@ def test_top_compares_the_responses_to_all_prompts():
 
 
 @pytest.fixture
-def align(talkative_model, prompts):
+def align(in_a_folder, talkative_model, prompts):
+    write_jsonl(Path("rows.jsonl"), (row | {"gold": "you"} for row in read_jsonl(Path(prompts))))
+
     def run(reward, flags=""):
-        line = f"align --model_name_or_path {talkative_model} --dataset_path {prompts} --reward rewards.py:{reward}"
+        line = f"align --model_name_or_path {talkative_model} --dataset_path rows.jsonl --reward rewards.py:{reward}"
         line += " --num_raft_iteration 1 --raft_batch_size 16 --output_max_length 6 --kl_num_responses 0 --dtype fp32"
         assert cli.main(f"{line} --report_to none --output_dir run {flags}".split()) == 0
         folder = Path("run/iterations/0001")
@@ -98,6 +101,17 @@ def test_among_equal_responses_a_finished_one_is_trained_on(align, flags, prefer
     ends = {row["finish_reason"] for row in rows if row["selected"] and row["sample_id"] // 8 in can_finish}
     assert (ends == {"eos"}) == prefers_finished
     assert metrics["samples/num_selected"] == 16
+
+
+def test_dynamic_sampling_replaces_no_prompt_that_it_trains_on(align):
+    _, metrics = align("length", "--sampling_strategy dynamic --num_samples_per_prompt 2")
+    assert (metrics["samples/incomplete_fraction"], metrics["samples/num_selected"]) == (0, 16)
+
+
+def test_a_finished_candidate_wins_a_tie_with_responses_that_were_cut_off(align):
+    rows, _ = align("equal", "--candidates column:gold --num_samples_per_prompt 1")
+    selected = {(row.get("source"), row["finish_reason"]) for row in rows if row["selected"]}
+    assert selected == {(None, "eos"), ("gold", "eos")}
 
 
 @pytest.mark.parametrize("flags", ["--model_name_or_path BASE", "--algorithm grpo"])

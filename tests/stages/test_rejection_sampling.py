@@ -94,12 +94,15 @@ def test_llama_server_gives_more_samples_than_it_has_slots(request):
     assert len({row["response"] for row in read_jsonl(Path("s.jsonl"))}) > 4
 
 
-@pytest.mark.parametrize(("strategy", "kept"), [("local", 2), ("top", 1), ("random", 1)])
-def test_the_four_steps_equal_an_iteration(strategy, kept):
+@pytest.mark.parametrize(
+    ("strategy", "kept", "ends"),
+    [("local", 2, ""), ("top", 1, ""), ("random", 1, ""), ("local", 1, "--stop a o --top_k 200")],
+)
+def test_the_four_steps_equal_an_iteration(strategy, kept, ends):
     Path("examples.jsonl").write_text('{"prompt": "Hint", "response": "Hint"}')
     ranking, help_ = (
         f"--keep_per_prompt {kept} --discard_below 1",
-        "--sampling_system Hint --sampling_examples examples.jsonl",
+        f"--sampling_system Hint --sampling_examples examples.jsonl {ends}",
     )
     strategy = f"--collection_strategy {strategy}"
     align(f"{strategy} {ranking} {help_}")
