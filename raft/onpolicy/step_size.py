@@ -78,8 +78,8 @@ class _State:
         ceiling: the highest peak from now on; None while the run still searches for a large enough step.
         rounding_kl: per token, from bf16.
         sampling_kl: per token, from the sampling parameters. Only runs of format 6 have it.
-        num_warming_up, num_hidden: iterations that do not count for the search, because their steps were early in a
-            warm-up, or hidden by rounding.
+        num_warming_up, num_hidden: iterations that do not count for the search, because they were part of a warm-up,
+            or because rounding hid their steps.
         record: the predictions before this iteration's first step, if it is measured.
         rates, peaks: the learning rates of this iteration's steps so far, with and without the schedule.
     """
@@ -255,9 +255,12 @@ class StepSize:
         state = self._state
         if self._age > 1 or state.ceiling is not None or self.peak >= self._highest_rate:
             return
-        if _sum_of_squares(state.peaks) > _MOST_EXTRAPOLATION * _sum_of_squares(state.rates):
+        is_hidden = moved is not None and self._is_hidden(moved) and self._smallest > 0
+        is_slight = _sum_of_squares(state.peaks) > _MOST_EXTRAPOLATION * _sum_of_squares(state.rates)
+        factors = [round(rate / peak, 9) for rate, peak in zip(state.rates, state.peaks, strict=True) if peak]
+        if is_slight or (is_hidden and factors[-1] > factors[0]):  # of the schedule
             state.num_warming_up += 1
-        elif moved is not None and self._is_hidden(moved) and self._smallest > 0:
+        elif is_hidden:
             state.num_hidden = min(state.num_hidden + 1, _HIDDEN_ITERATIONS)
 
     def _correct_rate(self, moved: float | None) -> None:

@@ -9,7 +9,7 @@ num_raft_iteration: 11
 raft_batch_size: 32
 num_samples_per_prompt: 8
 output_max_length: 40
-temperature: 0.95 # at 0.55, the samples of a text are nearly the same after three iterations
+temperature: 0.95
 top_k: 6
 num_train_epochs: 1
 per_device_train_batch_size: 4

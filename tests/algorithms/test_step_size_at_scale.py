@@ -44,7 +44,7 @@ def simulate(config, monkeypatch):
         monkeypatch.setattr(step_size, "record_of", lambda *arguments: {"sampling_kl": 0.0})
         monkeypatch.setattr(step_size, "rounding_kl", noise)
         monkeypatch.setattr(step_size, "kl_since", lambda *arguments: noise(*arguments) + true_kl() * 8)
-        for iteration in range(NUM_ITERATIONS):
+        for iteration in range(len(selections) if selections else NUM_ITERATIONS):
             rates.clear()
             evidence = Evidence(selections[iteration] if selections else log(8), num_tokens, 0)
             control = StepSize(config, ENGINE, None, progress, rows, evidence, num_steps)
@@ -103,3 +103,10 @@ def test_a_policy_that_moves_less_as_it_learns_gets_no_ever_higher_rate(simulate
 @pytest.mark.parametrize("selections", [[0.0] * 10 + [0.05] * 10, [0.01] * 20], ids=["ties at first", "nearly solved"])
 def test_a_selection_that_justifies_hardly_any_step_keeps_the_first_rate(simulate, selections):
     assert simulate(30 * FIRST_RATE, 8, 256, 0.005, selections=selections) == pytest.approx([LARGEST / 900] * 20)
+
+
+@pytest.mark.parametrize("warm_up", [10, 20])
+@pytest.mark.parametrize(("selection", "num_tokens"), [(log(8), 1024), (0.5, 512)])
+def test_a_long_warm_up_does_not_use_up_the_search(simulate, warm_up, selection, num_tokens):
+    moved = simulate(25 * FIRST_RATE, 16, num_tokens, 0.005, warm_up, selections=[selection] * 30)
+    assert selection / 2 < moved[-1] < 8 * selection

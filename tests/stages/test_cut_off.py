@@ -51,6 +51,7 @@ def selected_from(*prompts, flags=""):
         ("(-2) -4 -9 -9", "", "-4"),
         ("(0.1) (0.1) 0.1", "", "0.1"),
         ("(3) (4)", "", "(4)"),
+        ("(8) 5 0 0 0 0 0 0", "--discard_below 1", "5"),  # the discarded ones count in the mean
         ("(8) (7) 1", "--discard_unfinished", "1"),
         ("(8) 6 1 1", "--no_discard_unfinished", "(8)"),
         ("(9) (8) 8 6 0 0 0 0", "--keep_per_prompt 2", "8 6"),

@@ -132,8 +132,6 @@ def _choose_length(advice: Advice, found: Findings, config: AlignConfig) -> None
         return
     if lengths.sufficient:
         advice.change("output_max_length", lengths.sufficient, f"{cut_off:.0%} of the responses are cut off now")
-    elif lengths.tried and config.needs.selects:
-        advice.change("discard_unfinished", True, "training on cut-off responses teaches the model not to stop")
 
 
 def _choose_iterations(advice: Advice, found: Findings, config: AlignConfig) -> None:

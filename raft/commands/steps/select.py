@@ -18,7 +18,7 @@ from raft.core.versions import following
 from raft.data.tally import listed
 from raft.functional.selection import select
 from raft.onpolicy.rejection_config import num_kept
-from raft.rewards.discard_rules import NO_EOS, discard_reason
+from raft.rewards.discard_rules import BELOW, NO_EOS, WRONG, discard_reason
 from raft.rollout._cut_off import is_cut_off, restore_best, set_aside
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of
@@ -89,11 +89,14 @@ def _judged(row: dict[str, Any], where: str, config: SelectConfig) -> Sample:
     if not (is_scored and isinstance(row.get("response"), str) and sample.prompt.messages):
         raise UserError(f'{where}: expected "prompt", "response" and "score". Run raft score on the samples first.')
     if score is None:
-        return replace(sample, reward=None, discarded=sample.discarded or "no score")
+        return replace(sample, reward=None, low_reward=None, discarded=sample.discarded or "no score")
     is_wrong = sample.correct is False and config.discard.discards_wrong(config.step.collection_strategy)
     reason = discard_reason(config.discard, sample.as_candidate(), score, is_wrong=is_wrong)
     is_cut = sample.finish_reason == "length"
     if is_cut and not sample.response_tokens:  # training would end its text with EOS
         reason = reason or NO_EOS
-    reward = None if reason else score - config.step.missing_eos_penalty * is_cut
-    return replace(sample, reward=reward, discarded=reason)
+    reward = score - config.step.missing_eos_penalty * is_cut
+    if reason:  # as in a run, a low reward still counts in the mean
+        low_reward = reward if reason.startswith((BELOW, WRONG)) else None
+        return replace(sample, reward=None, low_reward=low_reward, discarded=reason)
+    return replace(sample, reward=reward, low_reward=None, discarded=None)
