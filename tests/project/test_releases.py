@@ -22,6 +22,7 @@ from raft.cli.main import COMMANDS
 from raft.cli.schema import schema_of
 from raft.core import hub
 from raft.core.moves import MOVES
+from raft.functional.step_size import selection_kl
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.documented import NO_CURVES
@@ -138,11 +139,12 @@ def test_a_stored_run_with_a_checker_keeps_its_linear_schedule(raft):
 def test_a_stored_run_keeps_its_step_control_and_its_discards(raft):
     raft("align --resume --output_dir align_defaults_stopped")
     last = json.loads(Path("align_defaults_stopped/iterations/0003/metrics.json").read_text())
-    assert last["step_size/justified"] > math.log(8), "the low temperature counts"
-    cut_off = [
-        row for row in read_jsonl(Path("align_defaults_stopped/iterations/0003/samples.jsonl")) if row["discarded"]
-    ]
-    assert len(cut_off) == last["samples/num"] * (1 - last["response/eos_share"]) > 0
+    rows = read_jsonl(Path("align_defaults_stopped/iterations/0003/samples.jsonl"))
+    rewards = [math.nan if row["reward"] is None else row["reward"] for row in rows]
+    selected = [i for i, row in enumerate(rows) if row["selected"]]
+    of_selection = selection_kl(rewards, [i // 8 for i in range(len(rows))], selected)
+    assert last["step_size/justified"] > of_selection + 0.01, "the low temperature counts"
+    assert {row["discarded"] for row in rows if row["finish_reason"] == "length"} == {"no EOS"}
 
 
 @pytest.mark.parametrize("commit", COMMITS)

@@ -38,7 +38,7 @@ PLOTS = ("reward", "ranking", "kl", "diversity", "length", "entropy", "loss", "s
 MEASURED = ("time", "seconds/", "memory/")  # differ between equal runs
 ROW_KEYS = [
     "prompt_id", "sample_id", "prompt", "response", "response_tokens", "finish_reason", "columns", "scores",
-    "judges", "reward", "low_reward", "discarded", "selected",
+    "judges", "reward", "low_reward", "discarded", "selected", "sampled_with",
 ]  # fmt: skip
 
 
