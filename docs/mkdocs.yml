@@ -86,6 +86,7 @@ nav:
       - benchmarks/examples.md
       - benchmarks/algorithms.md
       - benchmarks/step_size.md
+      - benchmarks/variety.md
       - benchmarks/equal_time.md
       - benchmarks/methods.md
       - benchmarks/speed.md

@@ -35,7 +35,7 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
 
 
 def keep_ranking(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample]) -> None:
-    """Take back :func:`discard_cut_off` where it would undo the ranking. A call with more samples decides anew."""
+    """Take back :func:`discard_cut_off` where it would undo the ranking. A call with more samples decides again."""
     if _has_default(config) and progress.memory.get(_ENDS):
         set_aside(samples)
         raft = config.raft
