@@ -37,7 +37,7 @@ def as_sampled(
     lowest = torch.full_like(labels, -torch.inf, dtype=torch.float32).flatten()
     flat, top_p, top_k = logits.detach().flatten(0, -2), top_p.flatten(), top_k.flatten()
     is_truncated = counts.flatten() & ((top_p < 1) | (top_k > 0))
-    for tokens in is_truncated.nonzero()[:, 0].split(_TOKENS_AT_ONCE):
+    for tokens in torch.split(is_truncated.nonzero()[:, 0], _TOKENS_AT_ONCE):
         if len(tokens):
             lowest[tokens] = _lowest_kept(flat[tokens].float(), top_p[tokens], top_k[tokens])
     excluded = (logits < lowest.view_as(labels)[..., None]).scatter_(-1, labels.clamp(min=0)[..., None], False)
