@@ -10,16 +10,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import yaml
 
+from benchmarks.checks.compare_commits import find_tree
 from benchmarks.tasks.fluency import are_fluent, as_sentence
 from raft.core.resources import located
 from raft.data.files.values import iter_values
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 CONFIGS = Path(__file__).resolve().parent
+ROOT = str(CONFIGS.parents[1])
 GRANITE, SMOL_135M = "ibm-granite/granite-4.0-350m", "HuggingFaceTB/SmolLM2-135M-Instruct"
 LABELS = (
     *("card_arrival", "lost_or_stolen_card", "exchange_rate", "top_up_failed", "change_pin", "request_refund"),
@@ -98,10 +101,16 @@ def rows_of(data: Path, name: str) -> Rows:
     return [row for row in rows if row.get("category", LABELS[0]) in LABELS]
 
 
-def raft(folder: Path, *words: str) -> float:
-    """Run a command on one thread, in a process of its own; return its minutes of processor time."""
-    environment, before = os.environ | {"PYTHONPATH": str(CONFIGS.parents[1]), "OMP_NUM_THREADS": "1"}, os.times()
-    subprocess.run([sys.executable, "-m", "raft", *words], cwd=folder, check=True, env=environment)
+def raft(folder: Path, *words: str, version: str = ROOT) -> float:
+    """Run a command on one thread, in a process of its own; return its minutes of processor time.
+
+    Args:
+        version: a source tree, or a commit of this repository.
+    """
+    with TemporaryDirectory() as checkout:
+        source = find_tree(version, Path(checkout, "tree"))
+        environment, before = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}, os.times()
+        subprocess.run([sys.executable, "-m", "raft", *words], cwd=folder, check=True, env=environment)
     after = os.times()
     return (after.children_user + after.children_system - before.children_user - before.children_system) / 60
 

@@ -1,0 +1,101 @@
+"""How many responses, and which prompts, teach a model most in a given time? Runs with a checker, against version 1.0.0.
+
+    python benchmarks/tasks/exploration.py --data DIRECTORY [--tasks svamp] [--settings 1.0.0] [--seeds 0] [--test]
+
+benchmarks/exploration.md describes the method. The same command continues after an interruption.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from functools import partial
+from itertools import product
+from pathlib import Path
+
+if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as a script
+    sys.path.insert(0, root)
+
+from benchmarks.learning import bits, difference, print_table
+from benchmarks.tasks.trial import NUM_TEST, ONLY_TRAINING, ROOT, TASKS, Result, Trial, raft, rows_of
+from raft.runs.files import read_jsonl, write_json, write_jsonl
+
+BASELINE = "1.0.0"
+SETTINGS = {
+    BASELINE: ("896c640c", ""),
+    "4": (ROOT, "--temperature 1 --num_samples_per_prompt 4 --sampling_strategy fixed"),
+    "8-skipping": (
+        ROOT,
+        "--temperature 1 --num_samples_per_prompt 8 --sampling_strategy dynamic --max_samples_per_prompt 8",
+    ),
+}
+"""The version of each run, and its flags."""
+SIZES = {"svamp": (14, 400), "wikisql": (15, 300), "banking77": (4, 160)}
+"""The minutes of a run, and the number of validation rows."""
+CURVES = ("samples/accuracy", "ranking/rewards_differ_share", "step_size/learning_rate")
+
+
+def prepared(name: str, data: Path, runs: Path) -> Trial:
+    """Write the rows of each part."""
+    task, num_rows = TASKS[name], SIZES[name][1]
+    train, validation, test = (rows_of(data, file) for file in task.files)
+    train = train[num_rows if task.files[0] == task.files[1] else 0 :][:1024]
+    trial = Trial(task, (runs / name).resolve())
+    for part, rows in {"train": train, "validation": validation[:num_rows], "test": test[:NUM_TEST]}.items():
+        write_jsonl(trial.folder / f"{part}.jsonl", [{column: row[column] for column in task.columns} for row in rows])
+    return trial
+
+
+def trained(trial: Trial, setting: str, seed: int) -> Result:
+    """Train for the task's minutes."""
+    (version, own), run = SETTINGS[setting], trial.folder / f"{setting}-{seed}"
+    flags = [*trial.flags, *own.split(), *ONLY_TRAINING.split(), f"--max_minutes={SIZES[trial.task.name][0]}"]
+    flags += [f"--model_name_or_path={trial.task.model}", "--use_lora", "--eval_dataset_path=validation.jsonl"]
+    flags += [f"--seed={seed}", f"--output_dir={run}", "--overwrite_output_dir"]
+    minutes = raft(trial.folder, "align", *flags, version=version)
+    rows = [row for row in read_jsonl(run / "metrics.jsonl") if CURVES[0] in row]
+    curves = {name: " ".join("-" if row.get(name) is None else f"{row[name]:.2g}" for row in rows) for name in CURVES}
+    return {"minutes": round(minutes, 1), "iterations": len(rows), **curves}
+
+
+def print_results(results: dict[str, Result], part: str) -> None:
+    """Print the table of a task."""
+    right, lines = {}, []
+    for setting in SETTINGS:
+        names = [name for name in results if name.rpartition("-")[0] == f"{part}-{setting}"]
+        if not names:
+            continue
+        right[setting] = bits([results[name]["right"] for name in names])
+        runs = [results[name.replace(part, "training", 1)] for name in names]
+        sizes = (", ".join(str(run[key]) for run in runs) for key in ("minutes", "iterations"))
+        gain = difference(right[setting], right[BASELINE]) if BASELINE in right and setting != BASELINE else ""
+        lines.append((setting, *sizes, ", ".join(f"{row.mean():.1%}" for row in right[setting]), gain))
+    print_table(("setting", "CPU minutes", "iterations", f"{part} rows by seed", f"above {BASELINE}"), *lines)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Measure the tasks, and print their tables."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--data", type=Path, required=True)
+    parser.add_argument("--tasks", nargs="+", choices=SIZES, default=[*SIZES])
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=[*SETTINGS])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
+    parser.add_argument("--test", action="store_true", help="answer the test rows, not those of validation")
+    parser.add_argument("--runs_dir", type=Path, default=Path("output_models/exploration"))
+    parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
+    options = parser.parse_args(arguments)
+    part = "test" if options.test else "validation"
+    for name in options.tasks:
+        trial = prepared(name, options.data, options.runs_dir)
+        for seed, setting in product(options.seeds, options.settings):
+            run = f"{setting}-{seed}"
+            trial.once(f"training-{run}", partial(trained, trial, setting, seed))
+            trial.once(f"{part}-{run}", partial(trial.served, f"{part}-{run}", trial.folder / run / "final", part))
+        write_json(options.results_dir / f"exploration-{name}.json", trial.results())
+        print(f"\n{name}\n")
+        print_results(trial.results(), part)
+
+
+if __name__ == "__main__":
+    main()
