@@ -1,4 +1,4 @@
-"""How many responses, and which prompts, teach a model most in a given time? Runs with a checker, against version 1.0.0.
+"""Runs with a checker at equal time: how many responses, and which prompts, teach a model most?
 
     python benchmarks/tasks/exploration.py --data DIRECTORY [--tasks svamp] [--settings 1.0.0] [--seeds 0] [--test]
 
@@ -22,15 +22,15 @@ from benchmarks.tasks.trial import NUM_TEST, ONLY_TRAINING, ROOT, TASKS, Result,
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 BASELINE = "1.0.0"
+SKIPPING = "--sampling_strategy dynamic --num_samples_per_prompt {0} --max_samples_per_prompt {0}"
 SETTINGS = {
     BASELINE: ("896c640c", ""),
-    "4": (ROOT, "--temperature 1 --num_samples_per_prompt 4 --sampling_strategy fixed"),
-    "8-skipping": (
-        ROOT,
-        "--temperature 1 --num_samples_per_prompt 8 --sampling_strategy dynamic --max_samples_per_prompt 8",
-    ),
+    "4": (ROOT, "--num_samples_per_prompt 4"),
+    "8-skipping": (ROOT, SKIPPING.format(8)),
+    "4+4": (ROOT, "--num_samples_per_prompt 4"),
+    "4+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2"),
 }
-"""The version of each run, and its flags."""
+"""The version of each run, and its flags. ``A+B`` is a second run, which starts from the model of ``A``."""
 SIZES = {"svamp": (14, 400), "wikisql": (15, 300), "banking77": (4, 160)}
 """The minutes of a run, and the number of validation rows."""
 CURVES = ("samples/accuracy", "ranking/rewards_differ_share", "step_size/learning_rate")
@@ -51,7 +51,10 @@ def trained(trial: Trial, setting: str, seed: int) -> Result:
     """Train for the task's minutes."""
     (version, own), run = SETTINGS[setting], trial.folder / f"{setting}-{seed}"
     flags = [*trial.flags, *own.split(), *ONLY_TRAINING.split(), f"--max_minutes={SIZES[trial.task.name][0]}"]
-    flags += [f"--model_name_or_path={trial.task.model}", "--use_lora", "--eval_dataset_path=validation.jsonl"]
+    model = trial.task.model
+    if "+" in setting:  # another seed draws other prompts
+        model, seed = str(trial.folder / f"merged/validation-{setting.partition('+')[0]}-{seed}"), seed + 100
+    flags += [f"--model_name_or_path={model}", "--use_lora", "--eval_dataset_path=validation.jsonl"]
     flags += [f"--seed={seed}", f"--output_dir={run}", "--overwrite_output_dir"]
     minutes = raft(trial.folder, "align", *flags, version=version)
     rows = [row for row in read_jsonl(run / "metrics.jsonl") if CURVES[0] in row]

@@ -24,7 +24,7 @@ _CHOSEN_BY_THE_RUN = (
     *("max_length", "num_train_epochs"),
     *("learning_rate", "target_step", "prompt_max_length", "output_max_length", "validation_split_percentage"),
     *("discard_unfinished", "sampling_strategy", "num_raft_iteration", "eval_every_n_iterations"),
-    "loss_distribution",
+    *("loss_distribution", "temperature"),
 )
 """Flags whose default depends on the task or on the release. A resumed run keeps its own values."""
 

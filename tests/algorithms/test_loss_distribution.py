@@ -63,8 +63,12 @@ def selected(iteration=1):
     return read_jsonl(Path(f"run/iterations/000{iteration}/selected.jsonl"))
 
 
-@pytest.mark.parametrize("sampling", ["", "--temperature 1 --top_p 0.7"], ids=["defaults", "top-p"])
-def test_under_random_selection_the_entropy_stays_near_its_start(raft, sampling):
+@pytest.mark.parametrize(
+    ("sampling", "published"),
+    [("", "--temperature 0.85"), ("--temperature 0.85", ""), ("--top_p 0.7", "")],
+    ids=["defaults", "temperature", "top-p"],
+)
+def test_under_random_selection_the_entropy_stays_near_its_start(raft, sampling, published):
     flags = "--collection_strategy random --num_samples_per_prompt 1 --raft_batch_size 128 --num_raft_iteration 6"
     flags += (
         " --per_device_train_batch_size 32 --learning_rate 3e-3 --lr_scheduler_type constant --kl_num_responses 128"
@@ -77,7 +81,7 @@ def test_under_random_selection_the_entropy_stays_near_its_start(raft, sampling)
         return sum(entropies[-2:]) / 2 / entropies[0]
 
     assert entropy_kept("default", "") == pytest.approx(1, abs=0.1)
-    assert entropy_kept("published", "--loss_distribution model") < 0.8
+    assert entropy_kept("published", f"--loss_distribution model {published}") < 0.8
 
 
 @pytest.mark.parametrize("settings", [{"temperature": 0.6}, {"temperature": 1.0, "top_k": 3}, COLD])

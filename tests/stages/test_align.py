@@ -193,7 +193,7 @@ def test_every_row_is_complete_and_consistent(first_run: tuple[Path, str], flags
         rows = samples_of(run, iteration)
         assert [row["sample_id"] for row in rows] == list(range(12))
         for row in rows:
-            assert list(row) == [*ROW_KEYS, "sampled_with"]
+            assert list(row) == ROW_KEYS
             assert row["prompt"] == [{"role": "user", "content": by_id[row["prompt_id"]]}]
             tokens = row["response_tokens"]
             assert 1 <= len(tokens) <= 12
@@ -470,7 +470,7 @@ def test_samples_are_written_before_selection(align: Align, tmp_path: Path, monk
         align()
     rows = samples_of(tmp_path / "run", 1)
     assert len(rows) == 12
-    assert all(list(row) == [*ROW_KEYS, "sampled_with"] for row in rows)
+    assert all(list(row) == ROW_KEYS for row in rows)
     assert all(row["reward"] is not None and row["selected"] is None for row in rows)
     assert not (tmp_path / "run/iterations/0001/selected.jsonl").exists()
 

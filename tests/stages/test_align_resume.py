@@ -232,7 +232,7 @@ def test_a_finished_run_resumes_and_other_settings_are_refused(
 ) -> None:
     shutil.copytree(whole, tmp_path / "run")
     assert run("--resume", temperature=0.1) == 2
-    message = "raft align: error: --temperature: the original run used 0.85, got 0.1;"
+    message = "raft align: error: --temperature: the original run used 1.0, got 0.1;"
     assert capsys.readouterr().err.startswith(message)
     assert run("--resume", logging_steps=2) == 0
     assert differences(whole, tmp_path / "run") == []

@@ -187,7 +187,7 @@ def test_the_second_algorithm_has_the_defaults_and_the_reference_that_it_has_alo
     monkeypatch.setattr(NativeBackend, "generate", noting)
     flags = "--algorithm raft,online-dpo --switch_when 1 --num_raft_iteration 3 --lr_scheduler_type constant"
     assert rates(align(f"{flags} --eval_every_n_iterations 0")) == [2e-6, 5e-7, 5e-7]
-    assert temperatures == [0.5, 0.85, 1.0, 1.0, 0.5]
+    assert temperatures == [0.5, 1.0, 1.0, 1.0, 0.5]
     rows = align(f"{flags} --overwrite_output_dir --learning_rate 0.01 --update_reference_every_n_iterations 3")
     assert rates(rows) == [0.01] * 3
     losses = [row["train/loss"] for row in rows if "step" in row]
