@@ -49,7 +49,8 @@ def iteration_text(
     failures = Counter({key.partition("/")[2]: n for key, n in metrics.items() if key.startswith("reward_failed/")})
     line += "\n  wrong: " + ", ".join(f"{n} x {why}" for why, n in failures.most_common(4)) if failures else ""
     is_all_wrong = selects and metrics.get("samples/accuracy") == 0 == metrics["samples/num_selected"]
-    is_explained = is_all_wrong or any(key.startswith("candidates/") for key in metrics)
+    may_stall = selects and "samples/accuracy" in metrics and iteration > 1  # raft.reports._stall says so once
+    is_explained = is_all_wrong or may_stall or any(key.startswith("candidates/") for key in metrics)
     if metrics["ranking/rewards_differ_share"] == 0 and metrics.get("samples/accuracy") == 1 and not is_explained:
         line += "\nwarning: every response is correct already, so these prompts teach little"
     elif metrics["ranking/rewards_differ_share"] == 0 and not is_explained:

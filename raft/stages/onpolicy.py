@@ -23,6 +23,7 @@ from raft.onpolicy.phases import Plan
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
+from raft.reports._stall import stall_metrics, stall_notice
 from raft.reports.alignment import iteration_text, summarize, write_before_after
 from raft.reports.changes import paired
 from raft.reports.decline import held_out_warning, prompt_metrics, training_warning
@@ -125,22 +126,25 @@ class RunReporter:
         # PPO applies its KL penalty in the update, so the rewards of its samples have none.
         kl_coefficient = 0.0 if isinstance(self.config, PpoRunConfig) else self.config.raft.kl_coefficient
         of_prompts = prompt_metrics(samples, kl_coefficient)
-        if warning := self._new_warning(iteration, {**metrics, **of_prompts}):
+        if selects:
+            of_prompts |= stall_metrics(samples, self.config)
+        history = self._remember(iteration, {**metrics, **of_prompts})
+        if iteration >= self._quiet_until and (warning := training_warning(history)):
+            self._quiet_until = iteration + _QUIET_ITERATIONS
             text += f"\nwarning: {warning}. {_HELP}"
+        if notice := stall_notice(history, self.config):
+            text += f"\nwarning: {notice}"
         if alarms:
             text += f"\n{alarms}"
         return {**of_prompts, **drift_metrics}, text
 
-    def _new_warning(self, iteration: int, metrics: Mapping[str, Any]) -> str | None:
-        """Describe a fall in the scores of the training samples, unless the run has just reported one."""
+    def _remember(self, iteration: int, metrics: Mapping[str, Any]) -> Mapping[int, Mapping[str, Any]]:
+        """Add the metrics of an iteration to those of the earlier ones, and return all."""
         if self._history is None:  # a resumed run reads its earlier iterations once
             logged = read_metrics(self.directory.path / "metrics.jsonl").iterations
             self._history = {number: row for number, row in logged.items() if number < iteration}
         self._history[iteration] = metrics
-        warning = training_warning(self._history) if iteration >= self._quiet_until else None
-        if warning:
-            self._quiet_until = iteration + _QUIET_ITERATIONS
-        return warning
+        return self._history
 
     def _samples(self, iteration: int) -> list[Sample]:
         """Return the samples of an iteration: from memory if the directory still has them there, or from their file."""

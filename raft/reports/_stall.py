@@ -1,0 +1,90 @@
+"""The notice that a run with a checker has run out of prompts to learn from.
+
+RAFT learns from a prompt only if the selected response is better than another one. A model soon solves the easy prompts
+every time and fails the hard ones every time, and from then on its run only costs time.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.rounds import penalty
+from raft.rollout.samples import Sample
+
+_KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
+_WINDOW = 96  # prompts
+_FEW = 0.1
+_MORE_RESPONSES, _HIGHER_TEMPERATURE = 16, 1.2  # benchmarks/exploration.md
+_HELP = "See docs/troubleshooting.md#learning-has-stalled"
+
+
+def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str, int]:
+    """Count the prompts that a checker graded, and those of them that were too easy or too hard to teach anything."""
+    by_prompt: dict[str, list[Sample]] = defaultdict(list)
+    for sample in samples:
+        if sample.correct is not None:
+            by_prompt[sample.prompt.prompt_id].append(sample)
+
+    def is_too_easy(group: Sequence[Sample]) -> bool:  # another reward may still rank correct responses
+        rewards = {
+            round(one.known_reward + penalty(one, config.raft), 4) for one in group if one.known_reward is not None
+        }
+        return all(one.correct for one in group) and len(rewards) <= 1
+
+    groups = [group for group in by_prompt.values() if len(group) > 1]
+    num_too_hard = sum(not any(one.correct or one.selected for one in group) for group in groups)
+    counts = (len(by_prompt), sum(map(is_too_easy, groups)), num_too_hard)
+    return dict(zip(_KEYS, counts, strict=True)) if groups else {}
+
+
+def stall_notice(metrics: Mapping[int, Mapping[str, Any]], config: OnPolicyConfig) -> str | None:
+    """Describe the stall if the last iteration of ``metrics`` is the run's first with one, or else return None."""
+    if not metrics or _counts(metrics[max(metrics)]) is None:
+        return None
+    counts = [found for _, row in sorted(metrics.items()) if (found := _counts(row))]
+    stall = _stall(counts, len(counts))
+    if stall is None or any(_stall(counts, end) for end in range(1, len(counts))):
+        return None
+    total, too_easy, too_hard = stall
+    return (
+        f"learning has stalled: only {total - too_easy - too_hard} of the last {total} prompts got both a better and a "
+        f"worse response. {too_easy} were always solved, and {too_hard} never.\n"
+        f"  {_remedy(config, too_hard / total)}. {_HELP}"
+    )
+
+
+def _counts(row: Mapping[str, Any]) -> list[int] | None:
+    counts: list[Any] = [row.get(key) for key in _KEYS]
+    return counts if all(isinstance(count, int) for count in counts) else None
+
+
+def _stall(counts: Sequence[Sequence[int]], end: int) -> tuple[int, int, int] | None:
+    """Sum the iterations before ``end`` that fill a window; None if they are too few, or if enough prompts teach."""
+    total = too_easy = too_hard = 0
+    for index in reversed(range(end)):
+        graded, easy, hard = counts[index]
+        total, too_easy, too_hard = total + graded, too_easy + easy, too_hard + hard
+        if total >= _WINDOW:
+            return (total, too_easy, too_hard) if total - too_easy - too_hard < _FEW * total else None
+    return None
+
+
+def _remedy(config: OnPolicyConfig, unsolved_fraction: float) -> str:
+    if unsolved_fraction < _FEW:
+        return "Add harder prompts"
+    flags = []
+    if config.raft.k < _MORE_RESPONSES:
+        by_fraction = config.raft.top_reward_percentage is not None
+        flags.append(
+            f"--top_reward_percentage {1 / _MORE_RESPONSES}"
+            if by_fraction
+            else f"--num_samples_per_prompt {_MORE_RESPONSES}"
+        )
+    if config.sampling.temperature < _HIGHER_TEMPERATURE:
+        flags.append(f"--temperature {_HIGHER_TEMPERATURE}")
+    if not flags:
+        return "The unsolved prompts need a teacher (--candidates) or worked examples (--sampling_examples)"
+    return f"A new run finds more correct responses with {' '.join(flags)}"
