@@ -25,10 +25,11 @@ BASELINE = "1.0.0"
 SKIPPING = "--sampling_strategy dynamic --num_samples_per_prompt {0} --max_samples_per_prompt {0}"
 SETTINGS = {
     BASELINE: ("896c640c", ""),
-    "4": (ROOT, "--num_samples_per_prompt 4"),
-    "8-skipping": (ROOT, SKIPPING.format(8)),
-    "4+4": (ROOT, "--num_samples_per_prompt 4"),
-    "4+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2"),
+    "default": (ROOT, ""),
+    "4": (ROOT, "--temperature 1"),
+    "8-skipping": (ROOT, f"{SKIPPING.format(8)} --temperature 1"),
+    f"{BASELINE}+default": (ROOT, ""),
+    f"{BASELINE}+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2"),
 }
 """The version of each run, and its flags. ``A+B`` is a second run, which starts from the model of ``A``."""
 SIZES = {"svamp": (14, 400), "wikisql": (15, 300), "banking77": (4, 160)}

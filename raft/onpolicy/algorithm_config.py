@@ -129,6 +129,7 @@ def check_unchanged(flags: Any, algorithm: str, *, expected: str, but: tuple[str
 WITH_A_CHECKER = {
     "raft_batch_size": 32,
     "num_samples_per_prompt": 4,
+    "temperature": 0.85,
     "num_train_epochs": 1,
     "per_device_train_batch_size": 4,
     "learning_rate": 2e-5,
@@ -137,7 +138,8 @@ WITH_A_CHECKER = {
 }
 """The defaults of RAFT if all rewards are checkers: benchmarks/equal_time.md has the measurements.
 
-One correct response is as good as another, so more prompts teach more than a larger k does.
+One correct response is as good as another, so more prompts teach more than a larger k does. A higher temperature
+finds fewer correct responses, and did worse: benchmarks/exploration.md.
 """
 LORA_RATE_WITH_A_CHECKER = 1e-4  # with --target_step 0
 

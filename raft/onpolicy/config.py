@@ -188,7 +188,9 @@ class SamplingConfig:
         "System message of all conversations that have none: prompts, held-out prompts and replayed rows. none: that "
         "of the template.",
     )
-    temperature: float = argument(1.0, "Sampling temperature (lambda in the paper).")
+    temperature: float = argument(
+        1.0, "Sampling temperature (lambda in the paper). Default of RAFT with a checker: 0.85."
+    )
     top_p: float = argument(
         1.0, "Nucleus sampling: keep the smallest token set with this probability mass; 1 disables top-p."
     )
