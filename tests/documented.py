@@ -55,6 +55,7 @@ EXCLUDED = {
     "benchmarks/tasks/step_size.py": "each of its cases names a real model and public data",
     "raft sft --config raft:sql --eval": "an experiment with real models; docs/tasks.md has such commands",
     "raft sft --dataset_path helpful-base": "the same, with public data",
+    "benchmarks/tasks/exploration.py": "its tasks name real models, public data and an earlier commit",
     "benchmarks/tasks/variety.py": "its tasks name real models, public data and an earlier commit",
     "raft reward --dataset_path helpful-base": "that benchmark's reward model, from public data",
     "raft watch": "a server that runs until it is stopped; tests/commands/test_watch.py",

@@ -28,8 +28,8 @@ SETTINGS = {
     "default": (ROOT, ""),
     "4": (ROOT, "--temperature 1"),
     "8-skipping": (ROOT, f"{SKIPPING.format(8)} --temperature 1"),
-    f"{BASELINE}+default": (ROOT, ""),
-    f"{BASELINE}+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2"),
+    "default+default": (ROOT, ""),
+    "default+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2"),
 }
 """The version of each run, and its flags. ``A+B`` is a second run, which starts from the model of ``A``."""
 SIZES = {"svamp": (14, 400), "wikisql": (15, 300), "banking77": (4, 160)}

@@ -126,13 +126,20 @@ def implied_settings(
         implied |= _answers_as_responses(values)
     if "eval_dataset_path" in ours - values.keys():
         implied["eval_dataset_path"] = held_out_of(",".join(texts_of(values.get("dataset_path"))))
-    if "num_samples_per_prompt" in ours - own.keys():
-        if share := values.get("top_reward_percentage"):
-            implied["num_samples_per_prompt"] = _samples_for(share)
-        elif "num_samples_per_prompt" not in values and own.get("temperature") != 0:
-            defaults = AlignConfig.checker_defaults_for(values)
-            implied |= {name: k for name, k in defaults.items() if name == "num_samples_per_prompt"}
+    if "num_samples_per_prompt" in ours:
+        implied |= _sampling_of_a_run(values, own)
     return implied
+
+
+def _sampling_of_a_run(values: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the number of responses and the temperature that ``raft align`` would derive from the task."""
+    derived: dict[str, Any] = {}
+    unset = {"num_samples_per_prompt", "temperature"} - values.keys()
+    if unset and own.get("temperature") != 0:
+        derived = {name: value for name, value in AlignConfig.checker_defaults_for(values).items() if name in unset}
+    if "num_samples_per_prompt" not in own and (share := values.get("top_reward_percentage")):
+        derived["num_samples_per_prompt"] = _samples_for(share)
+    return derived
 
 
 def _samples_for(share: Any) -> int:

@@ -168,6 +168,7 @@ NOT_RUN = {
     "dpo.sh": "three full runs of commands that docs/dpo.md has",
     "teacher.py": "a tiny teacher writes no correct query to train on",
     "step_size.py": "each of its cases names a real model and public data",
+    "exploration.py": "its tasks name real models, public data and an earlier commit",
     "variety.py": "its tasks name real models, public data and an earlier commit",
     "soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "guards.py": "it reads files of four public repositories",

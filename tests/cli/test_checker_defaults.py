@@ -53,10 +53,21 @@ def test_defaults_follow_the_rewards(flags, expected):
     assert (raft.raft_batch_size, raft.k, *batches) == expected
 
 
-def test_raft_sample_takes_the_k_of_the_run():
-    Path("task.yaml").write_text("dataset_path: raft:sums\nreward: [rule:math]\n")
+@pytest.mark.parametrize(
+    ("task", "expected"),
+    [
+        ("reward: [rule:math]", (4, 0.85)),
+        ("reward: [rule:math]\nnum_samples_per_prompt: 2", (2, 0.85)),
+        ("reward: [rule:math]\ntemperature: 1.2", (4, 1.2)),
+        ("reward: [checked.py:graded]", (8, 1.0)),
+    ],
+)
+def test_raft_sample_takes_the_k_and_the_temperature_of_the_run(task, expected):
+    Path("task.yaml").write_text(f"dataset_path: raft:sums\n{task}\n")
     config = parse(SampleConfig, ["--config", "task.yaml", "--output_file", "out.jsonl"], prog="raft sample")
-    assert config.step.num_samples_per_prompt == 4
+    run = parse(AlignConfig, ["--config", "task.yaml"], prog="raft align")
+    assert (config.step.num_samples_per_prompt, config.sampling.temperature) == expected
+    assert (run.raft.k, run.sampling.temperature) == expected
 
 
 def test_a_config_object_gets_them_for_the_flags_that_it_was_not_given():
