@@ -8,20 +8,16 @@ benchmarks/variety.md describes the method. The same command continues after an 
 from __future__ import annotations
 
 import argparse
-import os
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 from statistics import fmean
-from tempfile import TemporaryDirectory
 from typing import Any
 
 if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as a script
     sys.path.insert(0, root)
 
-from benchmarks.checks.compare_commits import find_tree
 from benchmarks.learning import difference, print_table
 from benchmarks.tasks.trial import raft
 from raft.data.files.values import iter_values
@@ -30,7 +26,7 @@ from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english,label=POSITIVE"
 BEFORE, NUM_ITERATIONS = "before", 20
-SETTINGS = {"1.0.0": ("896c640c", ""), "default": (root, ""), "temperature-1": (root, "--temperature 1")}
+SETTINGS = {"1.0.0": ("896c640c", ""), "temperature-0.85": (root, "--temperature 0.85"), "default": (root, "")}
 """The source tree or commit of each run, and its flags."""
 TASKS = {
     "dialogues": ("--output_max_length 96", "--use_lora --raft_batch_size 8 --no_discard_unfinished"),
@@ -56,13 +52,10 @@ def write_prompts(task: str, data: Path, folder: Path) -> None:
 
 def train(folder: Path, setting: str, flags: Sequence[str]) -> None:
     """Run the setting's version of ``raft align`` on one thread."""
-    tree, own = SETTINGS[setting]
-    command = [sys.executable, "-m", "raft", "align", *flags, *own.split(), "--dataset_path=train.jsonl"]
-    command += [f"--num_raft_iteration={NUM_ITERATIONS}", "--eval_every_n_iterations=0"]
-    with TemporaryDirectory() as checkout:
-        source = find_tree(tree, Path(checkout, "tree"))
-        environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
-        subprocess.run([*command, f"--output_dir={setting}", "--resume=auto"], cwd=folder, env=environment, check=True)
+    version, own = SETTINGS[setting]
+    length = [f"--num_raft_iteration={NUM_ITERATIONS}", "--eval_every_n_iterations=0"]
+    places = ["--dataset_path=train.jsonl", f"--output_dir={setting}", "--resume=auto"]
+    raft(folder, "align", *flags, *own.split(), *length, *places, version=version)
 
 
 def final_responses(folder: Path, setting: str, flags: Sequence[str]) -> list[dict[str, Any]]:

@@ -10,8 +10,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.rounds import penalty
+from raft.onpolicy.rounds import NO_SIGNAL
 from raft.rollout.samples import Sample
 
 _KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
@@ -22,22 +23,25 @@ _HELP = "See docs/troubleshooting.md#learning-has-stalled"
 
 
 def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str, int]:
-    """Count the prompts that a checker graded, and those of them that were too easy or too hard to teach anything."""
-    by_prompt: dict[str, list[Sample]] = defaultdict(list)
+    """Count the prompts that a checker graded, and those of them that were too easy or too hard to teach anything.
+
+    Returns {} if solved prompts get a single response, which cannot tell.
+    """
+    if config.raft.samples_per_prompt == 1 or config.rounds.sampling_strategy == UNTIL_CORRECT:
+        return {}
+    groups: dict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
         if sample.correct is not None:
-            by_prompt[sample.prompt.prompt_id].append(sample)
+            groups[sample.prompt.prompt_id].append(sample)
 
-    def is_too_easy(group: Sequence[Sample]) -> bool:  # another reward may still rank correct responses
-        rewards = {
-            round(one.known_reward + penalty(one, config.raft), 4) for one in group if one.known_reward is not None
-        }
-        return all(one.correct for one in group) and len(rewards) <= 1
+    def rank(sample: Sample) -> float | None:  # other rewards and the discard rules may still rank correct responses
+        if sample.discarded not in (None, NO_SIGNAL) or sample.known_reward is None:
+            return None
+        return round(sample.known_reward + config.raft.kl_coefficient * sample.scores.get("log_ratio", 0.0), 4)
 
-    groups = [group for group in by_prompt.values() if len(group) > 1]
-    num_too_hard = sum(not any(one.correct or one.selected for one in group) for group in groups)
-    counts = (len(by_prompt), sum(map(is_too_easy, groups)), num_too_hard)
-    return dict(zip(_KEYS, counts, strict=True)) if groups else {}
+    num_too_easy = sum(all(one.correct for one in group) and len({*map(rank, group)}) == 1 for group in groups.values())
+    num_too_hard = sum(not any(one.correct or one.selected for one in group) for group in groups.values())
+    return dict(zip(_KEYS, (len(groups), num_too_easy, num_too_hard), strict=True)) if groups else {}
 
 
 def stall_notice(metrics: Mapping[int, Mapping[str, Any]], config: OnPolicyConfig) -> str | None:

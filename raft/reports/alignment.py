@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +35,12 @@ MAX_REPLAY_FRACTION = 0.9  # the replay's gradient is then about twice the polic
 
 
 def iteration_text(
-    iteration: int, metrics: Mapping[str, Any], samples: Sequence[Sample] = (), *, selects: bool = True
+    iteration: int,
+    metrics: Mapping[str, Any],
+    samples: Sequence[Sample] = (),
+    *,
+    selects: bool = True,
+    earlier: Iterable[Mapping[str, Any]] = (),
 ) -> str:
     """Describe an iteration in one line.
 
@@ -44,18 +49,13 @@ def iteration_text(
     Args:
         samples: of the iteration, if checkers have judged them.
         selects: whether the algorithm trains only on the selected samples.
+        earlier: the metrics of the run's earlier iterations, whose warning of equal rewards is not repeated.
     """
     line = f"iteration {iteration}: " + ", ".join(_iteration_facts(metrics, samples, selects=selects))
     failures = Counter({key.partition("/")[2]: n for key, n in metrics.items() if key.startswith("reward_failed/")})
     line += "\n  wrong: " + ", ".join(f"{n} x {why}" for why, n in failures.most_common(4)) if failures else ""
-    is_all_wrong = selects and metrics.get("samples/accuracy") == 0 == metrics["samples/num_selected"]
-    may_stall = selects and "samples/accuracy" in metrics and iteration > 1  # raft.reports._stall says so once
-    is_explained = is_all_wrong or may_stall or any(key.startswith("candidates/") for key in metrics)
-    if metrics["ranking/rewards_differ_share"] == 0 and metrics.get("samples/accuracy") == 1 and not is_explained:
-        line += "\nwarning: every response is correct already, so these prompts teach little"
-    elif metrics["ranking/rewards_differ_share"] == 0 and not is_explained:
-        line += "\nwarning: every prompt's responses have equal rewards; ranking has no effect"
-        line += ", and the model trains on arbitrary ones" * bool(selects and metrics["samples/num_selected"])
+    if (ties := _tie_warning(metrics, selects)) and all(_tie_warning(row, selects) != ties for row in earlier):
+        line += f"\nwarning: {ties}"
     if iteration == 1 and (share := metrics.get("response/cut_in_thoughts_share", 0.0)) > 0.5:
         line += (
             f"\nwarning: {share:.0%} of the responses are cut off in their thoughts, and have no answer. Raise "
@@ -67,6 +67,17 @@ def iteration_text(
     if (fraction := metrics.get("train/replay_grad_fraction", 0.0)) > MAX_REPLAY_FRACTION:
         line += f"\nwarning: supervised replay makes up {fraction:.0%} of the gradient norm; lower --replay_coef"
     return line
+
+
+def _tie_warning(metrics: Mapping[str, Any], selects: bool) -> str | None:
+    accuracy, num_selected = metrics.get("samples/accuracy"), metrics.get("samples/num_selected")
+    is_explained = (selects and accuracy == 0 == num_selected) or any(key.startswith("candidates/") for key in metrics)
+    if metrics.get("ranking/rewards_differ_share") != 0 or is_explained:
+        return None
+    if accuracy == 1:
+        return "every response is correct already, so these prompts teach little"
+    trains = ", and the model trains on arbitrary ones" * bool(selects and num_selected)
+    return f"every prompt's responses have equal rewards; ranking has no effect{trains}"
 
 
 def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, selects: bool) -> Iterator[str]:

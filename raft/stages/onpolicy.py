@@ -122,13 +122,15 @@ class RunReporter:
         samples = self._samples(iteration)
         phase_index = metrics.get("algorithm/switched", 0)
         selects = self.config.needs_of_phases[phase_index].selects
-        text = iteration_text(iteration, metrics, samples if "samples/accuracy" in metrics else (), selects=selects)
         # PPO applies its KL penalty in the update, so the rewards of its samples have none.
         kl_coefficient = 0.0 if isinstance(self.config, PpoRunConfig) else self.config.raft.kl_coefficient
         of_prompts = prompt_metrics(samples, kl_coefficient)
         if selects:
             of_prompts |= stall_metrics(samples, self.config)
         history = self._remember(iteration, {**metrics, **of_prompts})
+        earlier = (row for number, row in history.items() if number < iteration)
+        graded = samples if "samples/accuracy" in metrics else ()
+        text = iteration_text(iteration, metrics, graded, selects=selects, earlier=earlier)
         if iteration >= self._quiet_until and (warning := training_warning(history)):
             self._quiet_until = iteration + _QUIET_ITERATIONS
             text += f"\nwarning: {warning}. {_HELP}"

@@ -24,7 +24,7 @@ from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.split import enough_to_hold_out, spread
 from raft.data.tokens._sampled import KEY, SampledWith, fitted_as_sampled
-from raft.data.tokens.encoding import Tally, TokenRow, encode_rows, refuse_unknown_ids, unpack
+from raft.data.tokens.encoding import Tally, TokenRow, encode_rows, is_as_sampled, refuse_unknown_ids, unpack
 from raft.engine.build import build_policy, isolates_documents, num_embeddings, text_batching
 from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps, rows_per_step
@@ -178,14 +178,21 @@ def load_data(
     check_fits_context(config.model, data.rows, lengths, flags="--max_length")
     train, held_out = encode_split(data, encode_part)
     if config.data.loss_distribution == "sampling":
-        train = _with_sampling_settings(train, data.rows, config.model.model_name_or_path)
+        train = _with_sampling_settings(train, data.rows, template, config.model.model_name_or_path)
     return train, held_out
 
 
-def _with_sampling_settings(encoded: list[TokenRow], rows: Sequence[Row], model: str) -> list[TokenRow]:
-    """Fit the model's own samples as RAFT does. Those of other models are texts to imitate, as all other rows are."""
-    samples = (row for row in rows if "sample_id" in row.extra)
-    records = {row.source: SampledWith.from_json(row.extra.get(KEY), row.source) for row in samples}
+def _with_sampling_settings(
+    encoded: list[TokenRow], rows: Sequence[Row], template: ConversationTemplate, model: str
+) -> list[TokenRow]:
+    """Fit the model's own samples as RAFT does. Edited ones and those of other models are texts to imitate."""
+    records = {
+        row.source: record
+        for row in rows
+        if "sample_id" in row.extra
+        and (record := SampledWith.from_json(row.extra.get(KEY), row.source))
+        and is_as_sampled(row, template)
+    }
     found = [records.get(row.source or "") for row in encoded]
     counts = Counter(record.model for record in found if record)
     own_names = {name for name in counts if Path(model_in(name)).resolve() == Path(model_in(model)).resolve()}

@@ -14,6 +14,7 @@ num_raft_iteration: 8
 raft_batch_size: 24
 num_samples_per_prompt: 4
 output_max_length: 26
+temperature: 0.85
 num_train_epochs: 1
 per_device_train_batch_size: 4
 kl_num_responses: 0

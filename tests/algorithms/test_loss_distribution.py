@@ -147,6 +147,16 @@ def test_sft_fits_only_the_samples_of_its_own_model_as_sampled(raft, talkative_m
     assert ("fitted as they were sampled" in "".join(capsys.readouterr())) == is_tempered
 
 
+def test_sft_fits_an_edited_response_plainly(raft, capsys):
+    raft("sample --dataset_path rows.jsonl --raft_batch_size 2 --temperature 0.1 --output_file cold.jsonl")
+    edit = {"response": "Bread needs flour", "finish_reason": "eos"}
+    write_jsonl(Path("edited.jsonl"), (row | edit for row in read_jsonl(Path("cold.jsonl"))))
+    raft("sft --dataset_path edited.jsonl --output_dir default")
+    assert "an edited response" in "".join(capsys.readouterr())
+    raft("sft --dataset_path edited.jsonl --output_dir plain --loss_distribution model")
+    assert losses("default") == losses("plain")
+
+
 @pytest.mark.parametrize(
     "record", [0.85, {"temperature": 0.85}, {"model": "m", "top_p": 0}, {"model": "m", "top_k": "5"}]
 )

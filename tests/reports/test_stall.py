@@ -34,7 +34,7 @@ def align(talkative_model, tmp_path, monkeypatch, capsys):
         usual = f"align --model_name_or_path {talkative_model} --dataset_path rows.jsonl --eval_dataset_path held.jsonl"
         usual += " --reward rewards.py:check --raft_batch_size 48 --num_raft_iteration 2 --output_max_length 3"
         usual += " --learning_rate 0 --per_device_train_batch_size 48 --eval_every_n_iterations 0 --report_to none"
-        usual += " --dtype fp32 --kl_num_responses 0 --drift_false_alarms 0 --output_dir run"
+        usual += " --dtype fp32 --kl_num_responses 0 --drift_false_alarms 0 --no_discard_unfinished --output_dir run"
         assert cli.main([*usual.split(), *flags.split()]) == 0
         return "".join(capsys.readouterr())
 
@@ -77,8 +77,9 @@ def test_prompts_that_are_all_solved_call_for_harder_ones(align):
         (STALLED, "--collection_strategy top --raft_batch_size 12"),
         (STALLED, "--num_samples_per_prompt 1"),
         (STALLED, "--no_discard_wrong"),
+        (STALLED, "--discard_regex ^.?.?[a-m]"),
     ],
-    ids=["a tenth teaches", "another reward ranks", "top", "one response", "wrong ones are trained on"],
+    ids=["a tenth teaches", "another reward ranks", "top", "one response", "wrong ones are trained on", "a rule ranks"],
 )
 def test_other_runs_are_not_called_stalled(align, kinds, flags):
     assert "stalled" not in align(kinds, flags)

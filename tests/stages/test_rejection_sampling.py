@@ -96,7 +96,7 @@ def test_llama_server_gives_more_samples_than_it_has_slots(request):
 
 @pytest.mark.parametrize(
     ("strategy", "kept", "ends"),
-    [("local", 2, ""), ("top", 1, ""), ("random", 1, ""), ("local", 1, "--stop a o --top_k 200")],
+    [("local", 2, "--temperature 0.8"), ("top", 1, ""), ("random", 1, ""), ("local", 1, "--stop a o --top_k 200")],
 )
 def test_the_four_steps_equal_an_iteration(strategy, kept, ends):
     Path("examples.jsonl").write_text('{"prompt": "Hint", "response": "Hint"}')

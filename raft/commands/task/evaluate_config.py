@@ -238,7 +238,7 @@ def _chosen_by_run(given: Mapping[str, Any]) -> dict[str, Any]:
     stored = EvaluateConfig.flat(load_yaml(run / "config.yaml"))
     if located(stored.get("dataset_path")) != located(given.get("dataset_path")):
         return {}
-    names = ("output_max_length", "prompt_max_length", "validation_split_percentage")
+    names = ("output_max_length", "prompt_max_length", "validation_split_percentage", "temperature")
     return {name: stored[name] for name in names if stored.get(name)}
 
 

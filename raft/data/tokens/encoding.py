@@ -24,7 +24,7 @@ TOO_LONG = "dropped: too long"
 TRUNCATED = "truncated"
 IDENTICAL = "dropped: chosen and rejected are identical within the length limit"
 CUT_OFF = "dropped: a sample that was cut off, which would be trained with an EOS"
-FOREIGN_TOKENS = "token IDs of another tokenizer: encoded the text instead"
+FOREIGN_TOKENS = "token IDs of another tokenizer, or an edited response: encoded the text instead"
 
 
 @array_fields(tokens="int32", loss_mask="bool", positions="int32")
@@ -204,6 +204,11 @@ def is_rejected(row: Row, template: ConversationTemplate, counts: Tally) -> bool
 def _is_cut_off_sample(row: Row) -> bool:
     """Whether a run or ``raft sample`` has written a row, whose response stopped at the length limit."""
     return "sample_id" in row.extra and row.extra.get("finish_reason") == "length"
+
+
+def is_as_sampled(row: Row, template: ConversationTemplate) -> bool:
+    """Whether a conversation is trained on the tokens that were sampled, and not on its text."""
+    return _has_own_episode_tokens(row, template) if _is_episode(row) else _has_own_tokens(row, template)
 
 
 def _has_own_tokens(row: Row, template: ConversationTemplate) -> bool:
