@@ -87,6 +87,7 @@ nav:
       - benchmarks/algorithms.md
       - benchmarks/step_size.md
       - benchmarks/variety.md
+      - benchmarks/exploration.md
       - benchmarks/equal_time.md
       - benchmarks/methods.md
       - benchmarks/speed.md

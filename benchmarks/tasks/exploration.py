@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 from itertools import product
@@ -26,7 +27,7 @@ SKIPPING = "--sampling_strategy dynamic --num_samples_per_prompt {0} --max_sampl
 SETTINGS = {
     BASELINE: ("896c640c", ""),
     "default": (ROOT, ""),
-    "4": (ROOT, "--temperature 1"),
+    "temperature-1": (ROOT, "--temperature 1"),
     "8-skipping": (ROOT, f"{SKIPPING.format(8)} --temperature 1"),
     "default+default": (ROOT, ""),
     "default+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2"),
@@ -60,7 +61,16 @@ def trained(trial: Trial, setting: str, seed: int) -> Result:
     minutes = raft(trial.folder, "align", *flags, version=version)
     rows = [row for row in read_jsonl(run / "metrics.jsonl") if CURVES[0] in row]
     curves = {name: " ".join("-" if row.get(name) is None else f"{row[name]:.2g}" for row in rows) for name in CURVES}
-    return {"minutes": round(minutes, 1), "iterations": len(rows), **curves}
+    return {"minutes": round(minutes, 1), "iterations": len(rows), "mixed": num_mixed(run), **curves}
+
+
+def num_mixed(run: Path) -> int:
+    """Count the prompts of the last three iterations that got both a right and a wrong response."""
+    verdicts = defaultdict(set)
+    for file in sorted(run.glob("iterations/*/samples.jsonl"))[-3:]:
+        for row in read_jsonl(file):
+            verdicts[file, row["prompt_id"]].add(row.get("verdict") == "correct")
+    return sum(len(found) == 2 for found in verdicts.values())
 
 
 def print_results(results: dict[str, Result], part: str) -> None:
@@ -72,10 +82,11 @@ def print_results(results: dict[str, Result], part: str) -> None:
             continue
         right[setting] = bits([results[name]["right"] for name in names])
         runs = [results[name.replace(part, "training", 1)] for name in names]
-        sizes = (", ".join(str(run[key]) for run in runs) for key in ("minutes", "iterations"))
+        sizes = (", ".join(str(run[key]) for run in runs) for key in ("minutes", "iterations", "mixed"))
         gain = difference(right[setting], right[BASELINE]) if BASELINE in right and setting != BASELINE else ""
         lines.append((setting, *sizes, ", ".join(f"{row.mean():.1%}" for row in right[setting]), gain))
-    print_table(("setting", "CPU minutes", "iterations", f"{part} rows by seed", f"above {BASELINE}"), *lines)
+    head = ("setting", "CPU minutes", "iterations", "mixed prompts", f"{part} rows by seed", f"above {BASELINE}")
+    print_table(head, *lines)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -18,7 +18,7 @@ from raft.rollout.samples import Sample
 _KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
 _WINDOW = 96  # prompts
 _FEW = 0.1
-_MORE_RESPONSES, _HIGHER_TEMPERATURE = 16, 1.2  # benchmarks/exploration.md
+_WIDER = ((8, 1.0), (16, 1.2))  # responses per prompt and their temperature: see benchmarks/exploration.md
 _HELP = "See docs/troubleshooting.md#learning-has-stalled"
 
 
@@ -56,7 +56,7 @@ def stall_notice(metrics: Mapping[int, Mapping[str, Any]], config: OnPolicyConfi
     return (
         f"learning has stalled: only {total - too_easy - too_hard} of the last {total} prompts got both a better and a "
         f"worse response. {too_easy} were always solved, and {too_hard} never.\n"
-        f"  {_remedy(config, too_hard / total)}. {_HELP}"
+        f"  {_remedy(config, too_hard / total)}\n  {_HELP}"
     )
 
 
@@ -77,18 +77,21 @@ def _stall(counts: Sequence[Sequence[int]], end: int) -> tuple[int, int, int] | 
 
 
 def _remedy(config: OnPolicyConfig, unsolved_fraction: float) -> str:
+    """Name the next wider sampling. It must apply from the start: a model that has stalled repeats its answers."""
     if unsolved_fraction < _FEW:
-        return "Add harder prompts"
-    flags = []
-    if config.raft.k < _MORE_RESPONSES:
-        by_fraction = config.raft.top_reward_percentage is not None
-        flags.append(
-            f"--top_reward_percentage {1 / _MORE_RESPONSES}"
-            if by_fraction
-            else f"--num_samples_per_prompt {_MORE_RESPONSES}"
-        )
-    if config.sampling.temperature < _HIGHER_TEMPERATURE:
-        flags.append(f"--temperature {_HIGHER_TEMPERATURE}")
+        return "Add harder prompts."
+    raft, sampling = config.raft, config.sampling
+    flags = ["--top_k 0"] * (sampling.top_k > 0) + ["--top_p 1"] * (sampling.top_p < 1)
+    wider = [(k, temperature) for k, temperature in _WIDER if k > raft.k or temperature > sampling.temperature]
+    if wider and not flags:
+        k = max(wider[0][0], raft.k)
+        if raft.top_reward_percentage is None or raft.num_samples_per_prompt is not None:
+            flags.append(f"--num_samples_per_prompt {k}")
+        if raft.top_reward_percentage is not None:
+            flags.append(f"--top_reward_percentage {1 / k:g}")
+        flags.append(f"--temperature {max(wider[0][1], sampling.temperature):g}")
+        if not config.rounds.exceeds_b_times_k:  # skipping the solved prompts saves the time for the further responses
+            flags.append(f"--sampling_strategy dynamic --max_samples_per_prompt {k}")
     if not flags:
-        return "The unsolved prompts need a teacher (--candidates) or worked examples (--sampling_examples)"
-    return f"A new run finds more correct responses with {' '.join(flags)}"
+        return "The unsolved prompts need help from outside the model."
+    return f"To keep more prompts to learn from, start again from the initial model with {' '.join(flags)}"

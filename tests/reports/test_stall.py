@@ -55,12 +55,19 @@ def test_a_stall_is_reported_once_also_after_a_resume(align):
     assert "stalled" not in resumed
 
 
-@pytest.mark.parametrize("own", ["", "--top_reward_percentage 0.5"])
-def test_its_flags_can_be_added_to_the_command(align, own):
-    flags = re.search(r"with (--.*)\. See", align(STALLED, own))[1]
+@pytest.mark.parametrize(
+    ("own", "k", "then"),
+    [
+        ("", 8, "--num_samples_per_prompt 16 --temperature 1.2"),
+        ("--top_reward_percentage 0.125 --num_samples_per_prompt 8 --temperature 1", 16, "help from outside"),
+        ("--top_k 1", 4, "--num_samples_per_prompt 8 --temperature 1 "),
+    ],
+)
+def test_its_flags_can_be_added_to_the_command(align, own, k, then):
+    flags = re.search(r"initial model with (--.*)", align(STALLED, own))[1]
     printed = align(STALLED, f"{own} {flags} --overwrite_output_dir")
-    assert len(read_jsonl(Path("run/iterations/0001/samples.jsonl"))) == 48 * 16
-    assert "need a teacher" in printed
+    assert len(read_jsonl(Path("run/iterations/0001/samples.jsonl"))) == 48 * k
+    assert then in printed
 
 
 def test_prompts_that_are_all_solved_call_for_harder_ones(align):
