@@ -138,8 +138,8 @@ WITH_A_CHECKER = {
 }
 """The defaults of RAFT if all rewards are checkers: benchmarks/equal_time.md has the measurements.
 
-One correct response is as good as another, so more prompts teach more than a larger k does. Neither more responses nor a higher
-temperature won at equal time: see benchmarks/exploration.md.
+One correct response is as good as another, so more prompts teach more than a larger k does. Neither more responses nor
+a higher temperature won in benchmarks/exploration.md.
 """
 LORA_RATE_WITH_A_CHECKER = 1e-4  # with --target_step 0
 

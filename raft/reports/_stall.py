@@ -13,7 +13,8 @@ from typing import Any
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.rounds import NO_SIGNAL
-from raft.rollout.samples import Sample
+from raft.rewards.references import has_only_checkers
+from raft.rollout.samples import POLICY, Sample
 
 _KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
 _WINDOW = 96  # prompts
@@ -39,7 +40,8 @@ def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str
             return None
         return round(sample.known_reward + config.raft.kl_coefficient * sample.scores.get("log_ratio", 0.0), 4)
 
-    num_too_easy = sum(all(one.correct for one in group) and len({*map(rank, group)}) == 1 for group in groups.values())
+    own = ([one for one in group if one.source == POLICY] for group in groups.values())
+    num_too_easy = sum(all(one.correct for one in group) and len({*map(rank, group)}) == 1 for group in own)
     num_too_hard = sum(not any(one.correct or one.selected for one in group) for group in groups.values())
     return dict(zip(_KEYS, (len(groups), num_too_easy, num_too_hard), strict=True)) if groups else {}
 
@@ -66,18 +68,21 @@ def _counts(row: Mapping[str, Any]) -> list[int] | None:
 
 
 def _stall(counts: Sequence[Sequence[int]], end: int) -> tuple[int, int, int] | None:
-    """Sum the iterations before ``end`` that fill a window; None if they are too few, or if enough prompts teach."""
+    """Sum the iterations before ``end`` that fill a window; None if they are too few, or show no stall.
+
+    A model that solves hardly any prompt every time has a slow start, which it may soon leave behind.
+    """
     total = too_easy = too_hard = 0
     for index in reversed(range(end)):
         graded, easy, hard = counts[index]
         total, too_easy, too_hard = total + graded, too_easy + easy, too_hard + hard
         if total >= _WINDOW:
-            return (total, too_easy, too_hard) if total - too_easy - too_hard < _FEW * total else None
+            return (total, too_easy, too_hard) if total - too_easy - too_hard < _FEW * total <= too_easy else None
     return None
 
 
 def _remedy(config: OnPolicyConfig, unsolved_fraction: float) -> str:
-    """Name the next wider sampling. It must apply from the start: a model that has stalled repeats its answers."""
+    """Name flags for wider sampling, which can be added to the flags of the run."""
     if unsolved_fraction < _FEW:
         return "Add harder prompts."
     raft, sampling = config.raft, config.sampling
@@ -90,8 +95,10 @@ def _remedy(config: OnPolicyConfig, unsolved_fraction: float) -> str:
         if raft.top_reward_percentage is not None:
             flags.append(f"--top_reward_percentage {1 / k:g}")
         flags.append(f"--temperature {max(wider[0][1], sampling.temperature):g}")
-        if not config.rounds.exceeds_b_times_k:  # skipping the solved prompts saves the time for the further responses
+        if budget := config.rounds.max_samples_per_prompt:
+            flags.append(f"--max_samples_per_prompt {budget * k // raft.k}")
+        elif not config.rounds.exceeds_b_times_k and has_only_checkers(vars(config.reward)):  # skip solved prompts
             flags.append(f"--sampling_strategy dynamic --max_samples_per_prompt {k}")
     if not flags:
         return "The unsolved prompts need help from outside the model."
-    return f"To keep more prompts to learn from, start again from the initial model with {' '.join(flags)}"
+    return f"For more prompts to learn from, try a run in a new --output_dir with {' '.join(flags)}"

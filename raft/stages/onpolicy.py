@@ -42,6 +42,7 @@ C = TypeVar("C", bound=OnPolicyConfig)
 MAX_PLOT_TIME_FRACTION = 0.01  # plots take at most this fraction of a run's time
 ONLY_REWARD_SECONDS = 300.0  # a run draws only the reward's plot at first, as all plots would exceed that fraction
 _QUIET_ITERATIONS = 10  # between two warnings about the training samples, so that one fall does not fill the screen
+_PHASE = "algorithm/switched"
 _HELP = "See docs/troubleshooting.md#the-model-got-worse"
 
 
@@ -120,7 +121,7 @@ class RunReporter:
             write_index(self.directory.path / f"held_out/{iteration - 1:04d}.jsonl")
 
         samples = self._samples(iteration)
-        phase_index = metrics.get("algorithm/switched", 0)
+        phase_index = metrics.get(_PHASE, 0)
         selects = self.config.needs_of_phases[phase_index].selects
         # PPO applies its KL penalty in the update, so the rewards of its samples have none.
         kl_coefficient = 0.0 if isinstance(self.config, PpoRunConfig) else self.config.raft.kl_coefficient
@@ -128,7 +129,7 @@ class RunReporter:
         if selects:
             of_prompts |= stall_metrics(samples, self.config)
         history = self._remember(iteration, {**metrics, **of_prompts})
-        earlier = (row for number, row in history.items() if number < iteration)
+        earlier = (row for i, row in history.items() if i < iteration and row.get(_PHASE, 0) == phase_index)
         graded = samples if "samples/accuracy" in metrics else ()
         text = iteration_text(iteration, metrics, graded, selects=selects, earlier=earlier)
         if iteration >= self._quiet_until and (warning := training_warning(history)):

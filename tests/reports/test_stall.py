@@ -64,9 +64,9 @@ def test_a_stall_is_reported_once_also_after_a_resume(align):
     ],
 )
 def test_its_flags_can_be_added_to_the_command(align, own, k, then):
-    flags = re.search(r"initial model with (--.*)", align(STALLED, own))[1]
-    printed = align(STALLED, f"{own} {flags} --overwrite_output_dir")
-    assert len(read_jsonl(Path("run/iterations/0001/samples.jsonl"))) == 48 * k
+    flags = re.search(r"--output_dir with (--.*)", align(STALLED, own))[1]
+    printed = align(STALLED, f"{own} {flags} --output_dir wider")
+    assert len(read_jsonl(Path("wider/iterations/0001/samples.jsonl"))) == 48 * k
     assert then in printed
 
 
@@ -80,13 +80,14 @@ def test_prompts_that_are_all_solved_call_for_harder_ones(align):
     ("kinds", "flags"),
     [
         ({"easy": 31, "hard": 12, "mixed": 5}, ""),
+        ({"hard": 45, "mixed": 3}, ""),
         (STALLED, "--reward rewards.py:check rewards.py:place"),
         (STALLED, "--collection_strategy top --raft_batch_size 12"),
         (STALLED, "--num_samples_per_prompt 1"),
         (STALLED, "--no_discard_wrong"),
         (STALLED, "--discard_regex ^.?.?[a-m]"),
     ],
-    ids=["a tenth teaches", "another reward ranks", "top", "one response", "wrong ones are trained on", "a rule ranks"],
+    ids=["a tenth teaches", "slow start", "another reward", "top", "one response", "wrong ones train", "a rule ranks"],
 )
 def test_other_runs_are_not_called_stalled(align, kinds, flags):
     assert "stalled" not in align(kinds, flags)
