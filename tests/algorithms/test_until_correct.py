@@ -68,7 +68,7 @@ def assert_same_weights(first, second, atol=0.0):
     [
         {},
         {"inference_batch_size_per_device": 4, "use_lora": "true"},
-        {"algorithm": "raft++", "output_max_length_from": 2, "missing_eos_penalty": 0.5},
+        {"algorithm": "raft++", "output_max_length_from": 2, "missing_eos_penalty": 0.5, "temperature": 0.85},
         {"output_max_length": 3, "discard_unfinished": "true"},
         {"max_turns": 2, "tools": "raft.examples.calculator:calc"},
     ],
@@ -154,7 +154,7 @@ def test_retries_of_prompts_that_cannot_be_scored_do_not_stop_the_run(command):
 
 
 def test_after_a_switch_every_prompt_has_all_responses(command):
-    assert cli.main(command("both", algorithm="raft,grpo", switch_when=1)) == 0
+    assert cli.main(command("both", algorithm="raft,grpo", switch_when=1, temperature=0.85)) == 0
     first, second = (row["samples/num"] for row in rows_of(Path("both/run"), "samples/num"))
     assert first < second == B * K
 

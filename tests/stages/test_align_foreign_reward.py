@@ -69,6 +69,7 @@ def test_scores_match_the_reward_model_on_its_own(
         "raft_batch_size": 4,
         "num_samples_per_prompt": 4,
         "output_max_length": 12,
+        "discard_unfinished": "false",
         "dtype": "fp32",
         "reward_dtype": "fp32",
         "output_dir": tmp_path / "run",

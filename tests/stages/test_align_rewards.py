@@ -278,7 +278,7 @@ def kinds(settings: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) ->
 
 
 def test_a_column_decides_which_source_ranks(align: Align, kinds: Path) -> None:
-    run = align(*GATED, dataset_path=kinds)
+    run = align(*GATED, "--no_discard_unfinished", dataset_path=kinds)
     rows = [*samples_of(run, 1), *read_jsonl(run / "held_out/0000.jsonl")]
     assert {row["columns"]["even"] for row in rows} == {True, False}
     for row in rows:

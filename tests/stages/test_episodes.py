@@ -238,6 +238,7 @@ def test_an_environment_has_state_and_is_not_called_twice_on_resume(caller, tmp_
     rows = [{"prompt": "Q", "environment": "a", "start": 10}]
     flags = flags_of(caller, tmp_path) | {"dataset_path": rows, "eval_dataset_path": rows, "reward": [seen, rule]}
     flags |= {"environment_factory": {"a": Counting}, "resume": "auto", "inference_batch_size_per_device": 4}
+    flags["temperature"] = 0.85  # so that every call is well formed
     with pytest.raises(UserError, match="not now"):
         raft.align(**flags)
     fails.clear()
