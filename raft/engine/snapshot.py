@@ -12,32 +12,34 @@ import torch
 from torch import nn
 
 from raft.engine.engine import Engine
+from raft.models.sharding import full_weights, local_weights
 
 
 def take_snapshot(engine: Engine) -> None:
     """Replace the engine's snapshot by its current weights; on all ranks together."""
-    with engine.generating() as module:
-        engine.snapshot = _copy_weights(module)
+    engine.snapshot = {}
+    for name, weight in engine.module.named_parameters():
+        if weight.requires_grad:
+            with full_weights([weight]):  # one at a time, because all may not fit on one device
+                engine.snapshot[name] = weight.detach().to("cpu", copy=True)
 
 
 @contextmanager
 def at_snapshot(engine: Engine) -> Iterator[nn.Module]:
-    """The module of :meth:`Engine.generating` with the weights of the snapshot."""
-    with engine.generating() as module:
-        current = _copy_weights(module)
-        _set_weights(module, engine.snapshot)
-        try:
+    """Yield the module of :meth:`Engine.generating`, by layer, with the weights of the snapshot."""
+    own = {name: local_weights(weight) for name, weight in engine.module.named_parameters() if name in engine.snapshot}
+    current = {name: values.to("cpu", copy=True) for name, (values, _) in own.items()}
+    try:
+        for name, (values, start) in own.items():
+            _fill(values, engine.snapshot[name].flatten()[start : start + values.numel()])
+        with engine.generating(by_layer=True) as module:
             yield module
-        finally:
-            _set_weights(module, current)
+    finally:  # after the block, because other ranks read this rank's shard until it ends
+        for name, (values, _) in own.items():
+            values.copy_(current[name])
 
 
-def _copy_weights(module: nn.Module) -> dict[str, torch.Tensor]:
-    trained = ((name, weight) for name, weight in module.named_parameters() if weight.requires_grad)
-    return {name: weight.detach().to("cpu", copy=True) for name, weight in trained}
-
-
-def _set_weights(module: nn.Module, weights: dict[str, torch.Tensor]) -> None:
-    for name, weight in module.named_parameters():
-        if name in weights:
-            weight.data.copy_(weights[name])
+def _fill(values: torch.Tensor, flat: torch.Tensor) -> None:
+    """Overwrite a weight or its shard. The last shards end with padding, which stays."""
+    target = values if len(flat) == values.numel() else values[: len(flat)]
+    target.copy_(flat.view(target.shape))

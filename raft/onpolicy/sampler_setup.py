@@ -61,7 +61,7 @@ def load_sampler(
     """Start the rollout backend; return it with the config in which no setting of sampling is ``auto``."""
     engine, name = engines["policy"], str(config.backend.rollout_backend)
     room = room_for_sampling(engines.values())
-    config = resolve_sampling_weights(config, engine)
+    config = resolve_sampling_weights(config, engine, _moment_bytes(engines.values()))
     config = resolve_rollout_batch_size(config, engine, prompts, num_guiding, room)
     config = resolve_merging(config, engine, num_guiding, room)
 
@@ -101,13 +101,18 @@ def room_for_sampling(engines: Iterable[Engine]) -> Room | None:
     """Measure the fullest GPU once all models are loaded, and add Adam's moments, which the first step allocates."""
     if distributed.device().type != "cuda":
         return None
+    return Room.measured().holding(_moment_bytes(engines)).tightest()
+
+
+def _moment_bytes(engines: Iterable[Engine]) -> int:
+    """Count the bytes of Adam's moments on this rank's device."""
     moments = 0
     for engine in engines:
         zero = deepspeed_config(engine.training, bf16=False)["zero_optimization"]
-        if (zero.get("offload_optimizer") or {}).get("device", "none") == "none":
+        if distributed.device().type == "cpu" or (zero.get("offload_optimizer") or {}).get("device", "none") == "none":
             num_shares = distributed.world_size() if engine.zero_stage else 1
             moments += 8 * sum(full_shape(one).numel() for one in engine.trained) // num_shares
-    return Room.measured().holding(moments).tightest()
+    return moments
 
 
 def may_gain_from_vllm(config: OnPolicyConfig, engine: Engine, room: Room | None) -> bool:
@@ -258,16 +263,34 @@ def _slots_on_gpu(config: OnPolicyConfig, engine: Engine, num_guiding: int, room
     return rows
 
 
-def resolve_sampling_weights(config: C, engine: Engine) -> C:
-    """The config with the weights that ranks gather to sample, if they are ``auto``; prints them with the reason."""
+def resolve_sampling_weights(config: C, engine: Engine, pending: int = 0) -> C:
+    """The config with the weights that ranks gather to sample, if they are ``auto``; prints them with the reason.
+
+    Call this once all models are loaded.
+
+    Args:
+        pending: the bytes that the run has yet to allocate on the device, and then keeps.
+    """
     if config.backend.sampling_weights != "auto" or engine.zero_stage < 3 or config.backend.rollout_backend == "vllm":
         return config
-    device, full = distributed.device(), _weight_bytes(engine)
-    held = Room.measured().held if device.type == "cuda" else memory_in_use(device)
-    memory = device_memory(device, distributed.world_size())
-    fits = not distributed.all_reduce_max(int(not gathers_whole(held, full, memory)))
+    fits, sizes = _all_weights_fit(engine, pending)
     if distributed.is_main():
-        sizes = ", ".join(f"{name} {size / 2**30:.1f} GiB" for name, size in (("weights", full), ("in use", held)))
         choice = "all weights on every rank" if fits else "one layer at a time, which is slow: all do not fit"
-        print(f"sampling under ZeRO-3 gathers {choice} ({sizes}, memory {memory / 2**30:.1f} GiB)")
+        print(f"sampling under ZeRO-3 gathers {choice} ({sizes})")
     return with_derived(config, sampling_weights="whole" if fits else "layers")
+
+
+def _samples_by_layer_now(config: OnPolicyConfig, engine: Engine) -> bool:
+    """Whether the built-in sampler must gather each layer for each token now, whatever the run's backend will do."""
+    choice = config.backend.sampling_weights
+    return engine.zero_stage == 3 and (not _all_weights_fit(engine)[0] if choice == "auto" else choice == "layers")
+
+
+def _all_weights_fit(engine: Engine, pending: int = 0) -> tuple[bool, str]:
+    """Whether every rank has room for all weights, and the sizes on a rank that decides it. All ranks call this."""
+    device, full = distributed.device(), _weight_bytes(engine)
+    held = pending + (Room.measured().held if device.type == "cuda" else memory_in_use(device))
+    ranks = distributed.all_gather((held, device_memory(device, distributed.world_size())))
+    held, memory = max(ranks, key=lambda rank: (rank[0] + full) / rank[1])
+    sizes = {"weights": full, "in use": held, "memory": memory}
+    return gathers_whole(held, full, memory), ", ".join(f"{name} {sizes[name] / 2**30:.1f} GiB" for name in sizes)

@@ -48,11 +48,7 @@ from raft.onpolicy.policy_metrics import PolicyMetrics
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.reporter import Reporter
 from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.sampler_setup import (
-    check_policy_supported,
-    load_sampler,
-    resolve_sampling_weights,
-)
+from raft.onpolicy.sampler_setup import check_policy_supported, load_sampler
 from raft.onpolicy.task_defaults import chooses_response_limit, fitted_to_longest_responses, with_response_limit
 from raft.onpolicy.task_setup import _Inputs, settle_task
 from raft.onpolicy.task_setup import load_run_agent as load_run_agent
@@ -96,7 +92,8 @@ def load_run(
             algorithm = algorithm.with_config(config)
         policy = load_policy(config, algorithm)
         check_policy_supported(config, policy, tokenizer, task.all_prompts)
-        config = _with_first_responses(config, least_limit, policy, template, task)
+        if chooses_response_limit(config):
+            config = with_response_limit(config, least_limit, policy, template, task.prompts, task.guide)
         task = replace(task, replayed=load_replayed_rows(config, template))
         models = _load_models(config, algorithm, policy, template, task)
         check_until_correct(config, models.rewards)
@@ -182,14 +179,6 @@ def _seen_so_far(seen: SeenInRun, task: _Inputs, directory: RunDirectory, made_f
             "out now. To measure new prompts, run raft evaluate with --eval_dataset_path and other rows"
         )
     return seen
-
-
-def _with_first_responses(config: C, least: int, policy: Engine, template: ConversationTemplate, task: _Inputs) -> C:
-    """Let the policy's first responses decide their limit, unless it is given."""
-    if not chooses_response_limit(config):
-        return config
-    config = resolve_sampling_weights(config, policy)
-    return with_response_limit(config, least, policy, template, task.prompts, task.guide)
 
 
 def _load_models(

@@ -28,6 +28,7 @@ from raft.onpolicy._defaults import with_checkers
 from raft.onpolicy._task import Task
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.earlier import _spaces_evaluations
+from raft.onpolicy.sampler_setup import _samples_by_layer_now
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.length_limits import _is_chosen, response_limit
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
@@ -92,13 +93,19 @@ def fitted_to_longest_responses(config: C, longest_prompt: int, fit: Callable[[C
     """Fit a run into the memory for the longest responses that it may choose, or for shorter ones if it must."""
     least = config.sampling.output_max_length
     config = with_longest_responses(config, longest_prompt, on_gpu=distributed.device().type != "cpu")
-    while (longest := config.sampling.output_max_length) > least:
+    wanted = config.sampling.output_max_length
+    while True:
+        limit = config.sampling.output_max_length
         try:
-            return fit(config)
+            fitted = fit(config)
         except UserError:  # on all ranks
-            config = with_derived(config, output_max_length=max(least, longest // 4))
-            warn_once(f"memory: responses of {longest} tokens do not fit; trying {config.sampling.output_max_length}")
-    return fit(config)
+            if limit <= least:
+                raise
+            config = with_derived(config, output_max_length=max(least, limit // 4))
+            continue
+        if limit < wanted:  # only now is it known that the length was the cause
+            warn_once(f"memory: responses of {wanted} tokens do not fit; trying {limit}")
+        return fitted
 
 
 def with_longest_responses(config: C, longest_prompt: int, *, on_gpu: bool) -> C:
@@ -115,14 +122,22 @@ def with_response_limit(
 ) -> C:
     """Sample a few responses, and lower the limit of :func:`with_longest_responses` to what they need.
 
+    The built-in sampler generates them, because vLLM needs the limit to start. If it would have to gather each layer
+    for each token, a run with vLLM keeps the highest limit, for which vLLM reserves no KV cache.
+
     Args:
         least: the lowest limit to choose.
         prompts: to train on.
     """
-    sampling = config.sampling
+    sampling, by_layer = config.sampling, _samples_by_layer_now(config, engine)
+    if by_layer and config.backend.rollout_backend == "vllm":
+        if distributed.is_main():
+            reason = "the longest default, because the model is too large to sample before vLLM starts"
+            print(f"--output_max_length {sampling.output_max_length}: {reason}")
+        return config
     size = sampling.inference_batch_size_per_device or _NUM_FIRST_RESPONSES
     running = Running(NativeBackend(template.tokenizer), size, may_stream=False)
-    weights = partial(engine.generating, by_layer=config.backend.reads_by_layer)
+    weights = partial(engine.generating, by_layer=by_layer)
     sampler = ModelSampler(template, LiveModel(running, weights, UNLIMITED))
     guided = [guide.applied(prompt, template) for prompt in spread(prompts, _NUM_FIRST_RESPONSES)]
     limit, reason = _needed_by(sampler, guided, sampling.for_training(), least=least, seed=config.run.seed)

@@ -105,7 +105,8 @@ class Model:
             offloads=machine.on_gpu and (self.zero.get("offload_optimizer") or {}).get("device", "none") != "none",
             fp32_sums=sums_in_fp32(self.training, self.num_micro_batches),
         )
-        return replace(engine, layer=layer)
+        # A rank keeps its own shard next to the gathered weights.
+        return replace(engine, layer=layer, gathered=engine.gathered and engine.gathered + engine.weights)
 
 
 def numel(parameter: torch.nn.Parameter) -> int:

@@ -201,6 +201,9 @@ def test_micro_batches_accumulation_ranks_and_zero_stage_change_nothing(
         assert cli.main(flags(tiny_model, prompts, reward, tmp_path / name, **command, **further)) == 0
     on_two = flags(tiny_model, prompts, reward, tmp_path / "two ranks", **command, micro_batch_tokens=100)
     run_raft(*on_two, num_processes=2)
+    if "update_reference_every_n_iterations" in command:  # each rank swaps its shard of the reference policy
+        others["two shards"] = command | others["ZeRO 3"]
+        run_raft(*flags(tiny_model, prompts, reward, tmp_path / "two shards", **others["two shards"]), num_processes=2)
     for name in (*others, "two ranks"):
         for key, tensor in weights(tmp_path / name).items():
             assert torch.allclose(tensor, expected[key], atol=2e-5), (name, key)
