@@ -95,7 +95,7 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
         options: dict[str, Any] = {"max_length": data.max_length, "overlong": data.overlong, "packing": data.packing}
         return encode_rows(rows, _template(config), **options).rows
 
-    batch = _micro_batch(encoded or remembered("rows", encode), policy, machine)
+    batch = _micro_batch(encoded or remembered(("rows", data.max_length), encode), policy, machine)
     passes = [Pass("training", "policy", batch, next_token_loss, trains=True)]
     return RunParts([policy], passes, training_disk(config, policy.module))
 
@@ -111,7 +111,7 @@ def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[
         pairs, _ = reader.encode(read, max_length=data.max_length, overlong=data.overlong, compact=True)
         return _longest_pairs(pairs, model)
 
-    pairs = remembered("pairs", encode)
+    pairs = remembered(("pairs", data.max_length), encode)
     may_share = data.share_prompts and has_score_head(model.module.classifier)
     batch = _longest(pairs, of_pairs(_batching(model.module.classifier, machine, may_share)), model)
     passes = [Pass("training", "reward model", batch, score, trains=True)]
@@ -126,7 +126,7 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
         rows = load_data_set(config, {"preference"}).rows
         return encode_preferences(rows, _template(config), max_length=data.max_length, overlong=data.overlong)[0]
 
-    pairs = remembered("pairs", lambda: _longest_pairs(encoded or encode(), policy))
+    pairs = remembered(("pairs", data.max_length), lambda: _longest_pairs(encoded or encode(), policy))
     models = [policy]
     passes = [_preference_pass(pairs, config.loss, policy, machine, share_prompts=data.share_prompts)]
     measures_kl = config.kl.kl_num_responses and (data.eval_dataset_path or data.validation_split_percentage)

@@ -109,7 +109,7 @@ def _batch_size(config: OnPolicyConfig, policy: Model, room: Room, machine: Mach
     num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
     with counting():
         if machine.on_gpu:
-            slot = remembered("slot", partial(slot_bytes, module, width, prompt_length))
+            slot = remembered(("slot", width), partial(slot_bytes, module, width, prompt_length))
             gathered = policy.memory(machine).gathered if _gathers(config, policy, room, machine) else 0
             room = room.holding(gathered + _copies(config, policy, machine))
             return num_slots(module, room, slot, num_samples=num_samples, num_processes=num_processes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -177,15 +178,33 @@ def test_dry_run_is_the_same(stage: str, align: list[object], preferences: str, 
     assert pages[0] == pages[1] != []
 
 
+WIDE = ["--model_shape", "num_hidden_layers=2", "hidden_size=4096", "vocab_size=400"]
+
+
+def advised(capsys: Capture, *arguments: object) -> dict[str, str]:
+    """Map each change that a plan advises to its verdict."""
+    assert main(["plan", *map(str, arguments)]) == 0
+    return dict(re.findall(r"^  (.+) \((fits|tight|does not fit): .+\)$", capsys.readouterr().out, re.MULTILINE))
+
+
 def test_too_little_memory(sft: list[object], capsys: Capture) -> None:
     assert main(["plan", *map(str, sft), "--device_memory", "0.01", "--use_cpu"]) == 0
-    text = capsys.readouterr().out
-    assert "does not fit: " in text
-    assert "to save memory: --use_lora" in text
-    assert main(["plan", *map(str, sft), "--device_memory", "0.01", "--use_cpu", "--use_lora"]) == 0
-    assert "to save memory: --gradient_checkpointing, --load_in_4bit, --deepspeed" in capsys.readouterr().out
-    assert main(["plan", *map(str, sft), "--device_memory", "0.01", "--use_cpu", "--use_lora", "--load_in_8bit"]) == 0
-    assert "to save memory: --gradient_checkpointing, a smaller" in capsys.readouterr().out
+    assert "\nno single flag saves much" in capsys.readouterr().out, "the libraries alone need more"
+    small = [*sft, *WIDE, "--device_memory", "0.01", "--use_cpu"]
+    assert advised(capsys, *small) == {"--use_lora": "does not fit"}
+    assert advised(capsys, *small, "--use_lora") == {"--load_in_4bit": "does not fit"}
+    assert advised(capsys, *small, "--use_lora", "--deepspeed", "raft:zero3") == {}, "ZeRO-3 refuses 4 bits"
+
+
+def test_the_advice_for_vllm_names_only_changes_that_fit(align: list[object], capsys: Capture) -> None:
+    flags = [*align, *WIDE, "--use_lora", "--output_max_length", 8, "--kl_num_responses", 0]
+    weights = planned(capsys, *flags, "--device_memory", 80)["held"]["policy: weights"]
+    flags += ["--device_memory", 1.6 * weights / 2**30, "--rollout_backend", "vllm"]
+    advice = advised(capsys, *flags)
+    assert advice["--rollout_backend native"] == "fits"
+    assert advice.keys() <= {"--rollout_backend native", "--load_in_4bit"}
+    for change, verdict in advice.items():
+        assert planned(capsys, *flags, *change.split())["verdict"] == verdict != "does not fit"
 
 
 def test_weights_need_not_exist(sft: list[object], tiny_model: str, capsys: Capture, tmp_path: Path) -> None:

@@ -19,30 +19,27 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.before.plan_config import STAGES
 from raft.core import distributed
 from raft.core.argument import with_flags, with_settings
+from raft.core.config import require
 from raft.core.origins import with_derived
 from raft.models.lora import needs_merged_copy
 from raft.models.pretrained import model_in, silence_libraries
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
+from raft.planning._remedies import tried_remedies
 from raft.planning.estimate import ResourcePlan, estimate
 from raft.planning.hours import Speed
 from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.models import write_llama
-from raft.stages._cpu_memory import remedies_on_cpus
 from raft.stages.common import check_lora
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.duration import duration
-from raft.stages.fitting import choose, remedies
+from raft.stages.fitting import _allows_zero3, choose
 from raft.stages.plans import parts_of, prompts_of
 from raft.stages.sft_config import SFTConfig
 from raft.stages.supervised import _within_context
 
-REMEDIES = {
-    "sampling": "a smaller --inference_batch_size_per_device",
-    "scoring": "a smaller --reward_batch_size",
-    "measuring": "--kl_num_responses 0 (the run then measures no KL)",
-}
+_NO_REMEDY = "no single flag saves much, so choose a smaller model or a machine with more memory"
 
 
 def main(config: Any) -> None:
@@ -74,23 +71,37 @@ def main(config: Any) -> None:
             config = _with_open_settings(config, machine)
         elif isinstance(config, SFTConfig | DPOConfig):
             config = _within_context(config)
-        chosen, for_training = {}, remedies_on_cpus(config)
+        chosen, given = {}, config
         if machine.on_gpu:
             choice = choose(config, machine)
-            chosen, for_training = dict(choice.flags), remedies(config)
+            chosen = dict(choice.flags)
             if chosen:
                 print(f"the run chooses {choice}")
             config = with_flags(config, chosen)
         parts, time = parts_of(config, machine), None
         plan = estimate(parts, machine)
+        needs_advice = plan.verdict(machine) != "fits" and not options.json
+        remedies = tried_remedies(given, machine, plan, _planned) if needs_advice else []
         if machine.on_gpu and isinstance(config, AlignConfig | PpoRunConfig):
             time = duration(config, parts.models, machine, Speed(options.device_tflops, options.device_bandwidth))
     if options.json:
         print(json.dumps(as_json(plan, machine) | {"chosen": chosen} | (asdict(time) if time else {})))
     else:
-        print(describe(plan, machine, for_training))
+        print(describe(plan, machine, remedies, has_lora=config.lora.use_lora))
         if time:
             print(f"\n{time}")
+
+
+def _planned(config: Any, machine: Machine) -> ResourcePlan:
+    """Plan a run with the flags that it would choose; raise UserError if it could not start."""
+    if machine.on_gpu:
+        config = with_flags(config, choose(config, machine).flags)
+    parts = parts_of(config, machine)
+    require(parts.models[0].zero_stage < 3 or _allows_zero3(config), "This run cannot use ZeRO-3.")
+    if isinstance(config, OnPolicyConfig):
+        num_heads = getattr(parts.models[0].module.config.get_text_config(), "num_attention_heads", 0)
+        require(num_heads % config.backend.vllm_tensor_parallel_size == 0, "vLLM cannot divide the attention heads.")
+    return estimate(parts, machine)
 
 
 def _with_open_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyConfig:
@@ -115,15 +126,13 @@ def as_json(plan: ResourcePlan, machine: Machine) -> dict[str, Any]:
     return asdict(plan) | verdicts | asdict(machine) | earlier
 
 
-def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] = ()) -> str:
-    """Format the plan; ``for_training``: flags to recommend if training needs too much memory."""
+def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] = (), *, has_lora: bool = True) -> str:
+    """Format the plan; ``for_training``: the changes to recommend if any phase needs too much memory."""
     verdict, disk = plan.verdict(machine), sum(plan.disk.values())
     lines = ["memory of one process", *_rows(plan.held), "at the peak of each phase", *_rows(plan.peaks)]
     lines.append(f"{verdict}: {format_bytes(plan.peak)} of {machine.describe_free()}")
     if verdict != "fits":
-        phase = max(plan.peaks, key=lambda phase: plan.peaks[phase])
-        advice = for_training if phase == "training" else [REMEDIES[phase]]
-        lines.append(f"to save memory: {', '.join(advice)}")
+        lines.append("\n  ".join(["to save memory:", *for_training]) if for_training else _NO_REMEDY)
     if plan.host:
         lines += ["", "host memory of one process", *_rows(plan.host)]
         if on_host := plan.host_verdict(machine):
@@ -131,9 +140,7 @@ def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] =
     lines += ["", "disk", *_rows(plan.disk), "fits" if disk <= machine.free_disk else "does not fit"]
     lines[-1] += f": {format_bytes(disk)} of {format_bytes(machine.free_disk)} free"
     if disk > machine.free_disk:
-        lines.append(
-            "to get room: an --output_dir on another disk" + ", or --use_lora" * ("--use_lora" in for_training)
-        )
+        lines.append("to get room: an --output_dir on another disk" + ", or --use_lora" * (not has_lora))
     return "\n".join(lines)
 
 
