@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import sys
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 
 TRAIN = "--model_name_or_path {model} --output_dir {out} --per_device_train_batch_size 2 --learning_rate 1e-3"
@@ -15,6 +18,11 @@ ALIGN, PPO = f"align {SCORED} --num_samples_per_prompt 3", f"ppo {SCORED}"
 SFT = f"sft {TRAIN} --dataset_path {{data}}/chats.jsonl"
 REWARD, DPO = (f"{name} {TRAIN} --dataset_path {{data}}/pairs.jsonl" for name in ("reward", "dpo"))
 SLOTS, LORA, FULL = "--inference_batch_size_per_device 4", "--use_lora true", "--use_lora false"
+DEFAULTS = (  # the run chooses its lengths, learning rate and batches
+    "align --model_name_or_path {data}/models/brief --output_dir {out} --dataset_path {data}/prompts.jsonl "
+    "--eval_dataset_path {data}/held_out.jsonl --reward_model_or_path {data}/reward/final --num_raft_iteration 2 "
+    "--raft_batch_size 4 --num_samples_per_prompt 3"
+)
 CASES = {  # name: (ranks, command); "reward" comes first, because others read its model
     "reward": (1, f"{REWARD} {FULL}"),
     "reward-lora": (1, f"{REWARD} {LORA}"),
@@ -38,23 +46,58 @@ CASES = {  # name: (ranks, command); "reward" comes first, because others read i
     "experts": (1, f"{ALIGN} --model_name_or_path {{data}}/models/experts"),
     "unpadded": (1, f"{SFT} {LORA} --per_device_train_batch_size 1 --max_steps 2"),
     "unpadded-fp32": (1, f"{SFT} {LORA} --per_device_train_batch_size 1 --max_steps 2 --dtype fp32"),
+    "defaults-lora": (1, f"{DEFAULTS} {LORA}"),
+    "defaults-2-zero3": (2, f"{DEFAULTS} {FULL} --deepspeed raft:zero3"),
+    "defaults-vllm-zero3": (1, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
 }
 
 
+def prepare_defaults() -> None:
+    """Give the process of a case a fake vLLM, and count the memory that ZeRO-3 expects and finds when it samples."""
+    import torch
+
+    from raft.onpolicy import sampler_setup
+    from raft.rollout.decoding.backend import NativeBackend
+    from tests.rollout import fake_vllm
+    from tests.second_device.doctor import LASTING
+    from tests.second_device.places import counts, device, state
+
+    LASTING.enter_context(fake_vllm.installed())
+    sys.modules["vllm"].__spec__ = ModuleSpec("vllm", None)
+    state.of_other_programs = torch.empty(device().index << 20, dtype=torch.uint8, device=device())
+    decide, sample = sampler_setup.gathers_whole, NativeBackend.sampling_from
+
+    def deciding(held, *sizes):
+        counts["bytes expected"] = held
+        return decide(held, *sizes)
+
+    def sampling(backend, policy):
+        gc.collect()
+        counts["bytes found"] = state.allocated
+        return sample(backend, policy)
+
+    sampler_setup.gathers_whole, NativeBackend.sampling_from = deciding, sampling
+
+
 def write_models(model: str, folder: Path) -> None:
-    """Write an encoder, and two models whose decode step may wait for the GPU."""
+    """Write an encoder, two models whose decode step may wait for the GPU, and one that ends its responses early."""
     import transformers as t
 
     shape = {"vocab_size": 384, "hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
     shape |= {"num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 512}
     rope = {"rope_type": "dynamic", "rope_theta": 1e4, "factor": 2.0}
+    t.set_seed(0)
+    tokenizer, brief = t.AutoTokenizer.from_pretrained(model), t.LlamaForCausalLM(t.LlamaConfig(**shape))
+    brief.model.embed_tokens.weight.data[:, 0] = brief.lm_head.weight.data[tokenizer.eos_token_id, 0] = 1.0
+    brief.generation_config.eos_token_id = tokenizer.eos_token_id
     for name, one in {
+        "brief": brief,
         "encoder": t.BertForMaskedLM(t.BertConfig(**shape)),
         "rope": t.LlamaForCausalLM(t.LlamaConfig(**shape, rope_parameters=rope)),
         "experts": t.MixtralForCausalLM(t.MixtralConfig(**shape, num_local_experts=4)),
     }.items():
         one.save_pretrained(folder / name)
-        t.AutoTokenizer.from_pretrained(model).save_pretrained(folder / name)
+        tokenizer.save_pretrained(folder / name)
 
 
 def write_data(folder: Path) -> None:

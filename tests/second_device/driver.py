@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raft.core.environment import lasting_objects
 from tests.second_device import doctor
-from tests.second_device.cases import CASES
+from tests.second_device.cases import CASES, prepare_defaults
 from tests.second_device.installation import install
 from tests.second_device.places import card, counts, refusals
 
@@ -64,6 +64,8 @@ def run_case(name: str, model: str, folder: Path) -> None:
                 os.environ |= {key: str(value) for key, value in (world | {"RANK": rank, "LOCAL_RANK": rank}).items()}
             if name in doctor.CASES:
                 doctor.prepare(name)
+            elif name.startswith("defaults"):
+                prepare_defaults()
             run_rank(arguments, f"{folder / name}.{rank}")
         children.append(child)
     for child in children:

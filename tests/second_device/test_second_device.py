@@ -91,6 +91,20 @@ def test_grouped_queries_never_take_the_quadratic_kernel(result, case):
     assert not result(case)["counts"].get("quadratic attention")
 
 
+@pytest.mark.parametrize("case", [case for case in CASES if case.startswith("defaults")])
+def test_a_run_without_rate_and_lengths_chooses_them(result, case):
+    log = result(case)["log"]
+    assert "and then follows the measured steps" in log
+    assert "--prompt_max_length 256: " in log
+    assert ": 12 of 12 first responses ended" in log
+
+
+def test_zero3_decides_on_all_that_the_fullest_gpu_holds_after_a_step(result):
+    """Reward model, reference policy and Adam's moments come after the first responses. Rank 1 has 1 MiB less."""
+    first, second = (result("defaults-2-zero3", rank)["counts"] for rank in range(2))
+    assert first["bytes expected"] == second["bytes expected"] == pytest.approx(second["bytes found"], abs=1000)
+
+
 def doctor_report(found):
     """Read the file that the last line names, and map each check of --gpu to its record."""
     path = found["log"].splitlines()[-1].partition("written to ")[2].partition(": attach")[0]
