@@ -28,7 +28,7 @@ from raft.data.dialogues import assistant
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.functions import trl_arguments as trl
 from raft.rewards.functions.registered import describe, one_line, source_code
-from raft.rewards.functions.verl_functions import adapted, is_of_verl
+from raft.rewards.functions.verl_functions import _lacks_prompt, _marker_in, adapted, is_of_verl
 from raft.rewards.scores import Scale
 from raft.rewards.source import MIN_FAILED, Candidate, NoScore, RewardSource, of_environment
 from raft.rewards.spec import RewardSpec
@@ -64,6 +64,7 @@ class FunctionSource(RewardSource):
         is_adapted = adapts_verl and is_of_verl(self.parameters)
         if self.is_independent:
             self.patience = self._patience(function, is_adapted=is_adapted)
+        self._hint = f" {_lacks_prompt(function)}" if is_adapted and _marker_in(function) else ""
         if is_adapted:
             self.function = function = adapted(function, flag)
             self.parameters = inspect.signature(function).parameters
@@ -144,7 +145,8 @@ class FunctionSource(RewardSource):
         except FAILURES as error:
             scores = [self._score_alone(candidate) for candidate in batch]
             if sum(not candidate.is_retry for candidate in batch) >= MIN_FAILED and all(map(_has_raised, scores)):
-                raise UserError(f"{self.flag}: raised {describe(error)} for every response of a batch.") from error
+                message = f"{self.flag}: raised {describe(error)} for every response of a batch.{self._hint}"
+                raise UserError(message) from error
             return scores
 
     def _score_alone(self, candidate: Candidate) -> float | NoScore:
