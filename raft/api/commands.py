@@ -13,6 +13,7 @@ import signal
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import fields
 from functools import partial
 from pathlib import Path
 from traceback import walk_tb
@@ -31,7 +32,7 @@ from raft.core.errors import AlreadyComplete, UserError
 from raft.core.memory import free_after_oom
 from raft.core.origins import Given, given_settings
 from raft.core.token_usage import showing_usage
-from raft.data.files.values import in_memory
+from raft.data.files import _in_memory
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.registered import register, registered
 
@@ -70,7 +71,7 @@ def sft(config: SFTConfig | None = None, **flags: Unpack[SftKeywords]) -> Run:
     Args:
         config: settings that the flags override.
         flags: those of the command, such as ``dataset_path="chats.jsonl"``. Paths of data may also be the data: a
-            ``datasets.Dataset`` or another iterable of rows.
+            ``datasets.Dataset``, a data frame or another collection of rows (docs/python.md).
     """
     return Run(_call("sft", config, flags))
 
@@ -135,7 +136,7 @@ def merge(config: MergeConfig | None = None, **flags: Unpack[MergeKeywords]) -> 
 
 
 def score(
-    rows: Iterable[Mapping[str, Any]] | None = None, config: ScoreConfig | None = None, **flags: Unpack[ScoreKeywords]
+    rows: Iterable[Any] | None = None, config: ScoreConfig | None = None, **flags: Unpack[ScoreKeywords]
 ) -> list[dict[str, Any]]:
     """Score responses, texts or preference pairs, like ``raft score``, and return a row with scores for each.
 
@@ -146,15 +147,15 @@ def score(
         config: settings that the flags override.
         flags: those of the command. ``reward`` also takes functions.
     """
-    if isinstance(rows, str | os.PathLike | Mapping):
+    if isinstance(rows, str | os.PathLike):
         raise UserError(f"raft.score: got {type(rows).__name__}, expected rows; a path belongs in dataset_path=...")
     if rows is None:
         return _call("score", config, flags, to_stdout=False)
-    path = _keep("rows", rows)
-    sources = [f"{path}[{i}]" for i, _ in enumerate(in_memory[path])]
+    path = _in_memory.keep("rows", rows)
+    kept = _in_memory.by_path(path)  # a reward may call this function too, and replace them
     scored = _call("score", config, {**flags, "dataset_path": path}, to_stdout=False)
     if not (flags.get("num_rows") or (config and config.files.num_rows)):
-        scored = _with_skipped(scored, sources)
+        scored = _with_skipped(scored, [f"{name}[{i}]" for name, part in kept.items() for i in range(part.num_read)])
     return [{name: value for name, value in row.items() if name != "source"} for row in scored]
 
 
@@ -179,6 +180,16 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
     registered.clear()  # functions of an earlier call
     load_discard_rule.cache_clear()
     config = agreed_config(COMMANDS[name], partial(_checked, name, config, flags))
+    try:
+        return _run(name, config, **options)
+    except UserError as error:
+        if not ("dataset_path: contents differ" in str(error) and _in_memory.stop_converting(flags)):
+            raise
+    return _run(name, config, **options)
+
+
+def _run(name: str, config: Any, **options: Any) -> Any:
+    """Run a command whose settings are checked."""
     from raft.core import distributed  # imports torch
 
     distributed.renew_counters()
@@ -244,33 +255,27 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     forget_functions()
     config = from_dict(config_class, settings, files)
     check_inputs(config)
+    _start_streams(config)
     return config
 
 
-def _keep(name: str, rows: Iterable[Any]) -> str:
-    """Keep rows in memory, and return the text that names them for the commands."""
-    text = f"python:{name}"
-    if hasattr(rows, "to_dict") and hasattr(rows, "columns"):  # of pandas, where NaN is a missing value
-        rows = [
-            {
-                column: value.tolist() if hasattr(value, "tolist") else value
-                for column, value in row.items()
-                if not _is_nan(value)
-            }
-            for row in rows.to_dict("records")
-        ]
-    in_memory[text] = list(rows) if isinstance(rows, Iterator) else rows  # which are read several times
-    return text
-
-
-def _is_nan(value: Any) -> bool:
-    return isinstance(value, float) and value != value
+def _start_streams(config: Any) -> None:
+    """Pass ``num_rows`` to the data that it limits."""
+    groups = (getattr(config, group.name) for group in fields(config))
+    settings = {flag.name: getattr(group, flag.name) for group in groups for flag in fields(group)}
+    limited = "dataset_path" if settings.get("dataset_path") else "eval_dataset_path"
+    for flag, path in settings.items():
+        if flag.endswith("dataset_path") and isinstance(path, str):
+            takes_num_rows = flag == limited and "num_rows" in settings
+            _in_memory.start_streams(
+                path, settings["num_rows"] if takes_num_rows else None, takes_num_rows=takes_num_rows
+            )
 
 
 def _as_text(flag: str, value: Any) -> Any:
     """Replace rows and functions by the text that names them, and path objects by theirs."""
-    if flag.endswith("dataset_path") and isinstance(value, Iterable) and not isinstance(value, str | os.PathLike):
-        return _keep(flag, value)
+    if flag.endswith("dataset_path") and _in_memory.is_collection(value):
+        return _in_memory.keep(flag, value)
     if flag.startswith("environment") and isinstance(value, Mapping):
         return [f"{name}={_as_text(flag, item)}" for name, item in value.items()]
     if isinstance(value, list | tuple):

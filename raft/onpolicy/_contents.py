@@ -77,7 +77,7 @@ def of_data(dataset_path: str, flag: str) -> Parts:
         parts[f"split{suffix}"] = split
         of_bytes = _digest_for(paths := _files_of(name, flag))
         for path in paths:
-            part = os.path.relpath(path, name) if os.path.isdir(name) else "digest"
+            part = os.path.relpath(path, name) if path != name else "digest"
             parts[part + suffix] = _of_rows(path, of_bytes)
     return parts
 

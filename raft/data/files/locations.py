@@ -17,7 +17,7 @@ from raft.core.terminal import note, warn_once
 from raft.data.columns import plain_name
 from raft.data.files.gym_tasks import task_of
 from raft.data.files.streams import COMPRESSIONS, compression_of, refuse_foreign
-from raft.data.files.values import FORMATS, SUFFIXES, in_memory, is_local, iter_values, suffix_of
+from raft.data.files.values import FORMATS, SUFFIXES, _splits_in_memory, in_memory, is_local, iter_values, suffix_of
 from raft.data.reading import ReadingConfig
 
 _ALLOWED = f"{', '.join(FORMATS)}, also with {', '.join(COMPRESSIONS)}"
@@ -68,7 +68,9 @@ def find_files(
     paths, reading = list[str](), reading or ReadingConfig()
     for name, split in map(_without_split, _names(dataset_path, flag)):
         files = _files_of(name, flag)
-        if os.path.isdir(name):
+        if name in _splits_in_memory:
+            files = _of_one_split_in_memory(_of_split(files, name, splits), name, flag)
+        elif os.path.isdir(name):
             files = _of_one_format(files, name, reading)
             if not split:
                 files = _of_split(files, name, splits)
@@ -123,6 +125,14 @@ def _of_one_named_split(files: list[str], directory: str, split: str, flag: str)
     return named[split] if split else files
 
 
+def _of_one_split_in_memory(paths: list[str], name: str, flag: str) -> list[str]:
+    """Refuse several splits, as in a directory that ``save_to_disk`` has written."""
+    known = sorted(path.removeprefix(f"{name}/") for path in paths)
+    if len(known) > 1:
+        raise UserError(f'{flag}: got the splits {", ".join(known)}, expected one. Choose one: data["{known[0]}"]')
+    return paths
+
+
 def _names(dataset_path: str, flag: str) -> list[str]:
     """Split a list of paths at its commas; a file's name may have some, too."""
     names = [dataset_path] if os.path.exists(dataset_path) else [part.strip() for part in dataset_path.split(",")]
@@ -140,7 +150,7 @@ def _names(dataset_path: str, flag: str) -> list[str]:
 def _files_of(name: str, flag: str) -> list[str]:
     """The data files of a directory; the name itself of a file, of a hub data set, or of rows in memory."""
     if name in in_memory:
-        return [name]
+        return _splits_in_memory.get(name, [name])
     if name.startswith(GYM):
         try:
             task_of(name)
@@ -190,9 +200,12 @@ def _of_split(files: list[str], directory: str, splits: Sequence[str]) -> list[s
         return files
     ignored = ", ".join(f"{other} ({count} file{'s' * (count > 1)})" for other, count in sorted(others.items()))
     remedy = "Pass files or directories explicitly to use them."
+    as_held_out = f"--eval_dataset_path {directory}"
+    if directory in _splits_in_memory:
+        ignored, remedy = ", ".join(sorted(others)), 'Pass data["NAME"] to use another.'
+        as_held_out = "eval_dataset_path=data"
     if split == "train":
-        evaluated = min(others, key=HELD_OUT.index)
-        remedy += f" In training, --eval_dataset_path {directory} evaluates on split {evaluated}."
+        remedy += f" In training, {as_held_out} evaluates on split {min(others, key=HELD_OUT.index)}."
     note(f"{directory}: using split {split}, ignoring {ignored}. {remedy}")
     also = None if split == "train" else split  # files without a split in their name belong to train
     return [path for path in files if named[path] in (split, also)]

@@ -21,6 +21,8 @@ MAX_DOCUMENT = 1_000_000  # characters of a text file without a blank line, afte
 
 in_memory: dict[str, Iterable[object]] = {}
 """Rows that the Python API was called with, by the text that names them in flags and records."""
+_splits_in_memory: dict[str, list[str]] = {}
+"""For a dict of splits, the names of its splits in ``in_memory``. They are chosen like the files of a directory."""
 
 
 def is_local(path: str) -> bool:
@@ -36,7 +38,7 @@ def suffix_of(path: str) -> str:
 def has_one_schema(path: str) -> bool:
     """Whether the rows come from Arrow, which gives every object the keys of all others, as null."""
     if path in in_memory:
-        return hasattr(in_memory[path], "features")  # a Dataset of the library datasets
+        return getattr(in_memory[path], "has_one_schema", False)
     return suffix_of(path) in (".parquet", ".arrow") or not is_local(path)
 
 
