@@ -50,7 +50,8 @@ EXTRAS = {
     # --dataset_path reasoning-gym:TASK. Not in dev: it pins an older tabulate than constraints.txt.
     "reasoning-gym": ["reasoning-gym>=0.1.25,<0.2"],
     "monty": ["pydantic-monty>=1.7,<2; python_version >= '3.11'"],  # rule:code,sandbox=monty
-    "vllm": ["vllm>=0.32,<0.37"],  # --rollout_backend vllm; from 0.33 it needs torch 2.14 (docs/performance.md)
+    # --rollout_backend vllm; from 0.33 it needs torch 2.14 (docs/performance.md)
+    "vllm": ['vllm>=0.32,<0.37; python_version >= "3.11"'],
     "dev": [
         "pytest>=8.2",
         "pytest-xdist>=3.6",
@@ -117,7 +118,6 @@ if __name__ == "__main__":
             **dict.fromkeys(RESOURCE_PACKAGES, RESOURCE_FILES),
         },
         exclude_package_data={"raft.resources.data": ["reward_model/*"]},  # only commands in a checkout name it
-        python_requires=">=3.10",
         install_requires=REQUIREMENTS,
         extras_require={**EXTRAS, "tested": tested_versions()},
         cmdclass={"build_py": BuildAfresh},

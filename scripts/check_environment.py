@@ -1,13 +1,23 @@
 """Print the requirements that this interpreter lacks, one per line, and exit with 1 if there are any.
 
 python scripts/check_environment.py [EXTRA ...]
+
+Unlike `raft doctor`, this also runs in an environment without any package.
 """
 
-import subprocess
 import sys
 from pathlib import Path
 
 if __name__ == "__main__":
-    extras = ["--extras", *sys.argv[1:]] if sys.argv[1:] else []
-    command = [sys.executable, "-m", "raft", "doctor", "--requirements", *extras]
-    sys.exit(subprocess.call(command, cwd=Path(__file__).resolve().parents[1]))
+    if sys.version_info < (3, 10):  # noqa: UP036  # scripts/common.sh tries any interpreter
+        sys.exit("python>=3.10 (found " + ".".join(map(str, sys.version_info[:3])) + ")")
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+    from raft.core.requirements import _unmet, read_requirements
+
+    requirements, extras = read_requirements(), sys.argv[1:]
+    for extra in extras:
+        if extra not in requirements:
+            sys.exit("extra: got " + extra + ", expected one of " + ", ".join(filter(None, requirements)) + ".")
+    lacking = _unmet([text for extra in ["", *extras] for text in requirements[extra]])
+    print("\n".join(lacking))
+    sys.exit(1 if lacking else 0)

@@ -122,7 +122,7 @@ check_torch_build() {
 
 # The user's own environment is used unchanged; nothing is ever installed into it.
 use_active_environment() {
-    local prefix="${VIRTUAL_ENV:-${CONDA_PREFIX:-}}" candidate lacking install=""
+    local prefix="${VIRTUAL_ENV:-${CONDA_PREFIX:-}}" candidate lacking installer install=""
     if [ -n "${RAFT_PYTHON:-}" ]; then
         command -v "$RAFT_PYTHON" >/dev/null || die "RAFT_PYTHON: got $RAFT_PYTHON, expected a Python interpreter"
         missing_packages "$RAFT_PYTHON" "$@" >/dev/null || return 1
@@ -146,7 +146,8 @@ use_active_environment() {
     fi
     say "the active environment $prefix lacks these packages:"
     printf '           %s\n' "${lacking//$'\n'/$'\n'           }" >&2
-    say "install them:   $candidate -m pip install$install -c '$RAFT_ROOT/constraints.txt' -e '$RAFT_ROOT${1:+[$1]}'"
+    installer="$("$candidate" -c 'import raft.core.requirements as r; print(r._installer(for_torch=True))' 2>/dev/null)" || true
+    say "install them:   ${installer:-$candidate -m pip install}$install -c '$RAFT_ROOT/constraints.txt' -e '$RAFT_ROOT${1:+[$1]}'"
     die "or deactivate the environment: the scripts then create and use $RAFT_VENV"
 }
 
@@ -154,17 +155,20 @@ use_active_environment() {
 missing_packages() {
     local python="$1"
     shift
-    "$python" -m raft doctor --requirements ${1:+--extras "$@"} 2>&1
+    "$python" scripts/check_environment.py "$@" 2>&1
 }
 
-# The stamp, written last, contains a checksum of the requirements, then the installed extras.
+# The stamp, written last, contains a checksum of the requirements, then the installed extras. uv and pip can remove
+# packages and leave the stamp, so the packages are checked too. An environment that uv has created needs no stamp.
 environment_is_ready() {
     local wanted="$1" stamp="$RAFT_VENV/.raft-ready" found extra
     shift
-    if [ ! -x "$RAFT_VENV/bin/python" ] || [ ! -f "$stamp" ] || lacks_gpu_torch; then return 1; fi
-    read -r found <"$stamp" || return 1
-    [ "$found" = "$wanted" ] || return 1
-    for extra in "$@"; do grep -qx "$extra" "$stamp" || return 1; done
+    if [ ! -x "$PYTHON" ] || [ ! -e "$RAFT_VENV/bin/raft" ] || lacks_gpu_torch; then return 1; fi
+    if [ -e "$RAFT_VENV.unfinished" ] || ! grep -qs '^uv = ' "$RAFT_VENV/pyvenv.cfg"; then
+        { [ -f "$stamp" ] && read -r found <"$stamp" && [ "$found" = "$wanted" ]; } || return 1
+        for extra in "$@"; do grep -qx "$extra" "$stamp" || return 1; done
+    fi
+    missing_packages "$PYTHON" "$@" >/dev/null
 }
 
 set_up_environment() {
@@ -223,7 +227,8 @@ make_venv() {
     fi
     say "setting up $RAFT_VENV with $base; the first time takes one to five minutes (log: $RAFT_VENV/setup.log)"
     : >"$RAFT_VENV.unfinished"
-    if [ -n "$clear" ] || ! "$PYTHON" -c 'import pip' 2>/dev/null; then
+    # An environment of uv has no pip, and may have another Python than $base.
+    if [ -n "$clear" ] || ! { "$PYTHON" -c 'import pip' || "$PYTHON" -m ensurepip; } >/dev/null 2>&1; then
         "$base" -m venv ${clear:+"$clear"} "$RAFT_VENV" >&2 || die "$base could not create $RAFT_VENV (see above)"
     fi
 }

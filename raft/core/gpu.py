@@ -11,14 +11,15 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 
 from raft.core.errors import UserError
+from raft.core.requirements import _installer
 from raft.core.terminal import warn_once
 
 TORCH = "2.13.0"
@@ -65,13 +66,13 @@ class Gpus:
     def remedy(self) -> str:
         """Say what makes these cards usable."""
         if build := self.build():
-            return f"Run: {shlex.join([sys.executable, '-m', 'pip', 'install', *pip_arguments(build)])}"
+            return f"Run: {_installer(for_torch=True)} {shlex.join(pip_arguments(build))}"
         if builds := self.builds():
             card = "" if self.capabilities else " The GPU needs compute capability 5.0 or higher."
             return f"Update the NVIDIA driver from {self.driver} to {builds[-1].driver} or later.{card}"
         found = " and ".join(f"{card / 10}" for card in sorted({*self.capabilities}))
         return (
-            f"No build of torch {TORCH} supports compute capability {found}: choose other GPUs by "
+            f"No build of torch {_wanted_torch()} supports compute capability {found}: choose other GPUs by "
             "CUDA_VISIBLE_DEVICES with CUDA_DEVICE_ORDER=PCI_BUS_ID, or use an environment with a torch built for it."
         )
 
@@ -85,7 +86,15 @@ def has_kernels(kernels: Sequence[int], capability: int) -> bool:
 
 def pip_arguments(build: Build) -> list[str]:
     """Name a build for ``pip install``."""
-    return [f"torch=={TORCH}+{build.name}", "--extra-index-url", f"{INDEX}/{build.name}"]
+    return [f"torch=={_wanted_torch()}+{build.name}", "--extra-index-url", f"{INDEX}/{build.name}"]
+
+
+def _wanted_torch() -> str:
+    """Return the version of torch that an installed vLLM needs, or else the tested one."""
+    with suppress(metadata.PackageNotFoundError):
+        if pin := re.search(r"^torch ?== ?([\d.]+)", "\n".join(metadata.requires("vllm") or []), re.MULTILINE):
+            return pin[1]
+    return TORCH
 
 
 def is_present() -> bool:

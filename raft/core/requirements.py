@@ -1,11 +1,17 @@
-"""The toolkit's requirements: from setup.py in the repository, else from the metadata of the installed package."""
+"""The toolkit's requirements: from setup.py in the repository, else from the metadata of the installed package.
+
+This module needs no other package, because the scripts ask it what a new environment lacks.
+"""
 
 from __future__ import annotations
 
 import ast
 import re
 import shlex
+import shutil
+import sys
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 PROJECT = "raft-toolkit"
@@ -18,14 +24,55 @@ def install_command(extra: str) -> str:
 
     It never names the toolkit: on PyPI, its name belongs to an unrelated project.
     """
-    return f"pip install {shlex.join(read_requirements()[extra])}"
+    if not (libraries := read_requirements()[extra]):  # the metadata omits those that this Python is too old for
+        return f"install the extra {extra} with a newer Python"
+    return f"{_installer()} {shlex.join(libraries)}"
 
 
 def install_libraries(*names: str) -> str:
     """Format the command that installs some libraries, with the toolkit's bounds."""
     known = {one for extra, texts in read_requirements().items() if extra != TESTED for one in texts}
     bounded = {re.split(r"[^\w-]", one)[0]: one for one in sorted(known)}
-    return f"pip install {shlex.join(bounded.get(name, name) for name in names)}"
+    return f"{_installer()} {shlex.join(bounded.get(name, name) for name in names)}"
+
+
+def _installer(*, for_torch: bool = False) -> str:
+    """Start a command that installs into this environment. One that uv has created has no pip.
+
+    Args:
+        for_torch: the command also names an index of PyTorch, and must work while the environment is not active.
+    """
+    python = shlex.quote(sys.executable)
+    if _version("pip"):
+        return f"{python} -m pip install" if for_torch else "pip install"
+    if shutil.which("uv"):  # by default, uv would take every package that PyTorch's index has only from there
+        return "uv pip install" + f" --python {python} --index-strategy unsafe-best-match" * for_torch
+    return f"{python} -m ensurepip && {python} -m pip install"
+
+
+def _unmet(requirements: list[str]) -> list[str]:
+    """Return the requirements that are missing or have another version, which is added in brackets."""
+    if not find_spec("packaging"):  # a new environment, in which only the names can be checked
+        return [text for text in requirements if ";" not in text and not _version(re.split(r"[^\w-]", text)[0])]
+    from packaging.requirements import Requirement
+
+    lacking = []
+    for text in requirements:
+        requirement = Requirement(text)
+        if requirement.marker is not None and not requirement.marker.evaluate():
+            continue
+        if not (version := _version(requirement.name)):
+            lacking.append(text)
+        elif not requirement.specifier.contains(version, prereleases=True):
+            lacking.append(f"{text} (found {version})")
+    return lacking
+
+
+def _version(package: str) -> str | None:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return None
 
 
 def read_requirements(root: Path = ROOT) -> dict[str, list[str]]:

@@ -93,6 +93,17 @@ def test_an_old_driver_is_named_by_the_doctor_and_by_a_run(machine, monkeypatch,
     assert "device: CPU, 1 thread; dtype: fp32" in printed.out
 
 
+def test_the_advice_fits_an_environment_of_uv_with_vllm(machine, tmp_path, monkeypatch):
+    machine("550.54.15", "8.0")
+    (tmp_path / "vllm-0.36.0.dist-info").mkdir()
+    (tmp_path / "vllm-0.36.0.dist-info/METADATA").write_text("Name: vllm\nRequires-Dist: torch==2.14.0\n")
+    (tmp_path / "uv").touch(0o755)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("raft.core.requirements._version", lambda package: None)  # no pip
+    assert f"Run: uv pip install --python {sys.executable} " in gpu.problem()
+    assert " torch==2.14.0+cu126 " in gpu.problem()
+
+
 def test_the_error_of_nvidia_smi_is_quoted(machine, tmp_path):
     machine("550.54.15", "8.0")
     (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho Driver/library version mismatch; exit 18\n")

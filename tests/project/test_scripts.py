@@ -10,6 +10,7 @@ import shlex
 import shutil
 import subprocess
 import time
+import venv
 from collections.abc import Callable
 from pathlib import Path
 
@@ -34,7 +35,9 @@ COMMANDS = {
 # $RECORD the exact arguments of `python -m raft ...`.
 FAKE = """#!/usr/bin/env bash
 case "$1 $2 $3" in
-    "-m raft doctor") printf '%s' "${LACKING-nothing is here}"; [ -z "${LACKING-missing}" ]; exit ;;
+    "scripts/check_environment.py "*)
+        if [ -e "${0%/python}/raft" ]; then [ ! -e "${0%/python}/emptied" ]; exit; fi
+        printf '%s' "${LACKING-nothing is here}"; [ -z "${LACKING-missing}" ]; exit ;;
     "-c import platform"*) echo "${MACHINE:-arm64}" ;;
     "-c "*) exit 0 ;;
     "-m venv "*)
@@ -46,7 +49,8 @@ case "$1 $2 $3" in
     "-m pip install")
         echo "pip ${*:4}" >>"$LOG"
         while [ -e "${PIP_WAITS_WHILE:-}" ]; do sleep 0.01; done
-        if [ -n "${PIP_FAILS:-}" ]; then echo "No matching distribution"; exit 1; fi ;;
+        if [ -n "${PIP_FAILS:-}" ]; then echo "No matching distribution"; exit 1; fi
+        if [[ "$*" == *" -e "* ]]; then touch "${0%/python}/raft" && rm -f "${0%/python}/emptied"; fi ;;
     "-m raft.core.gpu "*) echo "${BUILD:-}"; [ "${BUILD:-}" != none ] ;;
     "-m raft "*)
         printf '%s\\0' "${@:3}" >"$RECORD"
@@ -445,6 +449,43 @@ def test_changed_requirements_are_installed(repository: Repository) -> None:
         repository.run("run_finetune.sh")
         assert len(installs(repository)) == number, name
     assert len(repository.done("venv")) == 1  # into the existing environment
+
+
+@pytest.mark.parametrize("loss", ["a library", "the toolkit"])
+def test_packages_that_another_installer_has_removed_are_installed_again(repository: Repository, loss: str) -> None:
+    repository.run("set_up.sh")
+    if loss == "a library":
+        (repository.venv / "bin/emptied").touch()
+    else:
+        (repository.venv / "bin/raft").unlink()
+    assert repository.run("set_up.sh").returncode == 0
+    assert len(installs(repository)) == 2
+
+
+def test_a_complete_environment_of_uv_is_used_unchanged(repository: Repository) -> None:
+    (repository.venv / "bin").mkdir(parents=True)
+    (repository.venv / "pyvenv.cfg").write_text("uv = 0.14.0\n")
+    shutil.copy(repository.python, repository.venv / "bin/python")
+    (repository.venv / "bin/raft").touch()
+    assert repository.run("run_finetune.sh").returncode == 0
+    assert repository.done("pip") == []
+
+
+@pytest.mark.parametrize("has_uv", [True, False])
+def test_a_new_environment_gets_one_command_that_fits_it(repository: Repository, tmp_path: Path, has_uv: bool) -> None:
+    (repository.root / "raft").symlink_to(ROOT / "raft")
+    venv.create(prefix := tmp_path / "new", symlinks=True)  # without pip
+    for program in ["nvidia-smi", *["uv"] * has_uv]:
+        (prefix / "bin" / program).write_text("#!/bin/sh\necho 570.86.15, 8.9\n")
+        (prefix / "bin" / program).chmod(0o755)
+    for name in ("RAFT_PYTHON", "DS_ACCELERATOR", "PYTHONPATH"):
+        repository.env.pop(name, None)
+    path = f"{prefix}/bin:{os.defpath}"
+    printed = repository.run("run_raft_align.sh", VIRTUAL_ENV=str(prefix), PATH=path).stderr
+    assert "Traceback" not in printed
+    assert "           peft>=" in printed
+    installer = f"uv pip install --python {prefix}" if shutil.which("uv", path=path) else "python -m ensurepip && "
+    assert re.search(rf"install them: .*{re.escape(installer)}.* torch==[\d.]+\+cu126 ", printed)
 
 
 def test_extras_add_up(repository: Repository) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import zipfile
 from pathlib import Path
 
 import pytest
 
+from raft import __version__
 from raft.core.resources import FILES
 from tests.conftest import ROOT
 from tests.installed import build_wheel
@@ -49,6 +51,13 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)
     return site
+
+
+def test_uv_finds_a_project_whose_requirements_are_those_of_setup_py(site: Path) -> None:
+    assert re.search(r'^\[project\]\nname = "raft-toolkit"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
+    (described,) = (path.read_text() for path in site.glob("*.dist-info/METADATA"))
+    for line in (f"Version: {__version__}", "Requires-Python: >=3.10", "Requires-Dist: datasets>=3.1"):
+        assert f"\n{line}\n" in described
 
 
 def test_every_name_has_its_file(site: Path) -> None:

@@ -26,7 +26,7 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError, nearest
 from raft.core.hub import _cache_problem
 from raft.core.memory import host_memory
-from raft.core.requirements import TESTED, declared, install_command, read_requirements
+from raft.core.requirements import TESTED, _installer, _unmet, declared, install_command, read_requirements
 from raft.rewards.spec import TOKEN_VARIABLE
 
 GIB = 2**30
@@ -127,7 +127,7 @@ def findings(options: DoctorOptions) -> Iterator[Finding]:
         wanted = [text.partition(" (")[0] for text in lacking]
         untested = [text for text in lacking if text not in wanted]
         reason = f"outside the tested versions: {', '.join(untested)}; " if untested else ""
-        yield Finding("packages", "fail", f"{reason}pip install {' '.join(map(repr, wanted))}")
+        yield Finding("packages", "fail", f"{reason}{_installer()} {' '.join(map(repr, wanted))}")
         return
     yield from _packages()
     yield from (device := [*_device()])
@@ -280,29 +280,11 @@ def _line(error: Exception) -> str:
 
 def unmet(requirements: list[str]) -> list[str]:
     """Return the requirements that are missing or have another version, which is added in brackets."""
-    from packaging.requirements import Requirement
-
-    lacking = []
-    for text in requirements:
-        requirement = Requirement(text)
-        if requirement.marker is not None and not requirement.marker.evaluate():
-            continue
-        try:
-            version = metadata.version(requirement.name)
-        except metadata.PackageNotFoundError:
-            lacking.append(text)
-            continue
-        if not requirement.specifier.contains(version, prereleases=True):
-            lacking.append(f"{text} (found {version})")
-    return lacking
+    return _unmet(requirements)
 
 
 def missing(extras: list[str]) -> list[str]:
     """Return the unmet requirements of the toolkit and of some extras."""
-    try:
-        import packaging  # noqa: F401
-    except ImportError:
-        return ["packaging"]
     requirements = read_requirements()
     return unmet([text for extra in ["", *extras] for text in requirements[extra]])
 
