@@ -41,6 +41,8 @@ from raft.runs.backlog import Backlog
 from raft.runs.files import atomic_directory, write_json
 from raft.runs.run_directory import RunDirectory
 
+_GREEDY_IN_1_0_0 = 1e-6  # that release stored greedy decoding as this temperature, with which a model cannot sample
+
 
 def adopt_template(
     template: ConversationTemplate, conversations: Iterable[Sequence[Message]], run: RunDirectory | None
@@ -304,6 +306,8 @@ def set_generation_eos(model: Any, tokenizer: Any) -> list[str]:
     settings.eos_token_id = ends[0] if len(ends) == 1 else ends
     text, pad = model.config.get_text_config(), tokenizer.pad_token_id
     text.pad_token_id = settings.pad_token_id = pad if pad is not None and pad < text.vocab_size else None
+    if settings.temperature == _GREEDY_IN_1_0_0:
+        settings.do_sample, settings.temperature, settings.top_k = False, None, None
     task = ModelTask.of_tokenizer(tokenizer)
     changes = [] if task and task.generate_options else list(_make_consistent(settings))
     if task and (removed := task.configure(settings)):

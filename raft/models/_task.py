@@ -24,7 +24,6 @@ TASK = "training_task"
 """The key in tokenizer_config.json. Models of earlier releases lack it."""
 _TOKEN_SETTINGS = ("bos_token_id", "eos_token_id", "pad_token_id", "decoder_start_token_id")
 _LIMITS_AND_CACHE = ("max_length", "max_new_tokens", "use_cache", "cache_implementation", "cache_config")
-_NEARLY_GREEDY = 1e-6  # vLLM ignores do_sample, and transformers refuses to save a temperature of 0
 
 
 @dataclass(frozen=True)
@@ -110,8 +109,6 @@ class ModelTask:
             wanted = {"do_sample": settings.do_sample, "temperature": settings.temperature}
             if settings.do_sample:
                 wanted["top_k"] = 0  # the default of transformers is 50
-        elif self.temperature == 0:
-            wanted |= {"do_sample": True, "temperature": _NEARLY_GREEDY}
         kept = (*_TOKEN_SETTINGS, *_LIMITS_AND_CACHE, "transformers_version")
         removed = []
         for name in vars(type(settings)()):
