@@ -1,9 +1,10 @@
-"""The part of a language model's card that answers a message with transformers alone. Does not import torch."""
+"""The part of a language model's card that answers a message without the toolkit. Does not import torch."""
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,11 @@ from raft.core import json_file
 from raft.core.folders import entries
 from raft.data.chat.turns import STOP_STRINGS, SYSTEM
 from raft.data.columns import CHOICES, plain_name
+from raft.models import _serving
 from raft.models._task import ModelTask
+from raft.models.adapter_settings import recorded_bits, recorded_original
 from raft.models.tokenizer_files import SETTINGS
+from raft.models.weights import main_dtype
 
 GENERATION = "generation_config.json"
 _MESSAGE = "How do I get over jet lag?"
@@ -27,7 +31,7 @@ def usage_card(directory: Path, place: Path) -> str:
 
 
 def answering_example(directory: Path, name: str, *, system: str | None = None, task: ModelTask | None = None) -> str:
-    """Format a Python snippet for the saved model or adapter in ``directory``, which readers find as ``name``.
+    """Format the code that uses and serves the model or adapter in ``directory``, which readers find as ``name``.
 
     Args:
         system, task: for a model of an earlier release, whose files lack them.
@@ -36,16 +40,21 @@ def answering_example(directory: Path, name: str, *, system: str | None = None, 
     def read(file: str) -> dict[str, Any]:
         return json_file.read_object(directory / file) if (directory / file).is_file() else {}
 
-    settings = read(SETTINGS)
-    return example(
+    settings, adapter = read(SETTINGS), read("adapter_config.json")
+    task = ModelTask.read(settings, directory) or task or ModelTask()
+    code = example(
         name,
-        is_adapter=(directory / "adapter_config.json").is_file(),
+        is_adapter=bool(adapter),
         system=settings.get(SYSTEM) or system,
         ends=read(GENERATION).get("eos_token_id"),
         stop=settings.get(STOP_STRINGS) or (),
         chats=any(entries(directory, "*chat_template*")) or bool(settings.get("chat_template")),
-        task=ModelTask.read(settings, directory) or task,
+        task=task,
+        dtype="bfloat16" if main_dtype(directory) == "BF16" else "float32",  # weights are saved as they were trained
+        bits=0 if recorded_original(str(directory)) else recorded_bits(str(directory)),
     )
+    base = public(str(adapter.get("base_model_name_or_path")))
+    return f"{code}\n\n{_serving.commands(directory, name, task, adapter, base)}"
 
 
 def example(
@@ -57,25 +66,34 @@ def example(
     stop: Sequence[str] = (),
     chats: bool = True,
     task: ModelTask | None = None,
+    dtype: str = "float32",
+    bits: object = 0,
 ) -> str:
     """Format a Python snippet that answers a message; transformers loads adapters too if peft is installed.
 
     Args:
         chats: whether the model has a chat template; otherwise it continues a text.
+        dtype, bits: of an adapter's base model in training; 0 bits if the run did not quantise it.
     """
     task, name = task or ModelTask(), _literal(published_as)
-    imports, loading, lines = "pipeline", [name], []
+    imports, loading, lines, own = ["pipeline"], [name], [], []
     if is_adapter:  # transformers would take the tokenizer and the generation settings from its base
-        loading += [f"tokenizer={name}", 'dtype="float32"']
+        loading += [f"tokenizer={name}", f'dtype="{dtype}"']
+    loading.append('device_map="auto"')
     if is_adapter and ends is not None:
-        imports = "GenerationConfig, pipeline"
-        lines.append(f'own = {{"generation_config": GenerationConfig(eos_token_id={ends})}}  # not that of the base')
+        imports.insert(0, "GenerationConfig")
+        own.append(f'"generation_config": GenerationConfig(eos_token_id={ends}),  # not that of the base')
+    if bits:
+        imports.insert(0, "BitsAndBytesConfig")
+        own.append(f'"quantization_config": BitsAndBytesConfig({_quantization(bits, dtype)}),')
+    if own:
+        lines += ["own = {", *(f"    {line}" for line in own), "}"]
         loading.append("model_kwargs=own")
     if task.generate_options:
         decoding = ", ".join(f'"{key}": {value}' for key, value in task.generate_options.items())
         lines.append(f"decoding = {{{decoding}}}  # as measured")
         loading.append("**decoding")
-    lines.append(f"{_LOADING}{', '.join(loading)}){'  # with peft installed' if is_adapter else ''}")
+    lines.append(f"{_LOADING}{', '.join(loading)})  # {_needs(is_adapter, bits)}")
 
     options = f"max_new_tokens={task.max_new_tokens or 64}"
     if stop:
@@ -87,8 +105,21 @@ def example(
         lines.append(f'answer = chat("The sea is", return_full_text=False, {options})[0]["generated_text"]')
     if stop:
         lines.append("answer = min((answer.split(text)[0] for text in stop), key=len)")
-    code = ["```python", f"from transformers import {imports}\n", *lines, "print(answer.strip())", "```"]
+    code = ["```python", f"from transformers import {', '.join(imports)}\n", *lines, "print(answer.strip())", "```"]
     return "\n".join(code) + _for_clients(task, system, stop)
+
+
+def _needs(is_adapter: bool, bits: object) -> str:
+    """Name the packages that a snippet needs in addition to transformers; peft installs accelerate."""
+    return f"with {'peft' if is_adapter else 'accelerate'}{' and bitsandbytes' * bool(bits)} installed"
+
+
+def _quantization(bits: object, dtype: str) -> str:
+    """Format the arguments of ``BitsAndBytesConfig`` that come closest to ``raft.models.quantization``."""
+    if bits == 8:
+        return "load_in_8bit=True"
+    nf4 = 'bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True'
+    return f'load_in_4bit=True, {nf4}, bnb_4bit_compute_dtype="{dtype}"'
 
 
 def _messages(task: ModelTask, system: str | None) -> Iterator[str]:
@@ -142,7 +173,6 @@ def _for_clients(task: ModelTask, system: str | None, stop: Sequence[str]) -> st
         "the start of the answer": task.prefill or task.has_own_prefills,
         "the stop strings": stop,
         f"`max_tokens` {task.max_new_tokens}": task.max_new_tokens,
-        "`temperature` 0": task.temperature == 0,
     }
     needed = ", ".join(part for part, is_needed in parts.items() if is_needed)
     return f"\n\nIf you serve the model, send these with each request: {needed}." if needed else ""
@@ -151,7 +181,10 @@ def _for_clients(task: ModelTask, system: str | None, stop: Sequence[str]) -> st
 def _renamed(card: str, name: str) -> str:
     """Make the code of a card load the model from another place."""
     line = re.search(rf'(?m)^{re.escape(_LOADING)}(".*?")[,)].*', card)
-    return card.replace(line[0], line[0].replace(line[1], _literal(name), 2), 1) if line else card
+    if not line:
+        return card
+    card = card.replace(line[0], line[0].replace(line[1], _literal(name), 2), 1)
+    return re.sub(r"(?m)^model=(?!MERGED$).*(?=\nvllm serve)", lambda _: f"model={shlex.quote(name)}", card)
 
 
 def _literal(value: object) -> str:

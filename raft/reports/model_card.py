@@ -35,8 +35,8 @@ ROUNDED = (
     f"results are those of the rounded weights. The run keeps the exact ones in the subdirectory `{EXACT}`."
 )
 ADAPTER_IN_BF16 = (
-    "In bf16, peft rounds away much of a lightly trained adapter's output. Load the base model in fp32, or use the "
-    "result of `raft merge --dtype bf16`."
+    "In bf16, peft and vLLM round away part of a lightly trained adapter's output. To keep all of it, use the result "
+    "of `raft merge --dtype bf16`, or load the base model in fp32, which takes twice the memory."
 )
 _WITH_TOOLS = "The results were measured with tools, an environment or replies, which this code does not run."
 _HUB_NAME = re.compile(r"[\w.-]+/[\w.-]+")

@@ -110,7 +110,7 @@ def main(config: RewardModelingConfig) -> Path:
         return f"accuracy {metrics['accuracy']:.1%}, loss {metrics['loss']:.4f}"
 
     def card_for(folder: Path) -> str:
-        usage = _usage(contract, tokenizer, classifier, folder)
+        usage = _usage(contract, tokenizer, classifier, folder, config.lora.bits)
         return card(contract, config, usage, caveat=seen_caveat(overlap))
 
     def complete(folder: Path) -> None:

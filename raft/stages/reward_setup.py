@@ -21,7 +21,7 @@ from raft.models.auto import _warn_of_lost_head, has_saved_score_head, load_clas
 from raft.models.loading import fingerprint
 from raft.models.lora import attach
 from raft.models.pretrained import MODEL_FLAG, is_encoder
-from raft.models.quantization import dequantized
+from raft.models.quantization import dequantized, is_published_quantised
 from raft.models.scoring import (
     ScoringModel,
     has_score_head,
@@ -119,11 +119,12 @@ def save_contract(contract: RewardContract, folder: Path) -> None:
     (replace(contract, body_dtype="bf16") if folder.name == EXACT else contract).save(folder)
 
 
-def _usage(contract: RewardContract, tokenizer: Any, classifier: Any, folder: Path) -> str:
+def _usage(contract: RewardContract, tokenizer: Any, classifier: Any, folder: Path, bits: int) -> str:
     """Say in the card how to score with transformers."""
     if contract.base_model and hasattr(classifier, "raft_value_head"):
         return "Its base has another tool's layout. For transformers, first merge the adapter with `raft merge`."
-    return scoring_example(contract, tokenizer, classifier.config, public(str(folder)))
+    bits = 0 if is_published_quantised(classifier) else bits
+    return scoring_example(contract, tokenizer, classifier.config, public(str(folder)), bits=bits)
 
 
 def card(contract: RewardContract, config: RewardModelingConfig, usage: str = "", *, caveat: str = "") -> str:

@@ -94,7 +94,7 @@ def test_the_model_its_card_and_the_curve_are_uploaded(
     assert {"name": "aligned", "organization": "me"}.items() <= hub.created.items()
     assert hub.created.get("private") or hub.created["visibility"] == "private"  # by version of huggingface_hub
     assert hub.files.keys() == {"config.json", "README.md", "reward.png"}
-    assert 'pipeline("text-generation", "me/aligned")' in hub.files["README.md"]
+    assert 'pipeline("text-generation", "me/aligned", ' in hub.files["README.md"]
     assert "Bearer hf_secret" in hub.tokens
     assert hub.tokens <= {"Bearer hf_secret", None}
 
@@ -113,7 +113,8 @@ def test_a_loss_is_repeated_by_merge_and_push(hub: Hub, tmp_path: Path, capsys: 
     assert main(["push", merged, "me/aligned"]) == 0
     assert f"warning: {merged}: {warning}" in capsys.readouterr().err
     assert f"> **Warning:** {warning}" in hub.files["README.md"]
-    assert 'pipeline("text-generation", "me/aligned")' in hub.files["README.md"]
+    assert 'pipeline("text-generation", "me/aligned", ' in hub.files["README.md"]
+    assert "\nmodel=me/aligned\nvllm serve" in hub.files["README.md"]
 
 
 def test_a_reward_model_is_uploaded_without_the_pairs_of_its_self_test(hub: Hub, tmp_path: Path) -> None:

@@ -12,11 +12,12 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.published import edit, raft
+from tests.published import edit, raft, run_card, scores
 
 ALIGN = (
     "align --model_name_or_path base --dataset_path rows.jsonl --eval_dataset_path held_out.jsonl --dtype fp32"
@@ -163,3 +164,73 @@ def test_a_supervised_model_has_its_template_until_the_next_run_has_none(stage):
     assert [saved.get(name) for name in OF_BASE if name[0] != "_"] == [True, 1.5, 0, None, None, None, None]
     asked = [by_chat(run, "Late", flags="--max_new_tokens 2")[1][0] for run in ("first", "second")]
     assert asked == ["Sort: Late", "Late"]
+
+
+def num_different(folder, **options):
+    """Count the different ones among eight responses of a plain ``generate``."""
+    torch.manual_seed(0)
+    prompts = torch.tensor([[1, 50, 60]] * 8)
+    rows = AutoModelForCausalLM.from_pretrained(folder).generate(prompts, max_new_tokens=12, **options)
+    return len({tuple(row.tolist()) for row in rows})
+
+
+def test_a_model_is_greedy_after_a_greedy_evaluation_and_can_still_sample():
+    align(lambda text: {"prompt": text})
+    assert (num_different("run/final"), num_different("run/final", do_sample=True)) == (1, 8)
+
+    edit("run/final/generation_config.json", do_sample=True, temperature=1e-6)  # as 1.0.0 stored it
+    write_jsonl(Path("pairs.jsonl"), [{"prompt": "Late", "chosen": "Shipping", "rejected": "Sales"}] * 2)
+    line = "dpo --model_name_or_path run/final --dataset_path pairs.jsonl --max_steps 1 --kl_num_responses 0"
+    raft(f"{line} --dtype fp32 --output_dir full")
+    raft(f"{line} --dtype fp32 --output_dir adapter --use_lora")
+    raft("merge --adapter adapter/final --output_dir merged")
+    for folder in ("full/final", "merged"):
+        assert (num_different(folder), num_different(folder, do_sample=True)) == (1, 8), folder
+
+
+PRECISIONS = [("fp32", torch.float32), ("bf16", torch.bfloat16), ("bf16 --load_in_4bit", torch.uint8)]
+PRECISIONS += [("bf16 --load_in_8bit", torch.int8)]
+
+
+def stored_as(model):
+    """Return the dtype of the base model's linear layers."""
+    (dtype,) = {weight.dtype for name, weight in model.named_parameters() if "down_proj.base_layer" in name}
+    return dtype
+
+
+@pytest.mark.parametrize(("flags", "dtype"), PRECISIONS)
+def test_the_card_loads_an_adapters_base_as_training_did(flags, dtype):
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "Late", "response": "Shipping"}] * 2)
+    line = "sft --model_name_or_path base --dataset_path rows.jsonl --max_steps 1 --use_lora --output_dir run"
+    raft(f"{line} --dtype {flags}")
+    assert stored_as(run_card("run/final", "Late")[0]["chat"].model) == dtype
+
+
+@pytest.mark.parametrize(("flags", "dtype"), [*PRECISIONS, ("bf16 --no_use_lora", None)])
+def test_the_card_loads_a_reward_model_as_training_did_and_scores_in_fp32(flags, dtype):
+    write_jsonl(Path("pairs.jsonl"), [{"prompt": f"Late {i}", "chosen": "Yes", "rejected": "No"} for i in range(8)])
+    line = "reward --model_name_or_path base --dataset_path pairs.jsonl --learning_rate 0.01 --output_dir run"
+    raft(f"{line} --dtype {flags}")
+    names = run_card("run/final")[0]
+    assert stored_as(names["model"]) == dtype if dtype else names["model"].dtype == torch.bfloat16
+    score = names["score"]("Late", "Yes")
+    assert score == pytest.approx(scores("run/final", [("Late", "Yes")])[0], rel=0.2)
+    assert score != torch.tensor(score).bfloat16().item()
+
+
+@pytest.mark.parametrize(
+    ("condition", "flags", "is_off"),
+    [
+        ("enable_thinking is false", ["--chat_template_kwargs", '{"enable_thinking": false}'], True),
+        ("enable_thinking is false", [], False),
+        ("not enable_thinking", [], True),  # a template that thinks only on request
+    ],
+)
+def test_the_cards_servers_get_the_prompt_and_decoding_of_the_run(condition, flags, is_off):
+    template = Path("base/chat_template.jinja")
+    template.write_text(f"{{% if {condition} %}}Do not think. {{% endif %}}" + template.read_text())
+    align(lambda text: {"prompt": text}, *flags, more="--use_lora --lora_r 24")
+    card = Path("run/final/README.md").read_text()
+    assert f"--temp 0 --top-p 1 --top-k 0 --min-p 0{' --reasoning off' * is_off}  #" in card
+    assert '--max-lora-rank 32 --lora-modules aligned="$model" --tokenizer "$model"' in card
+    assert """--override-generation-config '{"temperature": 0.0, """ in card

@@ -108,7 +108,7 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
     module, contract = reward_setup.trainable(unsharded, classifier), _with_results(contract, saved)
     if config.lora.use_lora:
         saved.check_base(module, source)
-    usage = reward_setup._usage(contract, reader.tokenizer, classifier, output)
+    usage = reward_setup._usage(contract, reader.tokenizer, classifier, output, config.lora.bits)
     card, seen = reward_setup.card(contract, config, usage), _seen.seen_by(source.model_name_or_path, str(saved.run))
 
     def complete(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""The part of a reward model's card that computes its scores with transformers alone."""
+"""The part of a reward model's card that computes its scores without the toolkit."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 from raft.data.chat.probes import PROBE
 from raft.data.chat.templates import GLUED
 from raft.models.classes import has_classifier
+from raft.models.usage import _needs, _quantization
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import HELLO, ContractTokenizer
 
@@ -26,8 +27,12 @@ def score_place(contract: RewardContract) -> str:
     return f"the score is read at {_PLACES[contract.score_token]}"
 
 
-def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name: str) -> str:
-    """Format a snippet for the model ``name``, whose transformers configuration is ``config``."""
+def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name: str, *, bits: int = 0) -> str:
+    """Format a snippet for the model ``name``, whose transformers configuration is ``config``.
+
+    Args:
+        bits: to which training quantised an adapter's base model; 0 if it did not.
+    """
     if not has_classifier(config):
         return f"transformers has no classifier for {config.model_type}: use `raft score` or `raft serve-reward`."
     reader = ContractTokenizer(tokenizer, contract)
@@ -43,26 +48,41 @@ def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name:
     code = []
     if needs_space:
         code.append("import re")
+    if is_bf16 := contract.body_dtype == "bf16":
+        code.append("import torch")
     if contract.base_model:
         code.append("from peft import AutoPeftModelForSequenceClassification as Classifier")
     else:
         code.append("from transformers import AutoModelForSequenceClassification as Classifier")
+    dtype = "auto" if not contract.base_model else "bfloat16" if is_bf16 else "float32"  # auto: that of its weights
+    loading = f'num_labels={config.num_labels}, dtype="{dtype}", device_map="auto"'
+    if bits:
+        kept = 'llm_int8_skip_modules=["score", "classifier"]'
+        loading += f", quantization_config=BitsAndBytesConfig({_quantization(bits, dtype)}, {kept})"
     code += [
-        "from transformers import AutoTokenizer",
+        f"from transformers import AutoTokenizer{', BitsAndBytesConfig' * bool(bits)}",
         "",
         f"name = {name!r}",
         f"tokenizer = AutoTokenizer.from_pretrained(name{tokenizer_options})",
-        f'model = Classifier.from_pretrained(name, num_labels={config.num_labels}, dtype="float32").eval()',
+        f"model = Classifier.from_pretrained(name, {loading})  # {_needs(bool(contract.base_model), bits)}",
+        "model.eval().requires_grad_(False)",
     ]
+    if is_bf16:
+        code += [
+            "*_, head = (layer for layer in model.modules() if isinstance(layer, torch.nn.Linear))",
+            "head.float().register_forward_pre_hook(lambda _, inputs: inputs[0].float())  # scores in bf16 would tie",
+        ]
     if not is_pooled:
         code.append("model.config.get_text_config().pad_token_id = None  # the score is read at the last token")
     code += ["", "def score(prompt, response):"]
     if needs_space:
         code.append(f"    prompt += ' ' if re.fullmatch(r'{GLUED}', prompt[-1:] + response[:1]) else ''")
-    code += [_inputs(reader), f"    return {_score(contract, config.num_labels)}"]
+    code += [_inputs(reader), "    inputs = {key: value.to(model.device) for key, value in inputs.items()}"]
+    code += [f"    return {_score(contract, config.num_labels)}"]
 
     remark = "" if is_pooled else "; `apply_chat_template` may end with another token"
-    return "\n".join([f"With transformers, write the text as in training{remark}.", "", "```python", *code, "```"])
+    advice = f"With transformers, write the text as in training{remark}."
+    return "\n".join([advice, "", "```python", *code, "```"])
 
 
 def _score(contract: RewardContract, num_labels: int) -> str:

@@ -1,0 +1,72 @@
+"""The part of a model's card that starts a server whose defaults are the prompt and the decoding of the run."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from raft.core.folders import entries
+from raft.models._task import ModelTask
+from raft.models.adapter_settings import beyond_plain
+
+_VLLM_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # --max-lora-rank takes no values between these
+
+
+def commands(directory: Path, name: str, task: ModelTask, adapter: Mapping[str, Any], base: str) -> str:
+    """Format the commands for vLLM and llama.cpp, and what Ollama's clients must send.
+
+    Args:
+        name: under which readers find the model in ``directory``.
+        adapter, base: the contents of adapter_config.json, empty for a full model, and the name of its base model.
+    """
+    decoding = {"top_p": task.top_p, "top_k": task.top_k, "min_p": 0}
+    sent = f"`top_p` {task.top_p:g}"
+    if task.temperature is not None:
+        decoding, sent = {"temperature": task.temperature} | decoding, f"`temperature` {task.temperature:g} and {sent}"
+
+    vllm = 'vllm serve "$model" --served-model-name aligned'
+    rank = max([adapter.get("r", 0), *(adapter.get("rank_pattern") or {}).values()])
+    limit = next((limit for limit in _VLLM_RANKS if limit >= rank), None)
+    merging = " First merge the adapter with `raft merge --dtype bf16`."
+    if adapter and (limit is None or beyond_plain(adapter)):
+        name = "MERGED"
+    elif adapter:
+        merging = merging.replace("First", "For llama.cpp and Ollama, first")
+        vllm = f'vllm serve {shlex.quote(base)} --enable-lora --max-lora-rank {limit} --lora-modules aligned="$model"'
+        vllm += ' --tokenizer "$model" --generation-config "$model"'
+    vllm += f" --override-generation-config '{json.dumps(decoding)}'"  # vLLM ignores do_sample
+
+    flags = (f"--{key.replace('_', '-').replace('temperature', 'temp')} {value:g}" for key, value in decoding.items())
+    llama = f"llama-server --model model.gguf {' '.join(flags)}{' --reasoning off' * _starts_thinking(directory)}"
+    lines = [
+        f"Either command starts a server with the prompt format and decoding of the run.{merging * bool(adapter)}",
+        "",
+        "```bash",
+        f"model={shlex.quote(name)}",
+        vllm,
+        f"{llama}  # after llama.cpp's convert_hf_to_gguf.py",
+        "```",
+        "",
+        f"For Ollama, use the `Modelfile`. Its `/v1` ignores two of that file's settings, so send {sent} there.",
+    ]
+    return "\n".join(lines)
+
+
+def _starts_thinking(directory: Path) -> bool:
+    """Whether ``enable_thinking=True``, which llama-server passes by default, changes the saved model's prompts."""
+    files = entries(directory, "chat_template.jinja") or entries(directory, "tokenizer_config.json")
+    if not any(b"enable_thinking" in file.read_bytes() for file in files):
+        return False
+    from jinja2 import TemplateError
+    from transformers import PreTrainedTokenizerFast
+
+    with suppress(OSError, ValueError, TypeError, TemplateError):  # raft compare still finds the difference
+        tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(directory)
+        asked, options = [{"role": "user", "content": "Hi"}], {"tokenize": False, "add_generation_prompt": True}
+        own = tokenizer.apply_chat_template(asked, **options)
+        return bool(own != tokenizer.apply_chat_template(asked, enable_thinking=True, **options))
+    return False
