@@ -3,6 +3,7 @@
 import json
 import shlex
 import shutil
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import pytest
 from transformers import AutoTokenizer
 
 from raft.cli.main import main
+from raft.data.chat.template_settings import with_defaults
 from raft.data.chat.turns import record_sampling
 from raft.models.modelfile import layout_of, write_modelfile
 from raft.runs.files import read_jsonl, write_jsonl
@@ -48,12 +50,13 @@ def far(server, made_once, tiny_model, tmp_path, monkeypatch):  # noqa: F811
     shutil.copytree(made_once("served", train), tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     tokenizer = AutoTokenizer.from_pretrained("run/final")
-    server.write = lambda messages: tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+    server.write = partial(tokenizer.apply_chat_template, tokenize=False, add_generation_prompt=True)
+    server.settings = {}
     server.say, server.shows = (lambda i: ("good" if i < 20 else "bad", "stop")), True
 
     def answer(body):
-        prompt = server.write(body["messages"])
-        if "temperature" not in body:
+        prompt = server.write(body["messages"], **server.settings | body.get("chat_template_kwargs", {}))
+        if "seed" not in body:
             return (200, {"prompt": prompt}, {}) if server.shows else (404, {}, {})
         text, reason = server.say(int(body["messages"][-1]["content"][1:]))
         usage = {"prompt_tokens": len(tokenizer(prompt, add_special_tokens=False).input_ids)}
@@ -63,13 +66,14 @@ def far(server, made_once, tiny_model, tmp_path, monkeypatch):  # noqa: F811
     return server
 
 
-def compare(far, flags="", run="run"):
-    assert main(shlex.split(f"compare {run} llm:{far.url}/v1,model=far --output_file a.json {flags}")) == 0
-    return json.loads(Path("a.json").read_text())["served"]["far"]
+def compare(far, flags="", run="run", option=""):
+    assert main(shlex.split(f"compare {run} 'llm:{far.url}/v1,model=far{option}' --output_file a.json {flags}")) == 0
+    (served,) = json.loads(Path("a.json").read_text())["served"].values()
+    return served
 
 
 @pytest.mark.parametrize("run", ["run", "run/final"])
-def test_the_share_of_the_gain_with_the_runs_prompts_reward_and_sampling(far, run, capsys):
+def test_the_share_of_the_gain_with_the_runs_prompts_and_reward_and_the_servers_defaults(far, run, capsys):
     Path("run/final/model.safetensors").write_bytes(b"")  # it is not read
     result = compare(far, run=run)
     assert (result["gain_kept"]["share"], result["findings"]) == ((20 - 8) / (32 - 8), [])
@@ -78,7 +82,39 @@ def test_the_share_of_the_gain_with_the_runs_prompts_reward_and_sampling(far, ru
     assert "far keeps 50% of the gain (95% interval " in printed
     assert "measurably less than the trained model" in printed
     request = far.seen[-1][1]
-    assert (request["temperature"], request["max_tokens"], request["messages"][0]["content"]) == (0.25, 3, "Brief")
+    assert (request["max_tokens"], request["messages"][0]["content"]) == (3, "Brief")
+    assert request.keys() == {"model", "messages", "max_tokens", "seed"}
+
+
+@pytest.mark.parametrize(("field", "default", "own"), [("temperature", 1, 0.25), ("min_p", 0.05, 0)])
+def test_a_servers_own_decoding_is_measured_and_named(far, field, default, own):
+    far.say = lambda i: ("good" if i < 32 and far.seen[-1][1].get(field, default) == own else "bad", "stop")
+    result = compare(far, "--reward_requests 1")
+    assert result["gain_kept"]["share"] < 0
+    assert "its default decoding differs from the run's" in result["findings"][0]
+    assert f"{field} {own}" in result["findings"][0]
+    flags, option = ("--temperature 0.25", "") if field == "temperature" else ("", ',extra_body={"min_p":0}')
+    result = compare(far, f"--reward_requests 1 {flags}", option=option)
+    assert (result["gain_kept"]["share"], result["findings"]) == (1, [])
+
+
+def test_a_server_that_ignores_the_seed_has_no_other_decoding(far):
+    far.say = lambda i: (f"good{len(far.seen)}", "stop")
+    assert compare(far)["findings"] == []
+
+
+def test_a_server_that_turns_thinking_on_is_noticed_unless_the_user_sends_the_setting(far):
+    off = '{"enable_thinking": false}'
+    file, config = Path("run/final/chat_template.jinja"), Path("run/config.yaml")
+    file.write_text(with_defaults(file.read_text() + "{{ 'Now' if enable_thinking is false }}", json.loads(off)))
+    config.write_text(config.read_text().replace("chat_template_kwargs: null", f"chat_template_kwargs: '{off}'"))
+    assert off in config.read_text()
+    far.write = partial(far.write, chat_template=file.read_text())
+    assert compare(far)["findings"] == []
+    far.settings = {"enable_thinking": True}  # as llama-server
+    (finding,) = compare(far)["findings"]
+    assert "--reasoning off" in finding
+    assert compare(far, f"--chat_template_kwargs '{off}'")["findings"] == []
 
 
 def test_a_small_loss_is_called_chance(far):

@@ -1,6 +1,7 @@
 """`raft compare RUN llm:URL,model=NAME`: does a served model answer as the trained one did?
 
-The run's own answers are read from its ``held_out/``, so the trained model is not loaded.
+The run's own answers are read from its ``held_out/``, so the trained model is not loaded. Requests omit
+the run's decoding and template settings, as those of an ordinary client do, so the server's defaults are measured.
 """
 
 from __future__ import annotations
@@ -19,8 +20,11 @@ from raft.core import distributed, json_file
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.folders import entries
+from raft.core.origins import origin_of
 from raft.core.terminal import warn_once
+from raft.data.chat.template_settings import KEY, settings_of
 from raft.data.chat.turns import end_tokens
+from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
 from raft.functional.statistics import describe_interval
@@ -35,11 +39,12 @@ from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samplers.interface import one_each
 from raft.rollout.samplers.responder import sampling_of
 from raft.rollout.samplers.saved_model import find_sources, load_template, sampler_names
-from raft.rollout.samplers.served_template import template_finding
+from raft.rollout.samplers.served_template import _decoding_finding, template_finding
 from raft.rollout.samples import Sample, read_samples
 
 FLAG, BEFORE, TRAINED = "--models", "before training", "after training"
 NUM_CHECKED = 3  # prompts whose rendering is compared
+_NUM_DECODED = 8  # prompts that are answered with and without the run's decoding
 
 
 def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, list[Sample]], dict[str, dict[str, Any]]]:
@@ -73,9 +78,11 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
     ends = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
     for name, endpoint in endpoints.items():
         endpoint.sends_stop = agent is not None  # an episode needs them; otherwise, see whether the server has them
+        _leave_defaults_to_server(endpoint, config, prompts)
         checked = [(one.guided or one.messages, own.prompt.messages) for one, own in zip(prompts, before, strict=True)]
         checked = [(own, own) for _, own in checked] if agent and agent.factories else checked
         findings = [*filter(None, [template_finding(endpoint, template, checked[:NUM_CHECKED])])]
+        findings += filter(None, [_decoding_finding(endpoint, [sent for sent, _ in checked[:_NUM_DECODED]], sampling)])
         evaluation = evaluation_of(endpoint)
         with evaluation.sampling() as sample_responses:
             answered = sample_responses()
@@ -93,6 +100,16 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
             findings.insert(0, "it scores measurably less than the trained model.")
         results[name] = {"gain_kept": asdict(kept), "verdict": _verdict(name, kept), "findings": findings}
     return samples, results
+
+
+def _leave_defaults_to_server(endpoint: Endpoint, config: CompareConfig, prompts: Sequence[Prompt]) -> None:
+    """Make an endpoint send no decoding or template settings, except for the user's own flags."""
+    sent = {flag for flag in ("temperature", "top_p", "top_k", KEY) if origin_of(config, flag) in ("user", "file")}
+    if KEY not in sent:
+        endpoint.settings = {}
+    if any(settings_of(one.messages) != settings_of(prompts[0].messages) for one in prompts):
+        sent.add(KEY)  # no default can replace a column that differs between rows
+    endpoint.unsent = {*NEUTRAL, "temperature", KEY} - sent
 
 
 def _recorded(

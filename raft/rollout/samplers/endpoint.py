@@ -73,6 +73,7 @@ class Endpoint(Sampler):
 
     Attributes:
         sends_stop: whether the server gets the stop strings. Responses end at them in any case.
+        unsent: fields that requests omit, so that the server's defaults apply. The user's ``extra_body`` is still sent.
     """
 
     warns_of_missing_answers = True
@@ -90,6 +91,7 @@ class Endpoint(Sampler):
         self.num_threads = options.remote.requests
         self.max_tokens = int(spec.options.get("max_tokens", 0))
         self.sends_stop = True
+        self.unsent: set[str] = set()
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{KEY}")
         client = HttpClient(spec.target, options.remote, token=token_of_environment(KEY_VARIABLE), flag=spec.flag)
         self.chat = ChatEndpoint(client, self.identity, spec.extra_body)
@@ -176,6 +178,7 @@ class Endpoint(Sampler):
             "max_tokens": params.max_tokens,
             "seed": seed,
         }
+        fields = {name: value for name, value in fields.items() if name not in self.unsent}
         if params.stop and self.sends_stop:
             fields["stop"] = list(params.stop)
         prompt_fields = self.request_for(messages)
@@ -198,7 +201,7 @@ class Endpoint(Sampler):
         """Return the fields of a request that decide how the server writes the prompt."""
         fields: dict[str, Any] = {"messages": as_openai(messages)}
         template_settings = self.settings | settings_of(messages)
-        if template_settings:
+        if template_settings and KEY not in self.unsent:
             fields[KEY] = template_settings
         if messages[-1].get(PREFILL):
             fields["continue_final_message"] = True

@@ -1,23 +1,27 @@
-"""Finds out whether a server writes prompts as a model's own template does."""
+"""Finds out whether a server writes prompts as a model's own template does, and decodes as its run did."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from copy import copy
 from dataclasses import replace
 from typing import Any
 
 from raft.core import json_file
 from raft.core.errors import UserError
+from raft.data.chat.template_settings import KEY
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_syntax import common_start
 from raft.data.dialogues import Message
+from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.endpoints.http_client import HttpClient
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 
 SHOWN = 60  # characters of each text, from their first difference
+_PROBE_TOKENS = 32
 
 
 def template_finding(
@@ -41,6 +45,7 @@ def template_finding(
             return (
                 f"its chat template differs from training. From character {at} of a prompt, the server writes "
                 f"{served[at : at + SHOWN]!r}, where training had {own[at : at + SHOWN]!r}."
+                f"{_thinking_remedy(endpoint, template, messages, own)}"
             )
         if num_served and num_served != len(tokens):
             cause = (
@@ -49,6 +54,38 @@ def template_finding(
             return f"{cause} differs from training: it counts {num_served} tokens in a prompt that had {len(tokens)}."
         is_known |= bool(num_served) or served is not None
     return None if is_known else "its chat template could not be checked: it neither shows prompts nor counts tokens."
+
+
+def _thinking_remedy(endpoint: Endpoint, template: ConversationTemplate, messages: Sequence[Message], own: str) -> str:
+    """Say what to do if the server writes the prompt ``own`` once a request turns thinking off."""
+    asking = copy(endpoint)
+    asking.unsent, asking.settings = endpoint.unsent - {KEY}, endpoint.settings | {"enable_thinking": False}
+    if served_prompt(asking, template, messages) not in (own, own.removeprefix(template.tokenizer.bos_token or "")):
+        return ""
+    return (
+        " The server turns thinking on. Start llama-server with --reasoning off, or let your clients send "
+        f'{KEY} {{"enable_thinking": false}}.'
+    )
+
+
+def _decoding_finding(endpoint: Endpoint, prompts: Sequence[Sequence[Message]], params: SamplingParams) -> str | None:
+    """Say whether the server's defaults for the unsent fields give other responses than ``params`` with one seed."""
+    wanted = NEUTRAL | {"temperature": params.temperature, "top_p": params.top_p, "top_k": params.top_k}
+    unsent = {name: value for name, value in wanted.items() if name in endpoint.unsent - {*endpoint.chat.extra_body}}
+    explicit, short = copy(endpoint), replace(params, max_tokens=min(params.max_tokens, _PROBE_TOKENS))
+    explicit.unsent = endpoint.unsent - {*unsent}
+    for seed, messages in enumerate(prompts):
+        replies = (client.ask(messages, short, seed) for client in (explicit, endpoint) * 2)
+        texts = (None if reply.lost else (reply.thoughts, reply.text) for reply in replies)
+        own, plain = next(texts), next(texts)
+        # The repetition rules out a server that ignores the seed.
+        if own and plain and own != plain and next(texts) == own and next(texts) == plain:
+            values = ", ".join(f"{name} {value:g}" for name, value in sorted(unsent.items(), reverse=True))
+            return (
+                f"its default decoding differs from the run's ({values}). Serve it as the model's card says. If your "
+                "clients send their own values, pass them here as --temperature, --top_p or --top_k."
+            )
+    return None
 
 
 def served_prompt(endpoint: Endpoint, template: ConversationTemplate, messages: Sequence[Message]) -> str | None:
