@@ -64,17 +64,21 @@ class Run:
 
         return Dataset.from_list([{"retry": False} | row for row in self.samples()])  # the first row sets the columns
 
-    def load(self, name: str = "final") -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
+    def load(self, name: str = "final", **options: Any) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
         """Load a model and its tokenizer with transformers; an adapter is merged into its base model.
 
         Args:
             name: ``final``, or ``best``: the policy with the highest held-out reward.
+            options: those of transformers' ``from_pretrained``, such as ``dtype`` and ``device_map``. Without them, the
+                model is in fp32 on the CPU. ``dtype="auto"`` is the dtype of the run. 16 bits keep small updates.
         """
         from raft.core.config import ModelConfig
-        from raft.models.auto import has_saved_score_head, load_causal_lm, load_classifier
-        from raft.models.pretrained import load_tokenizer
+        from raft.core.precision import resolve_dtype
+        from raft.models._placing import load_placed
+        from raft.runs._settings import groups_of
 
-        config = ModelConfig(str(self.path / name))
-        scores = has_saved_score_head(config)
-        model = load_classifier(config, num_labels=1) if scores else load_causal_lm(config)
-        return model.eval(), load_tokenizer(config, needs_eos=not scores)
+        config = ModelConfig(str(self.path / name), trust_remote_code=options.pop("trust_remote_code", False))
+        for key in ("dtype", "torch_dtype"):
+            if options.get(key) == "auto":
+                options[key] = resolve_dtype(groups_of(self.path).get("model", {}).get("dtype", "auto"))
+        return load_placed(config, **options)

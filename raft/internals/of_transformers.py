@@ -3,7 +3,7 @@
 * ``config._attn_implementation`` has no public getter, and its public setter validates the model at every call.
 * The cache has different names, and different kinds of layers. The sampler joins, repeats and removes their rows.
 * ``load_balancing_loss_func`` is called directly, because a model adds it only to its own next-token loss.
-* ``_weight_conversions`` would make saving undo the conversions of loading.
+* ``_weight_conversions`` would make saving undo the conversions of loading. Saving by shards undoes them itself.
 * ``_from_config`` and ``conversion_mapping`` are needed to build a classifier that no auto class knows.
 * ``_is_stateful``, ``_hf_peft_config_loaded`` and ``_checkpoint_conversion_mapping`` have no public names.
 * ``unset_hf_deepspeed_config`` is the only way to end sharded loading, and ``_hf_deepspeed_config_weak_ref`` pauses it.
@@ -279,6 +279,28 @@ def load_balancing_loss(model: Any) -> Callable[..., Any] | None:
 def forget_conversions(model: Any) -> None:
     """Save a model in the usual layout of its class, not in the quantised or renamed one that it was loaded from."""
     model._weight_conversions = None
+
+
+def _saved_weights(model: Any) -> dict[str, Any]:
+    """Return the parameters and buffers that ``save_pretrained`` writes, by name: of tied weights only the original."""
+    state, ignored = model.state_dict(keep_vars=True), model._keys_to_ignore_on_save or ()
+    names = sorted(state, key=lambda name: name in model.all_tied_weights_keys)
+    originals = {id(state[name]): name for name in reversed(names)}
+    return {name: weight for name, weight in state.items() if originals[id(weight)] == name and name not in ignored}
+
+
+def _as_in_files(model: Any, weights: dict[str, Any]) -> dict[str, Any]:
+    """Give the weights of a layer the names and the layout that they have in a model's files."""
+    from transformers.core_model_loading import revert_weight_conversion
+
+    return {name: tensor.contiguous() for name, tensor in revert_weight_conversion(model, weights).items()}
+
+
+def _loads_sharded() -> bool:
+    """Whether ``from_pretrained`` would now divide a model over the ranks."""
+    from transformers.integrations import is_deepspeed_zero3_enabled
+
+    return bool(is_deepspeed_zero3_enabled())
 
 
 def share_weight_names(source: str, target: str) -> None:

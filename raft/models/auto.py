@@ -26,9 +26,12 @@ from raft.models.scoring import note_own_forward
 
 
 def load_causal_lm(
-    config: ModelConfig, *, dtype: torch.dtype = torch.float32, flag: str = MODEL_FLAG
+    config: ModelConfig, *, dtype: torch.dtype = torch.float32, flag: str = MODEL_FLAG, **options: Any
 ) -> PreTrainedModel:
     """Load a language model on the CPU; a LoRA adapter is merged into its base.
+
+    Args:
+        options: those of ``load_full_model``.
 
     Raises:
         UserError: starting with ``flag``, for a reward model, which would load without its score head.
@@ -37,7 +40,7 @@ def load_causal_lm(
         raise reward_model_error(flag, config.model_name_or_path)
     if Path(config.model_name_or_path, value_heads.FILE).is_file():
         warn_once(f"{config.model_name_or_path}: {value_heads.FILE} is not used by a language model")
-    return _load(AutoModelForCausalLM, config, dtype, flag=flag)
+    return _load(AutoModelForCausalLM, config, dtype, flag=flag, **options)
 
 
 def load_classifier(
@@ -53,7 +56,7 @@ def load_classifier(
     Args:
         flag: the flag that set the path, for errors.
         base: below an adapter with a value head; None: the one in its settings.
-        options: passed to ``from_pretrained``.
+        options: those of ``load_full_model``.
     """
     name, kind = config.model_name_or_path, AutoModelForSequenceClassification
     check_model_path(name, flag)
@@ -82,14 +85,17 @@ def load_merged(
     config: ModelConfig, auto_class: Any, *, base: str | None = None, dtype: torch.dtype, **options: Any
 ) -> Any:
     """Load an adapter and its base, merge them in fp32, and return the plain model in ``dtype``."""
-    adapter = config.model_name_or_path
+    adapter, stays_on_disk = config.model_name_or_path, options.get("on_disk", False)
+    options["on_disk"] = stays_on_disk or dtype != torch.float32  # so that all weights are never in fp32 at once
     base_config = ModelConfig(**{**vars(config), "model_name_or_path": adapter_base(adapter, base=base)})
     with as_base_of(adapter):
         if auto_class is AutoModelForSequenceClassification and adapter_task(adapter) == "SEQ_CLS":
             model = load_classifier(base_config, **options)  # the base may have another tool's layout
         else:
             model = _load(auto_class, base_config, torch.float32, **options)
-    merged = cast(merge(load_adapter(model, adapter), adapter), dtype)
+    merged = merge(load_adapter(model, adapter), adapter)
+    if not stays_on_disk:
+        cast(merged, dtype)
     return text_trainable(merged.requires_grad_(True))  # peft froze the base
 
 

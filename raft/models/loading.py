@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -20,12 +20,14 @@ from raft.core.terminal import warn_once
 from raft.functional.rounding import NUM_LANDMARKS, evenly_spaced, narrow
 from raft.internals.of_deepspeed import shard_of
 from raft.internals.of_transformers import (
+    _loads_sharded,
     attention_name,
     avoid_quadratic_attention,
     has_attached_adapter,
     is_stateful,
     keep_grouped_experts,
 )
+from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models.classes import model_class, text_trainable
 from raft.models.flash_attention import widen
 from raft.models.pretrained import MODEL_FLAG, load_config, load_pretrained
@@ -53,26 +55,35 @@ def reward_model_error(flag: str, path: str) -> UserError:
 def load_full_model(
     auto_class: Any, config: ModelConfig, dtype: torch.dtype, *, flag: str = MODEL_FLAG, **options: Any
 ) -> Any:
-    """Load a model that is not an adapter on the CPU; see ``raft.models.auto``."""
+    """Load a model that is not an adapter on the CPU; see ``raft.models.auto``.
+
+    Args:
+        options: passed to ``from_pretrained``, except for ``on_disk``: leave the weights of an fp32 model in its files,
+            as ``raft.models._on_disk`` does. That is for inference, and has no effect on sharded or quantised models.
+    """
     if Path(config.model_name_or_path).is_dir():
         check_weights(Path(config.model_name_or_path), flag=flag)
     returns_report, options["ignore_mismatched_sizes"] = options.pop("output_loading_info", False), True
-    name = config.model_name_or_path
+    name, stays_on_disk = config.model_name_or_path, options.pop("on_disk", False) and not _loads_sharded()
     if not (hub.folder_of(name) / "config.json").is_file() and hub.file_in(name, "adapter_config.json"):
         raise _adapter_on_hub(flag, name)
     narrows = dtype == torch.bfloat16 and is_stored_in_fp32(config, flag=flag)  # transformers rounds to nearest
     settings = load_config(config.model_name_or_path, trust_remote_code=config.trust_remote_code, flag=flag)
-    model, report = load_pretrained(
-        model_class(auto_class, settings),
-        config.model_name_or_path,
-        flag,
-        dtype=torch.float32 if narrows else dtype,
-        attn_implementation=attention_of(config),
-        trust_remote_code=config.trust_remote_code,
-        use_safetensors=True,
-        output_loading_info=True,
-        **options,
-    )
+    stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)
+    with as_stored(name) if stays_on_disk else nullcontext():
+        model, report = load_pretrained(
+            model_class(auto_class, settings),
+            config.model_name_or_path,
+            flag,
+            dtype=torch.float32 if narrows else dtype,
+            attn_implementation=attention_of(config),
+            trust_remote_code=config.trust_remote_code,
+            use_safetensors=True,
+            output_loading_info=True,
+            **options,
+        )
+    if stays_on_disk:
+        widen_on_demand(model)
     if has_attached_adapter(model):
         raise _adapter_on_hub(flag, name)
     kinds = getattr(model.config, "architectures", None) or []
@@ -158,6 +169,8 @@ def cast(model: Any, dtype: torch.dtype) -> Any:
     ``model.to(dtype)`` would also round the frequencies of rotary position embeddings: in bfloat16 the angles at token
     500 are off by up to 0.2 radian. transformers keeps them in fp32 on loading.
     """
+    if is_on_demand(model):
+        into_memory(model, dtype)
     for parameter in model.parameters():
         if parameter.dtype == dtype or not parameter.is_floating_point():
             continue

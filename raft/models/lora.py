@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import re
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +18,15 @@ from transformers import PreTrainedModel
 from raft.core import json_file
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError, brief
+from raft.core.memory import is_out_of_memory
 from raft.core.terminal import warn_once
 from raft.functional.rounding import narrow
+from raft.internals._on_demand import postpone
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
+from raft.models._on_disk import is_on_demand
 from raft.models.adapter_settings import (
     ADAPTER_WEIGHTS,
     BITS_KEY,
@@ -364,18 +368,47 @@ def merge(adapted: Any, adapter: str) -> Any:
     Raises:
         UserError: if peft cannot merge the adapter, or the merged model's logits (or scores) differ.
     """
-    expected = _logits(adapted.eval())
+    return _merge_and_compare(adapted, adapter, _logits)[0]
+
+
+def _merge_and_compare(
+    adapted: Any, adapter: str, outputs: Callable[[Any], torch.Tensor]
+) -> tuple[Any, torch.Tensor, float]:
+    """Do what :func:`merge` does. Return the merged model, its ``outputs``, and their largest change."""
+    expected = outputs(adapted.eval())
     untie(adapted, adapter)
     try:
         with warnings.catch_warnings():
             _ignore_peft_warnings()
             if is_sharded(adapted):
                 _merge_by_layer(adapted)
+            elif is_on_demand(adapted):
+                _merge_on_demand(adapted)
             merged = adapted.merge_and_unload()
+            actual = outputs(merged)
     except RuntimeError as error:  # such as lora_bias on a layer without a bias
+        if is_out_of_memory(error):
+            raise
         raise UserError(f"{adapter}: peft cannot merge this adapter: {str(error).splitlines()[0]}") from error
-    refuse_difference(expected, _logits(merged), f"{adapter}: the merged model differs from base and adapter")
-    return merged
+    problem = f"{adapter}: the merged model differs from base and adapter"
+    return merged, actual, refuse_difference(expected, actual, problem)
+
+
+def _merge_on_demand(adapted: Any) -> None:
+    """Let each layer that peft merges repeat its merge whenever its weights are used, instead of keeping the sum."""
+
+    def merge_again(layer: Any, **options: Any) -> None:
+        with warnings.catch_warnings():
+            _ignore_peft_warnings()
+            layer.merged_adapters.clear()
+            type(layer).merge(layer, **options)
+
+    def merge_later(layer: Any, **options: Any) -> None:
+        postpone(partial(merge_again, layer, **options), layer.get_base_layer().parameters(recurse=False))
+
+    for layer in adapted_layers(adapted).values():
+        if not isinstance(layer.get_base_layer(), nn.MultiheadAttention):  # peft replaces its parameters
+            layer.merge = partial(merge_later, layer)
 
 
 def _merge_by_layer(adapted: Any) -> None:

@@ -297,9 +297,9 @@ def test_a_saved_model_that_differs_is_removed(
 ) -> None:
     real, calls = merge_lora.load_causal_lm, []
 
-    def load(config: Any) -> Any:
+    def load(config: Any, **options: Any) -> Any:
         calls.append(config.model_name_or_path)
-        return real(replace(config, model_name_or_path=other_model) if len(calls) == 2 else config)
+        return real(replace(config, model_name_or_path=other_model) if len(calls) == 2 else config, **options)
 
     monkeypatch.setattr(merge_lora, "load_causal_lm", load)
     with pytest.raises(UserError, match="the saved model differs"):

@@ -1,11 +1,13 @@
 """`raft merge`: merge a LoRA adapter into its base model; the result needs no peft.
 
 Supports language and reward models. Weights are merged in fp32 and verified before the output directory appears: on a
-few texts, the merged model and the saved files must reproduce the logits (or scores) of base and adapter.
+few texts, the merged model and the saved files must reproduce the logits (or scores) of base and adapter. The
+weights stay in their files meanwhile, so merging needs memory for only one shard of the result.
 """
 
 from __future__ import annotations
 
+import gc
 import re
 import shutil
 from collections.abc import Callable, Sequence
@@ -15,22 +17,24 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.nn.utils.rnn import pad_sequence
 
 from raft.commands.models.merge_lora_config import MergeConfig
 from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.folders import entries
+from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
 from raft.core.versions import FORMAT, following
 from raft.data import _seen
 from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
 from raft.internals.of_deepspeed import import_silently
-from raft.models import lora, value_heads
+from raft.models import _on_disk, lora, value_heads
 from raft.models.adapter_settings import adapter_base, as_base_of
 from raft.models.auto import load_causal_lm, load_classifier
-from raft.models.loading import DTYPES, cast
+from raft.models.loading import DTYPES
 from raft.models.lora import adapter_task, load_adapter, num_labels, refuse_headless_adapter
 from raft.models.modelfile import write_modelfile
 from raft.models.portable import complete_config
@@ -124,9 +128,9 @@ def merge(
     adapter, dtype = config.adapter.adapter, DTYPES[config.merged.dtype]
     with following(contract.format if contract else FORMAT):
         tokenizer = load_tokenizer(_model(config, adapter), base=base, needs_eos=not is_reward)
-    load: Callable[..., Any] = load_causal_lm
+    load: Callable[..., Any] = partial(load_causal_lm, on_disk=True)
     if is_reward:
-        load = partial(load_classifier, num_labels=num_labels(adapter))
+        load = partial(load_classifier, num_labels=num_labels(adapter), on_disk=True)
     with as_base_of(adapter):
         adapted = load_adapter(load(_model(config, base)), adapter).eval()
     encoder = ContractTokenizer(tokenizer, contract or RewardContract())
@@ -135,19 +139,25 @@ def merge(
     if is_reward:  # without a contract, any output shows whether merging changes it
         given = contract.label if contract else 0
         label = resolve_label(given, adapted.config, name=adapter, source="label of its contract")
-    expected = outputs(adapted, rows, label)
-    model = lora.merge(adapted, adapter)
-    merged = outputs(model, rows, label)
-    merging = lora.refuse_difference(expected, merged, "--adapter: the merged model differs from base and adapter")
+    # Each pass reads all weights: before and after merging, to write them, after rounding, and from the new files.
+    passes = tqdm(total=4 + (dtype != torch.float32), desc="merging", unit="pass", leave=False, delay=1)
+
+    def probe(model: Any) -> torch.Tensor:
+        result = outputs(model, rows, label)
+        passes.update()
+        return result
+
+    model, merged, merging = lora._merge_and_compare(adapted, adapter, probe)
     if is_reward:
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
     for remark in set_generation_eos(model, tokenizer):
         print(remark)
     if dtype == torch.float32 and at_risk_in_bf16(model.parameters()):
         print("other programs erase part of this update if they load it in bf16; for them, merge with --dtype bf16")
-    with atomic_directory(output) as directory:
+    with passes, atomic_directory(output) as directory:
         import_silently()
-        cast(model, dtype).save_pretrained(directory)
+        _on_disk.save(model, directory, dtype)
+        passes.update()
         complete_config(model, directory)
         export_tokenizer(tokenizer, directory)
         if not is_reward:
@@ -163,14 +173,16 @@ def merge(
         usage = f"\n{scoring_example(contract, tokenizer, model.config, output.name)}\n" if contract and is_own else ""
         if not is_reward:
             usage = f"\n{answering_example(directory, public(str(Path(config.merged.output_dir))))}\n"
-        rounded = outputs(cast(model, torch.float32), rows, label)
+        _on_disk.round_on_demand(model, dtype)
+        rounded = merged if dtype == torch.float32 else probe(model)
         del model, adapted
-        stored = outputs(load(_model(config, str(directory))).eval(), rows, label)
+        gc.collect()  # weights that merge on demand refer to themselves
+        stored = probe(load(_model(config, str(directory))).eval())
         changes = Differences(
             merging=merging,
             rounding=float((rounded - merged).abs().max()),
             reading=lora.refuse_difference(rounded, stored, "--adapter: the saved model differs from the merged one"),
-            largest=float(expected.abs().max()),
+            largest=float(merged.abs().max()),
         )
         if (head := Path(adapter, value_heads.FILE)).is_file():
             shutil.copyfile(head, directory / head.name)
@@ -186,7 +198,7 @@ def _model(config: MergeConfig, name: str) -> ModelConfig:
 
 @torch.no_grad()
 def outputs(model: Any, rows: Sequence[Sequence[int]], label: int | None) -> torch.Tensor:
-    """Run a model on rows of token IDs, one at a time, in fp32.
+    """Run a model on rows of token IDs, in one batch.
 
     Args:
         label: output of a reward model that is its score; None for a language model.
@@ -194,14 +206,13 @@ def outputs(model: Any, rows: Sequence[Sequence[int]], label: int | None) -> tor
     Returns:
         Scores (num_rows,), or logits (num_tokens, vocabulary) of all rows.
     """
-    results = []
-    for row in rows:
-        ids = torch.tensor([list(row)])
-        if label is None:
-            results.append(model(input_ids=ids, use_cache=False).logits[0].float())
-        else:
-            results.append(ScoringModel(model, label)(input_ids=ids, attention_mask=torch.ones_like(ids)))
-    return torch.cat(results)
+    ids = pad_sequence([torch.tensor(row) for row in rows], batch_first=True)
+    mask = torch.arange(ids.shape[1]) < torch.tensor([[len(row)] for row in rows])
+    if label is not None:
+        scores: torch.Tensor = ScoringModel(model, label)(input_ids=ids, attention_mask=mask.long())
+        return scores
+    logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits  # the padding follows the tokens
+    return logits[mask].float()
 
 
 def card(config: MergeConfig, base: str, contract: RewardContract | None, changes: Differences, is_reward: bool) -> str:

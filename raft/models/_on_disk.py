@@ -1,0 +1,162 @@
+"""Use a model in fp32 while its weights stay in their files, and save it one shard at a time.
+
+transformers maps the files into memory, and copies a weight only to change its dtype or layout. So the model is loaded
+in the dtype of its files, and each weight is widened for the moment of its use. Only the experts of a mixture take
+memory all the time, if transformers joins them.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import mmap
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+from torch import nn
+
+from raft.core import hub, json_file
+from raft.functional.rounding import narrow
+from raft.internals._on_demand import OnDemand, Source, set_source, set_values, source_of
+from raft.internals.of_transformers import _as_in_files, _saved_weights
+from raft.models.weights import INDEX, _read_header
+
+SHARD_BYTES = 2 * 10**9
+_SINGLE_FILE = "model.safetensors"
+_HALF = {"BF16": torch.bfloat16, "F16": torch.float16}
+
+
+@contextmanager
+def as_stored(name: str) -> Iterator[None]:
+    """Load each matrix of an fp32 model in the 16-bit dtype of its file, if its shape shows which dtype that is.
+
+    transformers loads a weight in the dtype of its placeholder on the meta device.
+    """
+    stored: dict[tuple[int, ...], set[str]] = {}
+    for file in _weight_files(name):
+        for entry in _read_header(file, str(file))[0].values():
+            if len(entry.get("shape", ())) > 1:
+                stored.setdefault(tuple(entry["shape"]), set()).add(entry["dtype"])
+    everywhere = set().union(*stored.values())
+
+    def placeholder(owner: nn.Module, key: str, weight: Any) -> Any:
+        if weight is None or not weight.is_meta or weight.dtype != torch.float32 or weight.ndim < 2:
+            return None
+        kinds = stored.get(tuple(weight.shape), everywhere)
+        dtype = _HALF.get(min(kinds)) if len(kinds) == 1 else None
+        return nn.Parameter(weight.to(dtype), weight.requires_grad) if dtype else None
+
+    with nn.modules.module.register_module_parameter_registration_hook(placeholder):
+        yield
+
+
+def _weight_files(name: str) -> list[Path]:
+    """List the weight files of a model, and download those of one on the hub."""
+    index = None if hub.file_in(name, _SINGLE_FILE) else hub.file_in(name, INDEX)
+    names = set(json_file.read_object(index)["weight_map"].values()) if index else {_SINGLE_FILE}
+    return [file for one in sorted(names) if (file := hub.file_in(name, one))]
+
+
+def widen_on_demand(model: nn.Module) -> None:
+    """Make all weights of a model fp32 weights that take memory only while they are used."""
+    mapped = _unchanged_mappings()
+    for weight in model.parameters():
+        if weight.is_floating_point() and not isinstance(weight, OnDemand):
+            is_mapped = any(weight.data_ptr() in addresses for addresses in mapped)
+            set_source(weight, partial(_read, weight.data) if is_mapped else weight.data.float)
+
+
+def is_on_demand(model: nn.Module) -> bool:
+    """Whether :func:`widen_on_demand` has changed a model."""
+    return any(isinstance(weight, OnDemand) for weight in model.parameters())
+
+
+def _unchanged_mappings() -> list[range]:
+    """List the addresses at which Linux has mapped files that this process has not written to."""
+    try:
+        mappings = re.split(rb"(?m)^(?=\w+-\w+ )", Path("/proc/self/smaps").read_bytes())[1:]
+    except OSError:
+        return []
+    clean = (one for one in mappings if len(re.findall(rb"(?m)^(?:Anonymous|Swap): +0 kB", one)) == 2)
+    lines = (one.partition(b"\n")[0].split(maxsplit=5) for one in clean)  # addresses, four other fields, and a path
+    of_files = [fields[0] for fields in lines if len(fields) == 6 and os.path.isfile(fields[5])]
+    return [range(*(int(end, 16) for end in addresses.split(b"-"))) for addresses in of_files]
+
+
+def _read(stored: torch.Tensor) -> torch.Tensor:
+    """Copy a mapped tensor to fp32, and hand its pages back: they would count as the process's memory."""
+    values, start = stored.to(torch.float32, copy=True), stored.data_ptr()
+    size = ctypes.c_size_t(stored.nbytes + start % mmap.PAGESIZE)
+    ctypes.CDLL(None).madvise(ctypes.c_void_p(start - start % mmap.PAGESIZE), size, mmap.MADV_DONTNEED)
+    return values
+
+
+def round_on_demand(model: nn.Module, dtype: torch.dtype) -> None:
+    """Round a model's weights to the values of a dtype, without bias. They stay fp32 weights."""
+
+    def rounded(source: Source) -> torch.Tensor:
+        return narrow(source(), dtype).float()
+
+    for weight in model.parameters():
+        if weight.is_floating_point():
+            set_source(weight, partial(rounded, source_of(weight)))
+
+
+def into_memory(model: nn.Module, dtype: torch.dtype) -> None:
+    """Give a model ordinary weights in a dtype, one after another."""
+    weights = [weight for weight in model.parameters() if weight.is_floating_point()]
+    for weight, values in zip(weights, [narrow(source_of(one)(), dtype) for one in weights], strict=True):
+        set_values(weight, values)
+
+
+def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
+    """Write the files of ``save_pretrained``, with the weights rounded to a dtype without bias."""
+    model.save_pretrained(directory, state_dict={})
+    (directory / _SINGLE_FILE).unlink(missing_ok=True)
+    model.config.dtype = dtype
+    model.config.save_pretrained(directory)
+
+    weights, files, num_bytes = _saved_weights(model), dict[str, str](), 0
+    shards = list(_shards(weights, dtype))
+    for number, names in enumerate(shards, 1):
+        file = _SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
+        tensors: dict[str, torch.Tensor] = {}
+        for _, group in groupby(names, _layer_of):
+            tensors |= _as_in_files(model, {name: _stored(weights[name], dtype) for name in group})
+        save_file(tensors, directory / file, metadata={"format": "pt"})
+        files |= dict.fromkeys(tensors, file)
+        num_bytes += sum(tensor.nbytes for tensor in tensors.values())
+    if len(shards) > 1:
+        index = {"metadata": {"total_parameters": model.num_parameters(), "total_size": num_bytes}, "weight_map": files}
+        (directory / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+
+
+def _stored(weight: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    is_rounded = isinstance(weight, nn.Parameter) and weight.is_floating_point()  # buffers keep their dtype
+    return narrow(source_of(weight)(), dtype) if is_rounded else weight.detach()
+
+
+def _layer_of(name: str) -> str:
+    """Name the numbered layer of a weight, or else its module. transformers may join the weights of one in a file."""
+    layer = re.match(r".*?\.\d+\.", name)
+    return layer[0] if layer else name.rpartition(".")[0]
+
+
+def _shards(weights: dict[str, torch.Tensor], dtype: torch.dtype) -> Iterator[Sequence[str]]:
+    """Divide the names of weights among files, without dividing a layer."""
+    shard: list[str] = []
+    for _, group in groupby(weights, _layer_of):
+        names = list(group)
+        if shard and sum(weights[name].numel() for name in shard + names) * dtype.itemsize > SHARD_BYTES:
+            yield shard
+            shard = []
+        shard += names
+    yield shard

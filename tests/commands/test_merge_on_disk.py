@@ -1,0 +1,162 @@
+"""Merging leaves the weights in their files, and gives the weights that merging in memory gives."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import peft
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import (
+    AutoModelForCausalLM,
+    AutoTokenizer,
+    BitsAndBytesConfig,
+    LlamaConfig,
+    MixtralConfig,
+    Qwen2Config,
+)
+
+import raft
+from raft.core.errors import UserError
+from raft.functional.rounding import narrow
+from raft.models import _on_disk
+
+SMALL = {"hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 3, "num_attention_heads": 4}
+SMALL |= {"num_key_value_heads": 2, "vocab_size": 512}
+TIED, BIASED = LlamaConfig(**SMALL, tie_word_embeddings=True), Qwen2Config(**SMALL)
+MIXTURE = MixtralConfig(**SMALL, num_local_experts=3)
+KINDS = {
+    "plain": (TIED, {"target_modules": "all-linear"}),
+    "dora": (BIASED, {"use_dora": True}),
+    "biases": (BIASED, {"lora_bias": True}),
+    "trained biases": (BIASED, {"bias": "all"}),
+    "pissa": (TIED, {"init_lora_weights": "pissa"}),
+    "tied head": (TIED, {"target_modules": ["q_proj", "lm_head"]}),
+    "embeddings": (BIASED, {"target_modules": ["q_proj", "embed_tokens"]}),
+    "whole head": (BIASED, {"modules_to_save": ["lm_head"]}),
+    "tokens": (TIED, {"trainable_token_indices": [3, 5]}),
+    "experts": (MIXTURE, {"target_modules": ["q_proj"], "target_parameters": ["gate_up_proj", "experts.down_proj"]}),
+}
+
+
+def make(folder, tiny_model, config, settings, stored=torch.bfloat16, size=0.02):
+    """Save a base and an adapter with peft alone, and return the adapted model in fp32."""
+    torch.manual_seed(0)
+    AutoModelForCausalLM.from_config(config, dtype=stored).save_pretrained(folder / "base", max_shard_size="1GB")
+    AutoTokenizer.from_pretrained(tiny_model).save_pretrained(folder / "base")
+    base = AutoModelForCausalLM.from_pretrained(folder / "base", dtype=torch.float32)
+    adapted = peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM", r=4, **settings))
+    for weight in adapted.parameters():
+        if weight.requires_grad:
+            weight.data += size * torch.randn_like(weight)
+    adapted.save_pretrained(folder / "adapter")
+    return adapted
+
+
+def tensors_in(folder):
+    return {name: one for file in Path(folder).glob("*.safetensors") for name, one in load_file(file).items()}
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_shards_have_the_weights_of_a_merge_by_peft(kind, dtype, tiny_model, tmp_path, monkeypatch):
+    adapted = make(tmp_path, tiny_model, *KINDS[kind])
+    if kind == "tied head":  # peft would change the embeddings too
+        head = adapted.get_base_model().lm_head.base_layer
+        head.weight = torch.nn.Parameter(head.weight.detach().clone())
+    expected = adapted.merge_and_unload()
+    for weight in expected.parameters():
+        weight.data = narrow(weight.data, {"fp32": torch.float32, "bf16": torch.bfloat16}[dtype])
+    expected.save_pretrained(tmp_path / "expected")
+
+    monkeypatch.setattr(_on_disk, "SHARD_BYTES", 40_000)
+    merged = raft.merge(adapter=tmp_path / "adapter", dtype=dtype, output_dir=tmp_path / "merged")
+    files = json.loads((merged / "model.safetensors.index.json").read_text())["weight_map"]
+    assert {file.name for file in merged.glob("*.safetensors")} == set(files.values())
+    assert len(set(files.values())) > 1
+    torch.testing.assert_close(tensors_in(merged), tensors_in(tmp_path / "expected"), rtol=0, atol=0)
+    assert AutoModelForCausalLM.from_pretrained(merged).dtype == expected.dtype
+
+
+def test_a_matrix_in_fp32_among_16_bits_stays_exact(tiny_model, tmp_path):
+    make(tmp_path, tiny_model, BIASED, {}, stored=torch.float16)
+    base = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+    base.model.layers[1].mlp.up_proj.weight.data = exact = torch.randn(48, 32)
+    base.save_pretrained(tmp_path / "mixed")
+    AutoTokenizer.from_pretrained(tiny_model).save_pretrained(tmp_path / "mixed")
+    merged = raft.merge(
+        adapter=tmp_path / "adapter", model_name_or_path=tmp_path / "mixed", output_dir=tmp_path / "out"
+    )
+    assert torch.equal(tensors_in(merged)["model.layers.1.mlp.up_proj.weight"], exact)
+
+
+PEAK = """
+import re, sys, raft, peft, deepspeed
+from raft.commands.models import merge_lora
+from raft.models import _on_disk
+from transformers import LlamaForCausalLM
+def size(name): return int(re.search(name + r":\\s+(\\d+)", open("/proc/self/status").read())[1]) * 1024
+_on_disk.SHARD_BYTES, before = 20_000_000, size("VmRSS")
+raft.merge(adapter=sys.argv[1] + "/adapter", dtype="bf16", output_dir=sys.argv[1] + "/merged")
+print(size("VmHWM") - before)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_the_peak_is_far_below_the_size_of_the_model(tiny_model, tmp_path):
+    config = LlamaConfig(**SMALL | {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 24})
+    num_weights = make(tmp_path, tiny_model, config, {}).num_parameters()
+    done = subprocess.run([sys.executable, "-c", PEAK, tmp_path], capture_output=True, text=True, check=True)
+    shutil.rmtree(tmp_path)
+    assert int(done.stdout.split()[-1]) / num_weights < 1.3  # its files have 2 bytes per weight
+
+
+@pytest.fixture(scope="module")
+def run(tiny_model, tmp_path_factory):
+    """A run in bf16, whose adapter moves most weights by far less than a step of bf16."""
+    folder = tmp_path_factory.mktemp("run")
+    adapted = make(folder, tiny_model, TIED, {"target_modules": "all-linear"}, size=3e-5)
+    (folder / "adapter").rename(folder / "final")
+    (folder / "config.yaml").write_text("model: {dtype: bf16}\n")
+    (folder / "final/generation_config.json").write_text('{"eos_token_id": [7, 9]}')
+    return raft.Run(folder), adapted.merge_and_unload(), AutoModelForCausalLM.from_pretrained(folder / "base")
+
+
+def flat(model):
+    return torch.cat([weight.detach().float().flatten() for weight in model.parameters()])
+
+
+@pytest.mark.parametrize(
+    ("options", "dtype"),
+    [
+        ({}, torch.float32),
+        ({"dtype": "auto"}, torch.bfloat16),
+        ({"dtype": "bfloat16", "device_map": "auto"}, torch.bfloat16),
+        ({"torch_dtype": torch.float16, "device": "cpu"}, torch.float16),
+    ],
+)
+def test_a_run_loads_in_a_dtype_and_keeps_a_small_update(run, options, dtype):
+    run, merged, base = run
+    model, _ = run.load(**options)
+    assert {(type(weight), weight.dtype) for weight in model.parameters()} == {(torch.nn.Parameter, dtype)}
+    assert model.generation_config.eos_token_id == [7, 9]
+    assert model.lm_head.weight is model.model.embed_tokens.weight
+    update = flat(merged) - flat(base)
+    kept, by_nearest = (
+        (one - flat(base)) @ update / (update @ update) for one in (flat(model), flat(merged).bfloat16())
+    )
+    assert kept == pytest.approx(1, abs=0.1)
+    assert by_nearest < 0.7
+    assert model.generate(torch.tensor([[1, 2]]), min_new_tokens=2, max_new_tokens=2).shape == (1, 4)
+
+
+def test_a_run_loads_with_other_options_of_transformers(run):
+    pytest.importorskip("bitsandbytes")
+    model, _ = run[0].load(dtype="auto", quantization_config=BitsAndBytesConfig(load_in_4bit=True), device_map="cpu")
+    assert type(model.model.layers[0].mlp.up_proj).__name__ == "Linear4bit"
+    with pytest.raises(UserError, match=r"dtype: got .*int8.*, expected auto"):
+        run[0].load(dtype="int8")
