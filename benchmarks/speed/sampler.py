@@ -3,8 +3,10 @@
     python benchmarks/speed/sampler.py
     .venv-vllm/bin/python benchmarks/speed/sampler.py --vllm eager compiled    # `bash tests/vllm.sh` installs it
     python benchmarks/speed/sampler.py --dtype bf16 --gguf bf16.gguf --num_tokens 48 512
+    python benchmarks/speed/sampler.py --dialogues helpful-base.jsonl.gz --num_tokens 128
 
-Each of 16 sums gets 8 responses of exactly 48 tokens, on one thread. All rows take turns, and the best turn counts.
+Each of 16 sums gets 8 responses of exactly 48 tokens, on one thread. Responses in dialogues end when the model ends
+them. All rows take turns, and the best turn counts.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
 from copy import deepcopy
+from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -35,6 +39,8 @@ import torch  # noqa: E402
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer  # noqa: E402
 
 from benchmarks.learning import print_table  # noqa: E402
+from raft.data.dialogues import parse_markup  # noqa: E402
+from raft.data.files.values import iter_values  # noqa: E402
 from raft.internals._half_weights import half_product  # noqa: E402
 from raft.internals.of_torch import linear_with  # noqa: E402
 from raft.models.kv_cache import cache_bytes  # noqa: E402
@@ -42,24 +48,46 @@ from raft.rollout.decoding.backend import NativeBackend  # noqa: E402
 from raft.rollout.parameters import SamplingParams  # noqa: E402
 from raft.runs.files import read_jsonl  # noqa: E402
 
-K = 8
 OWN, PRODUCTS = "the built-in sampler", "the decode steps' matrix products alone"
 DTYPES = {"fp32": "float32", "bf16": "bfloat16"}
 VLLM = {"eager": {"enforce_eager": True}, "compiled": {"enforce_eager": False}}
-MAX_PROMPT = 128  # tokens
-Prompts = list[list[int]]
-Row = Callable[[int], object]  # does the work for responses of that many tokens
+MAX_PROMPT = 256  # tokens, as in the paper
+Row = Callable[[int], int]  # samples responses of up to that many tokens, and counts their tokens
 _engines: list[Any] = []  # of a process of vLLM
 
 
-def built_in(model: Any, tokenizer: Any, prompts: Prompts, *, merges: bool = False) -> Row:
-    """Sample as an iteration does, which includes packing the weights and encoding the prompts."""
-    backend, numbers = NativeBackend(tokenizer, merges=merges), range(K * len(prompts))
+@dataclass(frozen=True)
+class Work:
+    """Prompts, the number of responses to each, and whether these may end before their limit."""
 
-    def sample(length: int) -> None:
-        params = SamplingParams(max_tokens=length, min_tokens=length)
+    prompts: list[list[int]]
+    k: int
+    may_end: bool
+
+    def __len__(self) -> int:
+        return self.k * len(self.prompts)
+
+
+def load_work(tokenizer: Any, dialogues: str | None, num_prompts: int, k: int) -> Work:
+    """Take the first sums, or the first dialogues of a file of HH-RLHF that fit ``MAX_PROMPT``."""
+    if dialogues:
+        chats = ((parse_markup(row["chosen"]) or [])[:-1] for _, row in iter_values(dialogues))
+    else:
+        sums = read_jsonl(ROOT / "data/arithmetic/held_out.jsonl")
+        chats = ([{"role": "user", "content": row["prompt"]}] for row in sums)
+    prompts = (tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False) for chat in chats)
+    return Work([*islice((one for one in prompts if len(one) <= MAX_PROMPT), num_prompts)], k, bool(dialogues))
+
+
+def built_in(model: Any, tokenizer: Any, work: Work, *, merges: bool = False) -> Row:
+    """Sample as an iteration does, which includes packing the weights and encoding the prompts."""
+    backend, numbers = NativeBackend(tokenizer, merges=merges), range(len(work))
+
+    def sample(length: int) -> int:
+        params = SamplingParams(max_tokens=length, min_tokens=0 if work.may_end else length)
         with backend.sampling_from(nullcontext(model)):
-            backend.generate(prompts, [i // K for i in numbers], [[i] for i in numbers], params)
+            found = backend.generate(work.prompts, [i // work.k for i in numbers], [[i] for i in numbers], params)
+        return sum(len(one.tokens) for one in found)
 
     return sample
 
@@ -78,19 +106,20 @@ def products(model: Any, num_rows: int) -> Row:
     linears = [half_product(one.weight, None) or linear_with(one.weight.detach(), None) for one in layers]
     pairs = [(linear, inputs[one.in_features]) for linear, one in zip(linears, layers, strict=True)]
 
-    def multiply(length: int) -> None:
+    def multiply(length: int) -> int:
         for linear, rows in pairs * (length - 1):
             linear(rows)
+        return num_rows * length
 
     return multiply
 
 
 @contextmanager
-def vllm(name: str, settings: dict[str, Any], prompts: Prompts) -> Iterator[Row]:
+def vllm(name: str, settings: dict[str, Any], work: Work) -> Iterator[Row]:
     """Start vLLM in a process of its own."""
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
-        pool.submit(_start_vllm, name, settings, K * len(prompts)).result()
-        yield lambda length: pool.submit(_ask_vllm, prompts, length).result()
+        pool.submit(_start_vllm, name, settings, len(work)).result()
+        yield lambda length: pool.submit(_ask_vllm, work, length).result()
 
 
 def _start_vllm(name: str, settings: dict[str, Any], num_rows: int) -> None:
@@ -105,36 +134,39 @@ def _start_vllm(name: str, settings: dict[str, Any], num_rows: int) -> None:
     torch.set_num_threads(1)
 
 
-def _ask_vllm(prompts: Prompts, length: int) -> None:
+def _ask_vllm(work: Work, length: int) -> int:
     from vllm import SamplingParams as Params
 
     _engines[0].reset_prefix_cache()  # an iteration has new weights
-    params = Params(n=K, max_tokens=length, ignore_eos=True, detokenize=False)
-    _engines[0].generate([{"prompt_token_ids": one} for one in prompts], params, use_tqdm=False)
+    params = Params(n=work.k, max_tokens=length, ignore_eos=not work.may_end, detokenize=False)
+    found = _engines[0].generate([{"prompt_token_ids": one} for one in work.prompts], params, use_tqdm=False)
+    return sum(len(one.token_ids) for request in found for one in request.outputs)
 
 
 @contextmanager
-def llama_cpp(gguf: str, prompts: Prompts, width: int) -> Iterator[Row]:
+def llama_cpp(gguf: str, work: Work, width: int) -> Iterator[Row]:
     """Start ``llama-server`` with a slot for every response, each of ``width`` tokens."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    address, slots = f"http://127.0.0.1:{port}", K * len(prompts)
+    address, slots = f"http://127.0.0.1:{port}", len(work)
     flags = f"--host 127.0.0.1 --port {port} --parallel {slots} --ctx-size {slots * width} --threads 1 --cache-ram 0"
 
-    def ask(length: int, prompt: list[int]) -> None:
-        request = {"prompt": prompt, "n_cmpl": K, "n_predict": length, "ignore_eos": True, "cache_prompt": False}
+    def ask(length: int, prompt: list[int]) -> int:
+        request = {"prompt": prompt, "n_cmpl": work.k, "n_predict": length}
+        request |= {"ignore_eos": not work.may_end, "cache_prompt": False}
         request |= {"temperature": 1, "top_k": 0, "top_p": 1, "min_p": 0, "samplers": ["temperature"]}
         with urlopen(f"{address}/completion", json.dumps(request).encode()) as reply:
-            assert [one["tokens_predicted"] for one in json.load(reply)] == [length] * K
+            answers = json.load(reply)
+        return sum(one["tokens_predicted"] for one in (answers if work.k > 1 else [answers]))
 
     command = ["llama-server", "--model", gguf, *flags.split()]
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as server, ThreadPoolExecutor(len(prompts)) as pool:
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as server, ThreadPoolExecutor(slots) as pool:
         try:
             while not _answers(f"{address}/health"):
                 if server.poll() is not None:
                     raise RuntimeError(f"this has failed: {' '.join(command)}")
                 time.sleep(0.2)
-            yield lambda length: [*pool.map(partial(ask, length), prompts)]
+            yield lambda length: sum(pool.map(partial(ask, length), work.prompts))
         finally:
             server.kill()
 
@@ -147,13 +179,12 @@ def _answers(address: str) -> bool:
     return True
 
 
-def fastest(rows: dict[str, Row], num_responses: int, length: int, turns: int) -> dict[str, float]:
+def fastest(rows: dict[str, Row], length: int, turns: int) -> dict[str, float]:
     """Let the rows take turns, and return the tokens per second of each one's best turn."""
     speeds = dict.fromkeys(rows, 0.0)
     for name in [*rows] * turns:
         start = time.perf_counter()
-        rows[name](length)
-        speed = num_responses * length / (time.perf_counter() - start)
+        speed = rows[name](length) / (time.perf_counter() - start)
         speeds[name] = max(speeds[name], speed)
         print(f"{name}, {length} tokens: {speed:.0f} tokens/s", file=sys.stderr)
     return speeds
@@ -169,30 +200,28 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--dtype", choices=DTYPES, default="fp32")
     parser.add_argument("--num_tokens", type=int, nargs="+", default=[48])
     parser.add_argument("--num_prompts", type=int, default=16)
+    parser.add_argument("--num_samples_per_prompt", type=int, default=8, help="an evaluation has 1")
+    parser.add_argument("--dialogues", help="a file of HH-RLHF, in place of the sums")
     parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args(arguments)
     tokenizer = AutoTokenizer.from_pretrained(options.model)
     model = AutoModelForCausalLM.from_pretrained(options.model, dtype=DTYPES[options.dtype]).eval()
-    rows_of_sums = read_jsonl(ROOT / "data/arithmetic/held_out.jsonl")
-    chats = [[{"role": "user", "content": row["prompt"]}] for row in rows_of_sums]
-    prompts: Any = tokenizer.apply_chat_template(
-        chats[: options.num_prompts], add_generation_prompt=True, return_dict=False
-    )
-    width, num_responses = MAX_PROMPT + max(options.num_tokens), K * len(prompts)
+    work = load_work(tokenizer, options.dialogues, options.num_prompts, options.num_samples_per_prompt)
+    width = max(map(len, work.prompts)) + max(options.num_tokens)
     with ExitStack() as stack:
-        rows = {OWN: built_in(model, tokenizer, prompts), PRODUCTS: products(model, num_responses)}
+        rows = {OWN: built_in(model, tokenizer, work), PRODUCTS: products(model, len(work))}
         for name in options.vllm:
             settings = {**VLLM[name], "dtype": DTYPES[options.dtype], "max_model_len": width}
-            rows[f"vLLM, {name}"] = stack.enter_context(vllm(options.model, settings, prompts))
+            rows[f"vLLM, {name}"] = stack.enter_context(vllm(options.model, settings, work))
         if options.gguf:
-            rows["llama.cpp"] = stack.enter_context(llama_cpp(options.gguf, prompts, width))
+            rows["llama.cpp"] = stack.enter_context(llama_cpp(options.gguf, work, width + 1))
         if options.lora:
             adapted = with_adapter(model)
-            rows[f"{OWN}, LoRA"] = built_in(adapted, tokenizer, prompts)
-            rows[f"{OWN}, LoRA merged"] = built_in(adapted, tokenizer, prompts, merges=True)
+            rows[f"{OWN}, LoRA"] = built_in(adapted, tokenizer, work)
+            rows[f"{OWN}, LoRA merged"] = built_in(adapted, tokenizer, work, merges=True)
         for row in rows.values():
             row(2)  # compiles kernels
-        speeds = [fastest(rows, num_responses, length, options.turns) for length in options.num_tokens]
+        speeds = [fastest(rows, length, options.turns) for length in options.num_tokens]
     head = ("tokens/s, and relative to the first row", *(f"{length} new tokens" for length in options.num_tokens))
     print_table(head, *((name, *(f"{one[name]:.0f} ({one[name] / one[OWN]:.2f})" for one in speeds)) for name in rows))
 

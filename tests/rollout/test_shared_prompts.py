@@ -4,7 +4,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from raft.rollout.decoding import shared_prompts
 from raft.rollout.decoding.generate import generate
+from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
 from raft.rollout.parameters import SamplingParams
 
@@ -12,7 +14,9 @@ PROMPTS = [[5, 6, 7, 8, 9, 10, 11], [5, 6, 20], [30], [40, 41, 42, 43]]
 
 
 @pytest.mark.parametrize("rows", [[0, 0, 0, 1, 1, 2, 3, 3], [3, 0, 1, 0, 2, 3, 0, 1]])
-def test_tokens_are_those_of_plain_passes_while_rows_and_prompts_end(tiny_model, rows, monkeypatch):
+@pytest.mark.parametrize("padding", [0, 3, 512])
+def test_tokens_are_those_of_plain_passes_while_rows_and_prompts_end(tiny_model, rows, padding, monkeypatch):
+    monkeypatch.setattr(shared_prompts, "_MAX_PADDING", padding)
     model, tokenizer = AutoModelForCausalLM.from_pretrained(tiny_model), AutoTokenizer.from_pretrained(tiny_model)
     assert can_share_prompts(model)
     sizes, step = [], SharedPromptDecoder.step
@@ -26,5 +30,26 @@ def test_tokens_are_those_of_plain_passes_while_rows_and_prompts_end(tiny_model,
         assert response.tokens == expected.tolist()
 
 
-def test_bf16_keeps_the_kernel_of_torch(tiny_model):
-    assert not can_share_prompts(AutoModelForCausalLM.from_pretrained(tiny_model, dtype=torch.bfloat16))
+@torch.no_grad()
+def test_in_bf16_the_logits_are_as_near_to_fp32_as_those_of_a_plain_pass(tiny_model):
+    exact, model = (AutoModelForCausalLM.from_pretrained(tiny_model, dtype=torch.bfloat16) for _ in range(2))
+    assert can_share_prompts(model)
+    rows, tokens = [0, 0, 1, 2, 3, 3], torch.randint(5, 300, (6, 20), generator=torch.Generator().manual_seed(0))
+    _, cache, mask = prefill(model, PROMPTS, 0)
+    decoder = SharedPromptDecoder(model, cache, torch.tensor(rows), mask, 20)
+    found = torch.stack([decoder.step(column) for column in tokens.T], 1)
+    texts = [torch.tensor([PROMPTS[row] + own]) for row, own in zip(rows, tokens.tolist(), strict=True)]
+    plain, expected = (torch.cat([one(text).logits[:, -20:] for text in texts]) for one in (model, exact.float()))
+    assert (found - expected).norm() < 1.2 * (plain - expected).norm()
+
+
+def test_prompts_of_unequal_length_are_read_with_little_padding(tiny_model, monkeypatch):
+    model, tokenizer = AutoModelForCausalLM.from_pretrained(tiny_model), AutoTokenizer.from_pretrained(tiny_model)
+    assert can_share_prompts(model)
+    prompts, shapes = [[5 + i] * (200 if i == 7 else 10) for i in range(20)], set()
+    attend = shared_prompts.attention_with_mass
+    monkeypatch.setattr(
+        shared_prompts, "attention_with_mass", lambda q, k, *rest: shapes.add(k.shape[::2]) or attend(q, k, *rest)
+    )
+    generate(model, prompts, range(20), torch.zeros(20, 2), SamplingParams(max_tokens=2, min_tokens=2), tokenizer)
+    assert shapes == {(3, 200), (17, 10), (20, 1)}  # two bands, and each row's own token

@@ -145,10 +145,9 @@ def _start(
     logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id)
     if can_graph(model, cache):
         return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
-    if len(rows) <= len(prompts) or rows.device.type != "cpu":
-        return logits[rows], EagerDecoder(model, cache, rows, mask, sampling.max_tokens)
-    kind = SharedPromptDecoder if can_share_prompts(model) else EagerDecoder
-    return logits[rows], BranchingDecoder(kind(model, cache, rows, mask, sampling.max_tokens), rows)
+    kind = SharedPromptDecoder if len(rows) > 1 and can_share_prompts(model) else EagerDecoder
+    stepping = kind(model, cache, rows, mask, sampling.max_tokens)
+    return logits[rows], BranchingDecoder(stepping, rows) if len(rows) > len(prompts) and rows.is_cpu else stepping
 
 
 def _response(row: Sequence[int], ends: Sequence[int], stopped: bool) -> GeneratedResponse:

@@ -1,7 +1,8 @@
-"""Decode steps on a CPU in which all responses to a prompt read one copy of its KV cache.
+"""Decode steps on a CPU in which all responses to a prompt read one copy of its KV cache, with little padding.
 
 Attention in a decode step is bound by memory traffic, and so is the removal of finished rows. With a copy of the prompt
-per response, most of that traffic is the same k times over.
+per response, most of that traffic is the same k times over. And in dialogues, the longest prompt has two to three times
+the mean length.
 
 Shapes: R rows, P prompts, S the most rows of one prompt, L prompt length, T new tokens, H key heads, G query heads per
 key head, D head size.
@@ -9,6 +10,8 @@ key head, D head size.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -24,6 +27,58 @@ from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.steps import has_usual_heads
 
 SHARED_PROMPTS = "raft_shared_prompts"
+_MAX_PADDING = 512  # tokens in a band; reading them takes about as long as one more call of the kernel
+
+
+class _Band:
+    """The KV cache of prompts of similar length, with padding only up to the longest of them.
+
+    Attributes:
+        prompts: (P,), their numbers.
+        layers: keys and values, (P, H, L, D) each.
+    """
+
+    def __init__(self, prompts: torch.Tensor, mask: torch.Tensor, dtype: torch.dtype) -> None:
+        self.prompts, self.layers = prompts, list[tuple[torch.Tensor, torch.Tensor]]()
+        self.length = int(mask[prompts].sum(-1).max())
+        is_padding = mask[prompts, None, None, -self.length :] == 0
+        self._mask = torch.zeros(is_padding.shape, dtype=dtype).masked_fill_(is_padding, -torch.inf)
+
+    def arrange(self, owner: torch.Tensor) -> bool:
+        """Seat the rows of these prompts, drop the prompts if a quarter have no row, and return whether any has one.
+
+        Args:
+            owner: (R,), the prompt that each row continues.
+        """
+        is_own = owner[:, None] == self.prompts
+        if 4 * (is_used := is_own.any(0)).sum() <= 3 * len(is_used):
+            self.prompts, self._mask, is_own = self.prompts[is_used], self._mask[is_used], is_own[:, is_used]
+            for i, (keys, values) in enumerate(self.layers):
+                self.layers[i] = keys[is_used], values[is_used]
+        self.rows, self._place = is_own.nonzero(as_tuple=True)
+        self._seat = is_own.cumsum(0)[self.rows, self._place] - 1
+        self._num_seats = int(self._seat.max()) + 1 if len(self.rows) else 0
+        return self._num_seats > 0
+
+    def attend(self, layer: int, query: torch.Tensor, scaling: float | None) -> tuple[torch.Tensor, torch.Tensor]:
+        """Take its ``rows`` of all queries (R, H, G, D), and return their outputs and attention mass."""
+        seats = query.new_zeros(len(self.prompts), query.shape[1], self._num_seats, *query.shape[2:])
+        seats[self._place, :, self._seat] = query[self.rows]
+        both = attention_with_mass(seats.flatten(2, 3), *self.layers[layer], self._mask, scaling)
+        output, mass = (one.unflatten(2, (self._num_seats, -1))[self._place, :, self._seat] for one in both)
+        return output, mass
+
+
+def _similar_lengths(lengths: Sequence[int]) -> list[list[int]]:
+    """Divide the numbers of prompts into bands."""
+    bands, padding = list[list[int]](), 0
+    for number in sorted(range(len(lengths)), key=lambda i: -lengths[i]):
+        if bands and (padding := padding + lengths[bands[-1][0]] - lengths[number]) <= _MAX_PADDING:
+            bands[-1].append(number)
+        else:
+            bands.append([number])
+            padding = 0
+    return bands
 
 
 class SharedPromptDecoder:
@@ -35,19 +90,22 @@ class SharedPromptDecoder:
     compacts_below = 15 / 16
 
     def __init__(self, model: Any, cache: Cache, rows: torch.Tensor, mask: torch.Tensor, max_new_tokens: int) -> None:
-        self._model, self._position = model, mask.sum(-1)[rows] - 1
-        self._prompts: list[tuple[torch.Tensor, torch.Tensor]] = []
-        while cache.layers:
-            layer: Any = cache.layers.pop(0)
-            self._prompts.append((layer.keys.contiguous(), layer.values.contiguous()))
-        empty = [(keys[:, :, :0], values[:, :, :0]) for keys, values in self._prompts]
-        self._cache = Cache(layers=[PreallocatedLayer(*layer, rows, max_new_tokens) for layer in empty])
-        self._mask = torch.zeros(mask.shape).masked_fill_(mask == 0, -torch.inf)[:, None, None]
-        self._arrange(rows)
+        lengths, layers = mask.sum(-1), list[Any](cache.layers)
+        self._model, self._position, self._owner = model, lengths[rows] - 1, rows
+        dtype = layers[0].keys.dtype
+        self._bands = [_Band(torch.tensor(prompts), mask, dtype) for prompts in _similar_lengths(lengths.tolist())]
+        self._cache = Cache(layers=[])
+        cache.layers.clear()
+        while layers:
+            keys, values = (layer := layers.pop(0)).keys, layer.values
+            for band in self._bands:
+                band.layers.append((keys[band.prompts, :, -band.length :], values[band.prompts, :, -band.length :]))
+            self._cache.layers.append(PreallocatedLayer(keys[:, :, :0], values[:, :, :0], rows, max_new_tokens))
+        self._bands = [band for band in self._bands if band.arrange(rows)]
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`raft.rollout.decoding.steps.Decoder`."""
-        self._position, self._layers = self._position + 1, iter(self._prompts)
+        self._position, self._layers = self._position + 1, count()
         with attention_replaced(self._model.config, SHARED_PROMPTS, self._attend):
             return self._model(
                 input_ids=tokens[:, None],
@@ -59,17 +117,8 @@ class SharedPromptDecoder:
     def keep(self, rows: torch.Tensor) -> None:
         """See :class:`raft.rollout.decoding.steps.Decoder`."""
         self._cache.batch_select_indices(rows)
-        self._position = self._position[rows]
-        self._arrange(self._owner[rows])
-
-    def _arrange(self, owner: torch.Tensor) -> None:
-        """Give each row a seat among those of its prompt, and drop the prompts if half of them have no row left."""
-        used, renumbered = owner.unique(return_inverse=True)
-        if 2 * len(used) <= len(self._mask):
-            self._prompts = [(keys[used], values[used]) for keys, values in self._prompts]
-            self._mask, owner = self._mask[used], renumbered
-        self._owner, self._seat = owner, (owner[:, None] == owner).tril(-1).sum(1)
-        self._num_seats = int(self._seat.max()) + 1
+        self._position, self._owner = self._position[rows], self._owner[rows]
+        self._bands = [band for band in self._bands if band.arrange(self._owner)]
 
     def _attend(
         self,
@@ -82,32 +131,19 @@ class SharedPromptDecoder:
         **options: Any,
     ) -> tuple[torch.Tensor, None]:
         """Attend with queries (R, H * G, 1, D) to the layer's prompts, and to each row's own (R, H, T, D)."""
-        prompt_key, prompt_value = next(self._layers)
-        num_rows, num_heads, _, size = query.shape
+        layer, (num_rows, num_heads, _, size) = next(self._layers), query.shape
         query = query.reshape(num_rows, key.shape[1], -1, size)
-        of_prompt, mass = attention_with_mass(self._by_prompt(query), prompt_key, prompt_value, self._mask, scaling)
         output, own_mass = attention_with_mass(query, key, value, None, scaling)
-        output.lerp_(self._by_row(of_prompt), (self._by_row(mass) - own_mass).sigmoid_()[..., None])
-        return output.reshape(num_rows, 1, num_heads, -1), None
-
-    def _by_prompt(self, rows: torch.Tensor) -> torch.Tensor:
-        """(R, H, G, X) -> (P, H, S * G, X), with zeros in the empty seats."""
-        seats = rows.new_zeros(len(self._mask), rows.shape[1], self._num_seats, *rows.shape[2:])
-        seats[self._owner, :, self._seat] = rows
-        return seats.flatten(2, 3)
-
-    def _by_row(self, seats: torch.Tensor) -> torch.Tensor:
-        """(P, H, S * G, X) -> (R, H, G, X)."""
-        return seats.unflatten(2, (self._num_seats, -1))[self._owner, :, self._seat]
+        of_prompt, mass = torch.empty_like(output), torch.empty_like(own_mass)
+        for band in self._bands:
+            of_prompt[band.rows], mass[band.rows] = band.attend(layer, query, scaling)
+        joined = output.float().lerp_(of_prompt.float(), (mass - own_mass).sigmoid_()[..., None])
+        return joined.to(query.dtype).reshape(num_rows, 1, num_heads, -1), None
 
 
 def can_share_prompts(model: Any) -> bool:
-    """Whether :class:`SharedPromptDecoder` gives a model in eval mode the logits of a plain pass; tested once.
-
-    It needs fp32: in bf16, the two parts of its attention would be rounded before they are joined.
-    """
-    weight = model.get_input_embeddings().weight
-    if weight.device.type != "cpu" or weight.dtype != torch.float32:
+    """Whether :class:`SharedPromptDecoder` gives a model in eval mode the logits of a plain pass; tested once."""
+    if model.get_input_embeddings().weight.device.type != "cpu":
         return False
     if model not in _CAN_SHARE:
         _CAN_SHARE[model] = packs(model) and _matches_plain_pass(model)

@@ -6,7 +6,7 @@ Two decoders with the same results up to rounding:
 * :class:`CudaGraphDecoder` runs the step as one CUDA graph over fixed-width, masked buffers. A step of a small model
   is a thousand kernels of microseconds; launched individually, they leave the GPU launch-bound.
 
-``raft.rollout.decoding.shared_prompts`` has a third, for several responses per prompt on a CPU. There,
+``raft.rollout.decoding.shared_prompts`` has a third, for several responses on a CPU. There,
 ``raft.rollout.decoding.branches`` also merges the rows that are equal so far.
 
 Shapes: R rows, P prompts, L cache length, V vocabulary.
