@@ -18,6 +18,7 @@ from raft.core.config import StageConfig
 from raft.core.errors import UserError, reason_of
 from raft.core.progress import tqdm
 from raft.core.terminal import warn_once
+from raft.engine.settings import deepspeed_config
 from raft.models.pretrained import is_encoder
 from raft.onpolicy.config import OnPolicyConfig
 from raft.planning.estimate import TIGHT, estimate
@@ -50,6 +51,7 @@ class Choice:
         longest: the tokens of the largest micro-batch.
         offloaded: the bytes that one process keeps in host memory.
         on_host: the most bytes of host memory that one process needs, also while it loads.
+        is_for_vllm: whether the run needs most while vLLM has its copy of the weights.
     """
 
     flags: Mapping[str, Any]
@@ -57,6 +59,7 @@ class Choice:
     longest: int
     offloaded: int
     on_host: int = 0
+    is_for_vllm: bool = False
 
     def __str__(self) -> str:
         return " ".join(f"--{name} {str(value).lower()}" for name, value in self.flags.items())
@@ -101,7 +104,8 @@ def fit(config: C, run: RunDirectory, data: Any) -> C:
     needs = f"per GPU, the run needs about {format_bytes(choice.needed)} of {machine.describe_free()}"
     if choice.needed > memory:
         problem = f"{needs}, even with {choice}." if choice.flags else f"{needs}."
-        problem += f" To save memory: {', '.join(remedies(config))}."
+        advice = ["--rollout_backend native"] if choice.is_for_vllm else remedies(config)
+        problem += f" To save memory: {', '.join(advice)}."
         if choice.needed > REFUSED_FROM * memory and _checks_memory(config):
             raise UserError(f"{problem} See --dry_run; --no_check_memory starts anyway.")
         warn_once(problem)
@@ -230,7 +234,9 @@ def _planned(config: StageConfig, machine: Machine, data: Any, flags: Mapping[st
     parts = parts_of(with_flags(config, flags), machine, data, only_training=True)
     plan = estimate(parts, machine)
     other_phases = sum(plan.held.values()) + _temporary_weights(config, machine, parts)
-    return Choice(flags, max(plan.peak, other_phases), _longest(parts), plan.host.get("offloaded", 0), plan.host_peak)
+    has_vllm = isinstance(config, OnPolicyConfig) and config.backend.rollout_backend == "vllm"
+    needed, offloaded = max(plan.peak, other_phases), plan.host.get("offloaded", 0)
+    return Choice(flags, needed, _longest(parts), offloaded, plan.host_peak, has_vllm and other_phases > plan.peak)
 
 
 def _temporary_weights(config: StageConfig, machine: Machine, parts: RunParts) -> int:
@@ -261,7 +267,7 @@ def remedies(config: StageConfig) -> list[str]:
     advice = [f"{flag} none (the run chooses)" for flag, is_set in stands_in_the_way.items() if is_set]
     if not lora.use_lora:
         advice.append("--use_lora")
-    elif not lora.bits:
+    elif not lora.bits and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") != 3:
         advice.append("--load_in_4bit")
     length_flag = "--output_max_length" if isinstance(config, OnPolicyConfig) else "--max_length"
-    return [*advice, f"a smaller {length_flag}", "more GPUs"]
+    return [*advice, f"a smaller {length_flag}", "a larger GPU" if lora.bits else "more GPUs"]

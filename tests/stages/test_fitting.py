@@ -91,6 +91,13 @@ def test_a_run_is_refused_only_if_nothing_fits(plan, gpu_of, capsys):
     assert not Path("run").exists()
 
 
+def test_a_refusal_advises_no_quantisation_under_zero_3(gpu_of, capsys):
+    gpu_of(1000)
+    for stage, is_advised in ((2, True), (3, False)):
+        assert raft(f"{LOOP} --use_lora --deepspeed raft:zero{stage} --output_dir run") == 2
+        assert ("--load_in_4bit" in capsys.readouterr().err) == is_advised
+
+
 @pytest.mark.parametrize(("stage", "data"), [("sft", "chats"), ("reward", "pairs"), ("dpo", "pairs")])
 def test_stages_on_fixed_data_keep_the_flags_that_are_set(stage, data, gpu_of, capsys):
     line = f"{stage} {MODEL} --dataset_path {data}.jsonl --max_steps 1 --deepspeed raft:zero0 --output_dir run"
