@@ -60,7 +60,7 @@ def test_the_card_has_metadata_figures_and_settings(run: Path) -> None:
     }
     assert "mean reward 0.500 1.500 +1.000 all alike better" in " ".join(card.text.split())
     assert "The reward is rule:length,max=99." in card.text
-    assert 'pipeline("text-generation", "me/aligned")' in card.text
+    assert 'pipeline("text-generation", "me/aligned", ' in card.text
     assert "    raft align --dataset_path secret/prompts.jsonl\n" in card.text
     assert str(run) not in card.text  # cards are published
     assert (run / "final/reward.png").read_bytes() == b"a curve"
@@ -78,7 +78,7 @@ def test_equal_runs_have_equal_cards(tmp_path: Path) -> None:
         cards.append(write_card(run).read_text())
     assert cards[0] == cards[1]
     assert "    raft align --seed 1 --dataset_path=data/a.jsonl\n" in cards[0]
-    assert 'pipeline("text-generation", "run/final")' in cards[0]
+    assert 'pipeline("text-generation", "run/final", ' in cards[0]
 
 
 def test_the_card_of_the_best_policy_has_its_own_figures(run: Path) -> None:
