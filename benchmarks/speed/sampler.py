@@ -46,7 +46,6 @@ from raft.internals.of_torch import linear_with  # noqa: E402
 from raft.models.kv_cache import cache_bytes  # noqa: E402
 from raft.rollout.decoding.backend import NativeBackend  # noqa: E402
 from raft.rollout.parameters import SamplingParams  # noqa: E402
-from raft.runs.files import read_jsonl  # noqa: E402
 
 OWN, PRODUCTS = "the built-in sampler", "the decode steps' matrix products alone"
 DTYPES = {"fp32": "float32", "bf16": "bfloat16"}
@@ -70,11 +69,12 @@ class Work:
 
 def load_work(tokenizer: Any, dialogues: str | None, num_prompts: int, k: int) -> Work:
     """Take the first sums, or the first dialogues of a file of HH-RLHF that fit ``MAX_PROMPT``."""
+    chats: Iterator[Any]
+    rows: Iterator[Any] = (row for _, row in iter_values(dialogues or str(ROOT / "data/arithmetic/held_out.jsonl")))
     if dialogues:
-        chats = ((parse_markup(row["chosen"]) or [])[:-1] for _, row in iter_values(dialogues))
+        chats = ((parse_markup(row["chosen"]) or [])[:-1] for row in rows)
     else:
-        sums = read_jsonl(ROOT / "data/arithmetic/held_out.jsonl")
-        chats = ([{"role": "user", "content": row["prompt"]}] for row in sums)
+        chats = ([{"role": "user", "content": row["prompt"]}] for row in rows)
     prompts = (tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False) for chat in chats)
     return Work([*islice((one for one in prompts if len(one) <= MAX_PROMPT), num_prompts)], k, bool(dialogues))
 

@@ -35,7 +35,7 @@ class _Band:
 
     Attributes:
         prompts: (P,), their numbers.
-        layers: keys and values, (P, H, L, D) each.
+        layers: the two tensors (P, H, L, D) of each layer's KV cache.
     """
 
     def __init__(self, prompts: torch.Tensor, mask: torch.Tensor, dtype: torch.dtype) -> None:
