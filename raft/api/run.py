@@ -64,21 +64,37 @@ class Run:
 
         return Dataset.from_list([{"retry": False} | row for row in self.samples()])  # the first row sets the columns
 
-    def load(self, name: str = "final", **options: Any) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
+    def load(
+        self,
+        name: str = "final",
+        *,
+        dtype: Any = None,
+        device_map: Any = None,
+        max_memory: dict[Any, Any] | None = None,
+        offload_folder: str | None = None,
+        torch_dtype: Any = None,
+    ) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
         """Load a model and its tokenizer with transformers; an adapter is merged into its base model.
 
         Args:
             name: ``final``, or ``best``: the policy with the highest held-out reward.
-            options: those of transformers' ``from_pretrained``, such as ``dtype`` and ``device_map``. Without them, the
-                model is in fp32 on the CPU. ``dtype="auto"`` is the dtype of the run. 16 bits keep small updates.
+            dtype, torch_dtype: as in ``from_pretrained``; ``auto`` is the dtype of the run, and None is fp32.
+            device_map, max_memory, offload_folder: as in ``from_pretrained``; without them, the model is on the CPU.
         """
         from raft.core.config import ModelConfig
         from raft.core.precision import resolve_dtype
-        from raft.models._placing import load_placed
+        from raft.engine.export import set_generation_eos
+        from raft.models._placing import load_in, place
+        from raft.models.auto import has_saved_score_head
+        from raft.models.pretrained import load_tokenizer
         from raft.runs._settings import groups_of
 
-        config = ModelConfig(str(self.path / name), trust_remote_code=options.pop("trust_remote_code", False))
-        for key in ("dtype", "torch_dtype"):
-            if options.get(key) == "auto":
-                options[key] = resolve_dtype(groups_of(self.path).get("model", {}).get("dtype", "auto"))
-        return load_placed(config, **options)
+        config, dtype = ModelConfig(str(self.path / name)), dtype or torch_dtype or "fp32"
+        if dtype == "auto":
+            dtype = resolve_dtype(groups_of(self.path).get("model", {}).get("dtype", "auto"))
+        scores = has_saved_score_head(config)
+        model = load_in(config, dtype, is_reward=scores).eval()
+        tokenizer = load_tokenizer(config, needs_eos=not scores)
+        if not scores:
+            set_generation_eos(model, tokenizer)  # as `raft merge` does; an adapter has the settings of its base
+        return model if device_map is None else place(model, device_map, max_memory, offload_folder), tokenizer

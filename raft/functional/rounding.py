@@ -70,10 +70,14 @@ def narrow(weights: torch.Tensor, dtype: torch.dtype = torch.bfloat16) -> torch.
 
     Rounding is stochastic only where that is needed: rounding to nearest has half the variance.
     """
-    if dtype != torch.bfloat16 or not has_small_update(weights):
+    if dtype not in (torch.bfloat16, torch.float16) or not has_small_update(weights):
         return weights.to(dtype)
     indices = evenly_spaced(weights, NUM_LANDMARKS)
     landmarks = weights.detach().reshape(-1)[indices].to(dtype)
-    rounded = dither(weights, seed=int(landmarks.view(torch.int16).sum())).to(dtype)
+    noisy = dither(weights, seed=int(landmarks.view(torch.int16).sum()))
+    if dtype == torch.float16:  # its steps are smaller
+        bits = weights.detach().view(torch.int32)
+        noisy.view(torch.int32).sub_(bits).div_(BF16_STEP // FP16_STEP, rounding_mode="trunc").add_(bits)
+    rounded = noisy.to(dtype)
     rounded.view(-1)[indices] = landmarks
     return rounded

@@ -1,48 +1,52 @@
-"""Load a saved model for a user's own program, with the options of transformers."""
+"""Load a saved model for a user's own program, in the dtype and on the devices that transformers' options name."""
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 import torch
 
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError, brief
-from raft.models.auto import has_saved_score_head, load_causal_lm, load_classifier
-from raft.models.loading import DTYPES
-from raft.models.pretrained import load_tokenizer
+from raft.models.auto import load_causal_lm, load_classifier
+from raft.models.loading import DTYPES, cast
+from raft.models.scoring import output_layer, use_float32_head
+
+_AUTOMATIC = ("auto", "balanced", "balanced_low_0", "sequential")
 
 
-def load_placed(
-    config: ModelConfig, *, dtype: Any = None, torch_dtype: Any = None, device: Any = None, **options: Any
-) -> tuple[Any, Any]:
-    """Return a language or reward model in eval mode, and its tokenizer.
-
-    Args:
-        dtype, torch_dtype: a dtype of torch, or its name; None: fp32.
-        device: as in transformers' pipelines, the ``device_map`` of a single device.
-        options: other options of ``from_pretrained``.
-    """
-    dtype, scores = _dtype(dtype or torch_dtype or torch.float32), has_saved_score_head(config)
-    if device is not None:
-        options.setdefault("device_map", "cpu" if device == -1 else device)
-    # Rounding to bf16 is unbiased here, and its values are also those of fp16, apart from the smallest.
-    rounded = torch.bfloat16 if dtype.itemsize < 4 else torch.float32
-    model: Any = (
-        load_classifier(config, dtype=rounded, num_labels=1) if scores else load_causal_lm(config, dtype=rounded)
-    )
-    model.config.dtype = rounded
-    if options or dtype != rounded:
-        if model.can_generate():
-            options.setdefault("generation_config", model.generation_config)
-        model = type(model).from_pretrained(
-            None, config=model.config, state_dict=model.state_dict(), dtype=dtype, **options
-        )
-    return model.eval(), load_tokenizer(config, needs_eos=not scores)
+def load_in(config: ModelConfig, dtype: Any, *, is_reward: bool) -> Any:
+    """Load a model on the CPU, in a dtype of torch or its name. The head of a reward model stays in fp32."""
+    known = (DTYPES | {"fp16": torch.float16}).get(dtype) or getattr(torch, str(dtype).removeprefix("torch."), None)
+    if not isinstance(known, torch.dtype) or not known.is_floating_point:
+        raise UserError(f"dtype: got {brief(dtype)}, expected auto, bfloat16, float16 or float32.")
+    model: Any
+    if is_reward and known.itemsize < 4:
+        model = load_classifier(config, num_labels=1, on_disk=True)
+        name, head = output_layer(model)
+        exact = deepcopy(head)
+        cast(model, known)
+        if head is not None:
+            model.set_submodule(name, exact)
+            use_float32_head(model)
+    else:
+        model = load_classifier(config, dtype=known, num_labels=1) if is_reward else load_causal_lm(config, dtype=known)
+    model.config.dtype = known
+    return model
 
 
-def _dtype(given: Any) -> torch.dtype:
-    dtype = (DTYPES | {"fp16": torch.float16}).get(given) or getattr(torch, str(given).removeprefix("torch."), None)
-    if not isinstance(dtype, torch.dtype) or not dtype.is_floating_point:
-        raise UserError(f"dtype: got {brief(given)}, expected auto, bfloat16, float16 or float32.")
-    return dtype
+def place(model: Any, device_map: Any, max_memory: Any, offload_folder: Any) -> Any:
+    """Move a model as ``from_pretrained`` does with these options."""
+    from accelerate import dispatch_model, infer_auto_device_map
+    from accelerate.utils import get_balanced_memory
+
+    if device_map in _AUTOMATIC:
+        options = {"max_memory": max_memory, "no_split_module_classes": [*(model._no_split_modules or ())]}
+        if device_map != "sequential":
+            options["max_memory"] = get_balanced_memory(model, low_zero=device_map == "balanced_low_0", **options)
+        device_map = infer_auto_device_map(model, **options)
+    devices = {*device_map.values()} if isinstance(device_map, dict) else {device_map}
+    if len(devices) == 1 and "disk" not in devices:
+        return model.to(*devices)
+    return dispatch_model(model, device_map, offload_dir=offload_folder, skip_keys=model._skip_keys_device_placement)

@@ -39,6 +39,8 @@ def commands(directory: Path, name: str, task: ModelTask, adapter: Mapping[str, 
         vllm = f'vllm serve {shlex.quote(base)} --enable-lora --max-lora-rank {limit} --lora-modules aligned="$model"'
         vllm += ' --tokenizer "$model" --generation-config "$model"'
     vllm += f" --override-generation-config '{json.dumps(decoding)}'"  # vLLM ignores do_sample
+    if "--enable-lora" in vllm and base != adapter.get("base_model_name_or_path"):  # cards have no absolute paths
+        vllm += "  # complete the path of the base model"
 
     flags = (f"--{key.replace('_', '-').replace('temperature', 'temp')} {value:g}" for key, value in decoding.items())
     llama = f"llama-server --model model.gguf {' '.join(flags)}{' --reasoning off' * _starts_thinking(directory)}"

@@ -66,10 +66,11 @@ def load_classifier(
             loaded = _load(kind, config, dtype, flag=flag, **options)
         note_own_forward(loaded[0] if options.get("output_loading_info") else loaded)
         return loaded
+    options = {"num_labels": 1, "on_disk": options.get("on_disk", False)}
     if is_adapter(name):
-        classifier = load_merged(config, kind, base=base, dtype=dtype, num_labels=1)
+        classifier = load_merged(config, kind, base=base, dtype=dtype, **options)
     else:
-        classifier = load_full_model(kind, config, dtype, flag=flag, num_labels=1, key_mapping=value_heads.BODY_NAMES)
+        classifier = load_full_model(kind, config, dtype, flag=flag, key_mapping=value_heads.BODY_NAMES, **options)
         forget_conversions(classifier)
     head.install(classifier, f"{flag}: {name}")
     return classifier

@@ -67,7 +67,7 @@ def load_full_model(
     name, stays_on_disk = config.model_name_or_path, options.pop("on_disk", False) and not _loads_sharded()
     if not (hub.folder_of(name) / "config.json").is_file() and hub.file_in(name, "adapter_config.json"):
         raise _adapter_on_hub(flag, name)
-    narrows = dtype == torch.bfloat16 and is_stored_in_fp32(config, flag=flag)  # transformers rounds to nearest
+    narrows = dtype.itemsize == 2 and is_stored_in_fp32(config, flag=flag)  # transformers rounds to nearest
     settings = load_config(config.model_name_or_path, trust_remote_code=config.trust_remote_code, flag=flag)
     stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)
     with as_stored(name) if stays_on_disk else nullcontext():

@@ -187,3 +187,17 @@ def test_a_function_of_verl_that_looks_for_the_prompt_is_explained(capsys):
     assert f"the first 9 responses all got 0. {cause}" in capsys.readouterr().err
     with pytest.raises(UserError, match=f"IndexError.*{cause}"):
         raft.score(ROWS * 3, reward=lambda solution_str: len(solution_str.split("Assistant:")[1]))
+
+
+def test_a_generator_may_change_and_yield_the_same_nested_objects():
+    def rows():
+        row = {"prompt": "Q", "response": "A", "all": [[0]]}
+        for row["all"][0][0] in (1, 2):
+            yield row
+
+    assert seen(rows(), "all") == [[[1]], [[2]]]
+
+
+def test_one_known_split_among_lists_of_rows_makes_all_of_them_splits():
+    with pytest.raises(UserError, match="got the splits extra, train"):
+        seen({"train": ROWS, "extra": ROWS}, "n")

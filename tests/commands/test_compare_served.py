@@ -1,6 +1,7 @@
 """`raft compare RUN llm:...`, and the Modelfile of an export."""
 
 import json
+import re
 import shlex
 import shutil
 from functools import partial
@@ -96,6 +97,15 @@ def test_a_servers_own_decoding_is_measured_and_named(far, field, default, own):
     flags, option = ("--temperature 0.25", "") if field == "temperature" else ("", ',extra_body={"min_p":0}')
     result = compare(far, f"--reward_requests 1 {flags}", option=option)
     assert (result["gain_kept"]["share"], result["findings"]) == (1, [])
+
+
+def test_a_run_on_rows_in_memory_is_checked_on_its_recorded_prompts(far, capsys):
+    config, first = Path("run/config.yaml"), Path("run/held_out/0000.jsonl")
+    config.write_text(re.sub(r"(\w*dataset_path): \S*rows.jsonl", r"\1: python:\1", config.read_text()))
+    write_jsonl(first, [row | {"columns": {"answer": "good"}} for row in read_jsonl(first)])
+    Path("rows.jsonl").unlink()
+    assert compare(far)["gain_kept"]["share"] == 0.5
+    assert "had its rows in memory" in capsys.readouterr().err
 
 
 def test_a_server_that_ignores_the_seed_has_no_other_decoding(far):

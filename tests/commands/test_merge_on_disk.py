@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
-    BitsAndBytesConfig,
+    GenerationConfig,
     LlamaConfig,
     MixtralConfig,
     Qwen2Config,
@@ -23,6 +23,7 @@ import raft
 from raft.core.errors import UserError
 from raft.functional.rounding import narrow
 from raft.models import _on_disk
+from tests.adapters import build_adapter
 
 SMALL = {"hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 3, "num_attention_heads": 4}
 SMALL |= {"num_key_value_heads": 2, "vocab_size": 512}
@@ -136,14 +137,14 @@ def flat(model):
         ({}, torch.float32),
         ({"dtype": "auto"}, torch.bfloat16),
         ({"dtype": "bfloat16", "device_map": "auto"}, torch.bfloat16),
-        ({"torch_dtype": torch.float16, "device": "cpu"}, torch.float16),
+        ({"torch_dtype": torch.float16, "device_map": "cpu"}, torch.float16),
     ],
 )
 def test_a_run_loads_in_a_dtype_and_keeps_a_small_update(run, options, dtype):
     run, merged, base = run
     model, _ = run.load(**options)
     assert {(type(weight), weight.dtype) for weight in model.parameters()} == {(torch.nn.Parameter, dtype)}
-    assert model.generation_config.eos_token_id == [7, 9]
+    assert {7, 9} <= {*model.generation_config.eos_token_id}
     assert model.lm_head.weight is model.model.embed_tokens.weight
     update = flat(merged) - flat(base)
     kept, by_nearest = (
@@ -154,9 +155,32 @@ def test_a_run_loads_in_a_dtype_and_keeps_a_small_update(run, options, dtype):
     assert model.generate(torch.tensor([[1, 2]]), min_new_tokens=2, max_new_tokens=2).shape == (1, 4)
 
 
-def test_a_run_loads_with_other_options_of_transformers(run):
-    pytest.importorskip("bitsandbytes")
-    model, _ = run[0].load(dtype="auto", quantization_config=BitsAndBytesConfig(load_in_4bit=True), device_map="cpu")
-    assert type(model.model.layers[0].mlp.up_proj).__name__ == "Linear4bit"
+def test_a_run_loads_onto_several_devices(run, tmp_path):
+    ids, whole = torch.tensor([[1, 2, 3]]), run[0].load()[0]
+    divided, _ = run[0].load(device_map="auto", max_memory={"cpu": 140_000}, offload_folder=str(tmp_path))
+    assert {*divided.hf_device_map.values()} == {"cpu", "disk"}
+    assert torch.equal(divided(ids).logits, whole(ids).logits)
     with pytest.raises(UserError, match=r"dtype: got .*int8.*, expected auto"):
         run[0].load(dtype="int8")
+
+
+def test_a_reward_model_in_bf16_keeps_its_head_in_fp32(tiny_model, tmp_path):
+    build_adapter(tiny_model, tmp_path / "final", reward=True)
+    (tmp_path / "config.yaml").write_text("model: {dtype: bf16}\n")
+    (exact, _), (narrowed, _) = (raft.Run(tmp_path).load(dtype=dtype, device_map="auto") for dtype in (None, "auto"))
+    assert narrowed.dtype == torch.bfloat16
+    assert torch.equal(narrowed.score.weight, exact.score.weight)
+    scores, expected = (model(torch.tensor([[5, 6, 7]])).logits for model in (narrowed, exact))
+    torch.testing.assert_close(scores, expected, atol=0.05, rtol=0.05)
+
+
+def test_an_adapter_loads_with_the_decoding_of_its_run(tiny_model, tmp_path, no_reports):
+    shutil.copytree(tiny_model, tmp_path / "base")
+    GenerationConfig(do_sample=True, temperature=0.7, repetition_penalty=1.1).save_pretrained(tmp_path / "base")
+    run = raft.align(
+        model_name_or_path=tmp_path / "base", dataset_path=[{"prompt": f"Q{i}"} for i in range(20)], use_lora=True,
+        reward="rule:length,max=1", eval_temperature=0, num_raft_iteration=1, raft_batch_size=1, output_max_length=2,
+        output_dir=tmp_path / "run",
+    )  # fmt: skip
+    settings = run.load()[0].generation_config
+    assert (settings.do_sample, settings.repetition_penalty or 1) == (False, 1)

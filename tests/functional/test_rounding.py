@@ -48,3 +48,11 @@ def test_noise_has_no_pattern_within_a_matrix_or_between_seeds():
 def test_the_values_of_a_fingerprint_are_rounded_to_nearest():
     weights = torch.full((1000,), 1.5 + 0.2 / 128)
     assert set(narrow(weights)[evenly_spaced(weights, NUM_LANDMARKS)].tolist()) == {1.5}
+
+
+def test_fp16_keeps_a_tenth_of_its_own_step_and_changes_nothing_else():
+    moved, kept = torch.full((100_000,), -(1.5 + 0.1 / 1024)), torch.full((100_000,), 1.5 + 1 / 1024)
+    rounded = narrow(torch.cat([moved, kept]), torch.float16).float()
+    assert {*rounded[:100_000].tolist()} == {-1.5, -(1.5 + 1 / 1024)}
+    assert (rounded[:100_000] != -1.5).float().mean() == pytest.approx(0.1, abs=0.005)
+    assert torch.equal(rounded[100_000:], kept)

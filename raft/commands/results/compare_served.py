@@ -24,6 +24,7 @@ from raft.core.origins import origin_of
 from raft.core.terminal import warn_once
 from raft.data.chat.template_settings import KEY, settings_of
 from raft.data.chat.turns import end_tokens
+from raft.data.files._in_memory import PREFIX as IN_MEMORY
 from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
@@ -133,20 +134,18 @@ def _recorded(
         sources=[*task.sources, *parse_specs(run.settings.get("judge") or [], "--judge")],
     )
     path = task.eval_dataset_path or task.dataset_path
-    try:
-        with redirect_stderr(StringIO()):  # the run has printed the notes on its columns
-            rows = task.as_asked(task.held_out({"prompt"}))
-    except UserError as error:
-        raise UserError(
-            f"{run.path} reads its prompts again; start in the directory that it ran in: {error}"
-        ) from error
+    if path.startswith(IN_MEMORY):
+        warn_once(f"{run.path} had its rows in memory, so rewards get only the short columns that {files[0]} has")
+        known = [pair[0].prompt for pair in pairs]
+    else:
+        known = _read_again(task, run)
     waiting: dict[str, deque[Prompt]] = defaultdict(deque)
     is_posed = bool(agent and agent.factories)  # an environment adds its own text
 
     def key(prompt: Prompt) -> str:
         return prompt.prompt_id if is_posed else str([(one["role"], one["content"]) for one in prompt.messages])
 
-    for prompt in map(prompt_of, rows):
+    for prompt in known:
         waiting[key(prompt)].append(prompt)
     prompts = []
     for i, pair in enumerate(pairs):
@@ -157,6 +156,16 @@ def _recorded(
             sample.prompt, sample.prompt_index = replace(sample.prompt, extra=prompt.extra), i
         prompts.append(_with_system(prompt, run.settings.get("system"), config.answers.system))
     return prompts, [pair[0] for pair in pairs], [pair[1] for pair in pairs]
+
+
+def _read_again(task: Task, run: ServedRun) -> list[Prompt]:
+    try:
+        with redirect_stderr(StringIO()):  # the run has printed the notes on its columns
+            return [*map(prompt_of, task.as_asked(task.held_out({"prompt"})))]
+    except UserError as error:
+        raise UserError(
+            f"{run.path} reads its prompts again; start in the directory that it ran in: {error}"
+        ) from error
 
 
 def _with_system(prompt: Prompt, own: str | None, wanted: str | None) -> Prompt:

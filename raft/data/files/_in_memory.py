@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from itertools import count, islice
+from numbers import Real
 from typing import Any
 
 from raft.core import memory
@@ -81,7 +82,9 @@ def _has_splits(rows: Any) -> bool:
     if not (isinstance(rows, Mapping) and rows and all(map(is_collection, rows.values()))):
         return False
     are_tables = all(hasattr(part, "column_names") or hasattr(part, "columns") for part in rows.values())
-    return are_tables or all(_split_of(str(name)) for name in rows)
+    are_rows = all(isinstance(part, list) and part and isinstance(part[0], Mapping) for part in rows.values())
+    are_named = [bool(_split_of(str(name))) for name in rows]
+    return are_tables or all(are_named) or (are_rows and any(are_named))
 
 
 def _rows_of(name: str, rows: Any) -> _Rows:
@@ -105,12 +108,19 @@ def _rows_of(name: str, rows: Any) -> _Rows:
 
 def _without_gaps(row: Mapping[str, Any]) -> dict[str, Any]:
     """Drop NaN from the row of a table, where it marks a missing value."""
-    return {column: value for column, value in row.items() if not (isinstance(value, float) and value != value)}
+    return {column: value for column, value in row.items() if not (isinstance(value, Real) and value != value)}
 
 
 def _with_lists(row: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the arrays of pandas with all their digits, which are in the digests of runs."""
     return {column: value.tolist() if hasattr(value, "tolist") else value for column, value in row.items()}
+
+
+def _copied(value: Any, depth: int = 8) -> Any:
+    """Copy nested dicts and lists down to a depth, since they may contain themselves."""
+    if depth and type(value) is dict:
+        return {key: _copied(item, depth - 1) for key, item in value.items()}
+    return [_copied(item, depth - 1) for item in value] if depth and type(value) is list else value
 
 
 def _is_missing(value: object) -> bool:
@@ -123,7 +133,7 @@ def _transposed(name: str, columns: Mapping[str, Any]) -> list[dict[str, Any]]:
         if not is_collection(values) or isinstance(values, Mapping) or not isinstance(values, Sized):
             raise UserError(
                 f"{name}: got a dict whose {column} is {type(values).__name__}, expected a list for each column. "
-                "Put a single row into a list."
+                "Put a single row into a list, and pass a data frame as it is."
             )
     if len({*map(len, columns.values())}) > 1:
         lengths = ", ".join(f"{column}: {len(values)}" for column, values in columns.items())
@@ -172,7 +182,7 @@ class _Rows:
         kind = type(value)
         if kind is str or isinstance(value, type):
             return value
-        if kind is dict:
+        if isinstance(value, dict):
             return {key: self._plain(item) for key, item in value.items()}
         if kind in (list, tuple):
             return kind(map(self._plain, value))
@@ -221,7 +231,7 @@ class _Stream(_Rows):
             return
         yield from islice(self._generated, len(self._generated))
         for row in self._watched(self.source, len(self._generated)):
-            self._generated.append(dict(row) if type(row) is dict else row)  # it may yield one dict again and again
+            self._generated.append(_copied(row))  # it may change and yield the same objects again
             yield row
 
     def _watched(self, rows: Iterator[object], num_before: int) -> Iterator[object]:
