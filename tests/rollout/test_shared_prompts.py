@@ -52,4 +52,4 @@ def test_prompts_of_unequal_length_are_read_with_little_padding(tiny_model, monk
         shared_prompts, "attention_with_mass", lambda q, k, *rest: shapes.add(k.shape[::2]) or attend(q, k, *rest)
     )
     generate(model, prompts, range(20), torch.zeros(20, 2), SamplingParams(max_tokens=2, min_tokens=2), tokenizer)
-    assert shapes == {(3, 200), (17, 10), (20, 1)}  # two bands, and each row's own token
+    assert shapes == {(2, 200), (18, 10), (20, 1)}  # two bands, and each row's own token

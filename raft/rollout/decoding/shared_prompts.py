@@ -27,7 +27,8 @@ from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.steps import has_usual_heads
 
 SHARED_PROMPTS = "raft_shared_prompts"
-_MAX_PADDING = 512  # tokens in a band; reading them takes about as long as one more call of the kernel
+_EMPTY = -1  # a seat without a row
+_MAX_PADDING = 256  # tokens in a band; reading them takes about as long as one more call of the kernel
 
 
 class _Band:
@@ -44,29 +45,26 @@ class _Band:
         is_padding = mask[prompts, None, None, -self.length :] == 0
         self._mask = torch.zeros(is_padding.shape, dtype=dtype).masked_fill_(is_padding, -torch.inf)
 
-    def arrange(self, owner: torch.Tensor) -> bool:
-        """Seat the rows of these prompts, drop the prompts if a quarter have no row, and return whether any has one.
+    def seats(self, owner: torch.Tensor) -> torch.Tensor:
+        """List the rows (P, S) of each prompt, with ``_EMPTY`` after them. Drop the prompts if a quarter have none.
 
         Args:
             owner: (R,), the prompt that each row continues.
         """
-        is_own = owner[:, None] == self.prompts
-        if 4 * (is_used := is_own.any(0)).sum() <= 3 * len(is_used):
-            self.prompts, self._mask, is_own = self.prompts[is_used], self._mask[is_used], is_own[:, is_used]
+        is_own = self.prompts[:, None] == owner
+        if 4 * (is_used := is_own.any(1)).sum() <= 3 * len(is_used):
+            self.prompts, self._mask, is_own = self.prompts[is_used], self._mask[is_used], is_own[is_used]
             for i, (keys, values) in enumerate(self.layers):
                 self.layers[i] = keys[is_used], values[is_used]
-        self.rows, self._place = is_own.nonzero(as_tuple=True)
-        self._seat = is_own.cumsum(0)[self.rows, self._place] - 1
-        self._num_seats = int(self._seat.max()) + 1 if len(self.rows) else 0
-        return self._num_seats > 0
+        rows = torch.arange(len(owner)).where(is_own, _EMPTY).sort(descending=True).values
+        return rows[:, : max(is_own.sum(1).tolist(), default=0)]
 
     def attend(self, layer: int, query: torch.Tensor, scaling: float | None) -> tuple[torch.Tensor, torch.Tensor]:
-        """Take its ``rows`` of all queries (R, H, G, D), and return their outputs and attention mass."""
-        seats = query.new_zeros(len(self.prompts), query.shape[1], self._num_seats, *query.shape[2:])
-        seats[self._place, :, self._seat] = query[self.rows]
-        both = attention_with_mass(seats.flatten(2, 3), *self.layers[layer], self._mask, scaling)
-        output, mass = (one.unflatten(2, (self._num_seats, -1))[self._place, :, self._seat] for one in both)
-        return output, mass
+        """Map the queries of all seats (P * H * S, G, D) to their outputs, and their attention mass (P * H * S, G)."""
+        keys, values = self.layers[layer]
+        grouped = query.view(*keys.shape[:2], -1, query.shape[2])
+        output, mass = attention_with_mass(grouped, keys, values, self._mask, scaling)
+        return output.reshape(query.shape), mass.reshape(query.shape[:2])
 
 
 def _similar_lengths(lengths: Sequence[int]) -> list[list[int]]:
@@ -101,7 +99,8 @@ class SharedPromptDecoder:
             for band in self._bands:
                 band.layers.append((keys[band.prompts, :, -band.length :], values[band.prompts, :, -band.length :]))
             self._cache.layers.append(PreallocatedLayer(keys[:, :, :0], values[:, :, :0], rows, max_new_tokens))
-        self._bands = [band for band in self._bands if band.arrange(rows)]
+        self._num_heads = keys.shape[1]
+        self._arrange()
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`raft.rollout.decoding.steps.Decoder`."""
@@ -118,7 +117,16 @@ class SharedPromptDecoder:
         """See :class:`raft.rollout.decoding.steps.Decoder`."""
         self._cache.batch_select_indices(rows)
         self._position, self._owner = self._position[rows], self._owner[rows]
-        self._bands = [band for band in self._bands if band.arrange(self._owner)]
+        self._arrange()
+
+    def _arrange(self) -> None:
+        """Give each head of each row a seat at its prompt, so that one gather serves all bands, and one returns."""
+        seats = {band: rows for band in self._bands if (rows := band.seats(self._owner)).numel()}
+        heads = torch.arange(self._num_heads)[:, None]
+        numbers = [(rows[:, None] * self._num_heads + heads).flatten() for rows in seats.values()]  # negative if empty
+        self._bands, self._sizes, seated = [*seats], [*map(len, numbers)], torch.cat(numbers)
+        self._to_seats = seated.clamp(min=0)
+        self._from_seats = seated.argsort()[-len(self._owner) * self._num_heads :]
 
     def _attend(
         self,
@@ -134,9 +142,12 @@ class SharedPromptDecoder:
         layer, (num_rows, num_heads, _, size) = next(self._layers), query.shape
         query = query.reshape(num_rows, key.shape[1], -1, size)
         output, own_mass = attention_with_mass(query, key, value, None, scaling)
-        of_prompt, mass = torch.empty_like(output), torch.empty_like(own_mass)
-        for band in self._bands:
-            of_prompt[band.rows], mass[band.rows] = band.attend(layer, query, scaling)
+        seated = query.flatten(0, 1).index_select(0, self._to_seats).split(self._sizes)
+        parts = [band.attend(layer, one, scaling) for band, one in zip(self._bands, seated, strict=True)]
+        of_prompt, mass = (
+            torch.cat(part).index_select(0, self._from_seats).unflatten(0, query.shape[:2])
+            for part in zip(*parts, strict=True)
+        )
         joined = output.float().lerp_(of_prompt.float(), (mass - own_mass).sigmoid_()[..., None])
         return joined.to(query.dtype).reshape(num_rows, 1, num_heads, -1), None
 
