@@ -85,6 +85,7 @@ class Run:
         from raft.core.precision import resolve_dtype
         from raft.engine.export import set_generation_eos
         from raft.models._placing import load_in, place
+        from raft.models._task import ModelTask
         from raft.models.auto import has_saved_score_head
         from raft.models.pretrained import load_tokenizer
         from raft.runs._settings import groups_of
@@ -95,6 +96,6 @@ class Run:
         scores = has_saved_score_head(config)
         model = load_in(config, dtype, is_reward=scores).eval()
         tokenizer = load_tokenizer(config, needs_eos=not scores)
-        if not scores:
+        if not scores and (task := ModelTask.of_tokenizer(tokenizer)) and task.temperature is not None:
             set_generation_eos(model, tokenizer)  # as `raft merge` does; an adapter has the settings of its base
         return model if device_map is None else place(model, device_map, max_memory, offload_folder), tokenizer

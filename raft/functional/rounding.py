@@ -75,7 +75,7 @@ def narrow(weights: torch.Tensor, dtype: torch.dtype = torch.bfloat16) -> torch.
     indices = evenly_spaced(weights, NUM_LANDMARKS)
     landmarks = weights.detach().reshape(-1)[indices].to(dtype)
     noisy = dither(weights, seed=int(landmarks.view(torch.int16).sum()))
-    if dtype == torch.float16:  # its steps are smaller
+    if dtype == torch.float16:  # its steps are smaller; below 6e-5 they shrink no further, so some bias remains
         bits = weights.detach().view(torch.int32)
         noisy.view(torch.int32).sub_(bits).div_(BF16_STEP // FP16_STEP, rounding_mode="trunc").add_(bits)
     rounded = noisy.to(dtype)

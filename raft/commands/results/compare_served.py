@@ -70,7 +70,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         player = acting(endpoint, agent)
         return Evaluation(settings, scorer.progress, prompts, player, endpoint, scorer, rivals=lambda _: before)
 
-    if run.changed(config.reward):
+    if run.changed(config.reward) or _had_rows_in_memory(run):  # all answers are then scored with the same columns
         for recorded in (before, trained):
             evaluation_of(endpoints[names[0]]).score(recorded, with_judges=False)
     else:
@@ -134,7 +134,7 @@ def _recorded(
         sources=[*task.sources, *parse_specs(run.settings.get("judge") or [], "--judge")],
     )
     path = task.eval_dataset_path or task.dataset_path
-    if path.startswith(IN_MEMORY):
+    if _had_rows_in_memory(run):
         warn_once(f"{run.path} had its rows in memory, so rewards get only the short columns that {files[0]} has")
         known = [pair[0].prompt for pair in pairs]
     else:
@@ -156,6 +156,10 @@ def _recorded(
             sample.prompt, sample.prompt_index = replace(sample.prompt, extra=prompt.extra), i
         prompts.append(_with_system(prompt, run.settings.get("system"), config.answers.system))
     return prompts, [pair[0] for pair in pairs], [pair[1] for pair in pairs]
+
+
+def _had_rows_in_memory(run: ServedRun) -> bool:
+    return (run.data("eval_dataset_path") or run.data("dataset_path") or "").startswith(IN_MEMORY)
 
 
 def _read_again(task: Task, run: ServedRun) -> list[Prompt]:

@@ -83,8 +83,7 @@ def _has_splits(rows: Any) -> bool:
         return False
     are_tables = all(hasattr(part, "column_names") or hasattr(part, "columns") for part in rows.values())
     are_rows = all(isinstance(part, list) and part and isinstance(part[0], Mapping) for part in rows.values())
-    are_named = [bool(_split_of(str(name))) for name in rows]
-    return are_tables or all(are_named) or (are_rows and any(are_named))
+    return are_tables or all(_split_of(str(name)) for name in rows) or (are_rows and "train" in rows)
 
 
 def _rows_of(name: str, rows: Any) -> _Rows:
@@ -183,7 +182,8 @@ class _Rows:
         if kind is str or isinstance(value, type):
             return value
         if isinstance(value, dict):
-            return {key: self._plain(item) for key, item in value.items()}
+            plain = {key: self._plain(item) for key, item in value.items()}
+            return plain if kind is dict or any(plain[key] is not value[key] for key in value) else value
         if kind in (list, tuple):
             return kind(map(self._plain, value))
         if _is_missing(value):
