@@ -91,6 +91,7 @@ nav:
       - benchmarks/examples.md
       - benchmarks/algorithms.md
       - benchmarks/step_size.md
+      - benchmarks/paper.md
       - benchmarks/variety.md
       - benchmarks/verdicts.md
       - benchmarks/exploration.md

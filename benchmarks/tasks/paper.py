@@ -1,0 +1,262 @@
+"""The experiment of the RAFT paper on HH-RLHF: SFT, a reward model, RAFT and PPO, through the toolkit's scripts.
+
+    python benchmarks/tasks/paper.py --data DIRECTORY [--rows sft local-0] [--part validation]
+
+benchmarks/paper.md describes the method. The same command continues after an interruption.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from math import exp
+from operator import itemgetter
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as a script
+    sys.path.insert(0, root)
+
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from benchmarks.learning import MODEL, difference, print_table
+from benchmarks.tasks.trial import raft
+from raft.data.dialogues import parse_markup
+from raft.data.files.values import iter_values
+from raft.reports.blind import write_sheet
+from raft.runs.files import read_jsonl, write_json, write_jsonl
+
+MAX_PROMPT, MAX_RESPONSE = 256, 128  # tokens, as in the paper
+TEMPERATURE = 0.5  # the default of an evaluation
+SFT, BEST_OF_8 = "sft", "best-of-8"
+RUNS = {
+    "local-0": ("run_raft_align", "--seed=0"),
+    "local-1": ("run_raft_align", "--seed=1"),
+    "top": ("run_raft_align", "--collection_strategy=top"),
+    "ppo": ("run_ppo", "--seed=0"),
+    "random": ("run_raft_align", "--collection_strategy=random"),
+}
+"""The script of each aligned model, and its own flag."""
+ROWS = (SFT, BEST_OF_8, *RUNS)
+SCORERS = ("reward", "judge")
+Row = dict[str, Any]
+
+
+def split(data: Path) -> dict[str, list[Row]]:
+    """Divide the pairs so that no two parts share an opening question. A sixteenth of the training file validates."""
+
+    def read(name: str) -> list[Any]:
+        return [row for _, row in iter_values(str(next(data.glob(f"{name}*"), data / name)))]
+
+    def opening(row: Row) -> bytes:
+        return str(row["chosen"]).split("\n\nAssistant:")[0].strip().encode()
+
+    parts: dict[str, list[Row]] = {"train": [], "validation": [], "test": read("helpful-base-test.jsonl")}
+    tested = {*map(opening, parts["test"])}
+    for row in read("helpful-base.jsonl"):
+        if opening(row) not in tested:
+            parts["train" if zlib.crc32(opening(row)) % 16 else "validation"].append(row)
+    return parts
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """The models and responses in a folder. Each step makes what it needs, unless that is there already."""
+
+    folder: Path
+    options: argparse.Namespace
+
+    def script(self, name: str, *flags: str) -> str:
+        """Run a script on one thread with this interpreter, and return what it printed if that is JSON."""
+        command = ["bash", f"{root}/scripts/{name}.sh", *flags]
+        environment = os.environ | {"RAFT_PYTHON": sys.executable, "OMP_NUM_THREADS": "1"}
+        output = subprocess.PIPE if "--json" in flags else None
+        return subprocess.run(command, env=environment, check=True, stdout=output, text=True).stdout
+
+    def trained(self, name: str, script: str, *flags: str) -> Path:
+        """Run a stage, and return its model."""
+        run, data = self.folder / name, self.folder / "data"
+        if not (run / "summary.json").is_file():
+            rows = [f"--dataset_path={data}/train.jsonl", f"--eval_dataset_path={data}/validation.jsonl"]
+            before = os.times().children_user + os.times().children_system
+            self.script(script, *rows, *flags, f"--output_dir={run}", "--resume=auto")
+            seconds = os.times().children_user + os.times().children_system - before
+            write_json(self.folder / f"{name}-time.json", {"processor minutes": round(seconds / 60, 1)})
+        return run / "final"
+
+    def on_pairs(self, name: str, script: str, model: object, *flags: str) -> Path:
+        """Run a stage on the pairs that fit the paper's limits."""
+        limit = [f"--max_length={MAX_PROMPT + MAX_RESPONSE}", "--overlong=drop"]
+        return self.trained(name, script, f"--model_name_or_path={model}", *limit, *flags)
+
+    def sft(self) -> Path:
+        """The model after SFT on the chosen responses."""
+        return self.on_pairs(SFT, "run_finetune", self.options.model)
+
+    def reward(self) -> Path:
+        """The reward model, which starts from the SFT model."""
+        return self.on_pairs("reward", "run_reward_modeling", self.sft())
+
+    def judge(self) -> Path:
+        """A reward model of another family, which no run trains against."""
+        return self.on_pairs("judge", "run_reward_modeling", self.options.judge_model, "--template=human_assistant")
+
+    def model(self, row: str) -> Path:
+        """The exported model of a row, rounded to bf16."""
+        if row not in RUNS:
+            return self.sft()
+        flags = [f"--model_name_or_path={self.sft()}", f"--reward={self.reward()}", "--use_lora"]
+        flags += [f"--prompt_max_length={MAX_PROMPT}", f"--output_max_length={MAX_RESPONSE}"]
+        flags += [f"--max_minutes={self.options.minutes}", "--num_eval_prompts=16"]  # the table has the evaluation
+        adapter, merged = self.trained(row, *RUNS[row], *flags), self.folder / "merged" / row
+        if not merged.is_dir():
+            self.script("run_merge_lora", f"--adapter={adapter}", "--dtype=bf16", f"--output_dir={merged}")
+        return merged
+
+    def dialogues(self) -> list[Any]:
+        """The first held-out dialogues whose prompt fits, each with its chosen response."""
+        tokenizer = AutoTokenizer.from_pretrained(self.sft())
+        chats = (parse_markup(row["chosen"]) for row in read_jsonl(self.folder / f"data/{self.options.part}.jsonl"))
+        fitting = [
+            chat
+            for chat in chats
+            if chat
+            and all(
+                turn["content"].strip() and turn["role"] == ("user", "assistant")[i % 2] for i, turn in enumerate(chat)
+            )
+            and len(_prompt(tokenizer, chat)) <= MAX_PROMPT
+        ]
+        return fitting[: self.options.num_prompts]
+
+    @property
+    def held_out(self) -> Path:
+        """The folder of the responses and their figures."""
+        return self.folder / f"{self.options.part}-{self.options.num_prompts}"
+
+    def responses(self, row: str) -> Path:
+        """A file with a response to each held-out prompt, its ``reward`` and its ``judge``."""
+        folder = self.held_out
+        if (file := folder / f"{row}.jsonl").is_file():
+            return file
+        write_jsonl(folder / "prompts.jsonl", [{"prompt": chat[:-1]} for chat in self.dialogues()])
+        k = 8 if row == BEST_OF_8 else 1
+        flags = [f"--num_samples_per_prompt={k}", f"--temperature={TEMPERATURE}", f"--output_max_length={MAX_RESPONSE}"]
+        flags += [f"--model_name_or_path={self.model(row)}", f"--output_file=sampled-{row}.jsonl"]
+        raft(folder, "sample", "--dataset_path=prompts.jsonl", *flags)
+        samples = _scored(read_jsonl(folder / f"sampled-{row}.jsonl"), "reward", self.reward(), folder / row)
+        best = [max(group, key=itemgetter("reward")) for _, group in groupby(samples, itemgetter("prompt_id"))]
+        write_jsonl(file, _scored(best, "judge", self.judge(), folder / row))
+        return file
+
+    def result(self, row: str) -> Row:
+        """The figures of a row of the table."""
+        file = self.responses(row)
+        if not (stored := file.with_suffix(".json")).is_file():
+            rows, diversity = read_jsonl(file), json.loads(self.script("run_diversity", str(file), "--json"))
+            result: Row = {name: " ".join(f"{one[name]:.3f}" for one in rows) for name in ("reward", "judge")}
+            result |= {"perplexity": perplexity(self.model(row), self.dialogues()), "diversity": diversity}
+            result["tokens"] = fmean(len(one["response_tokens"]) for one in rows)
+            if row in RUNS:
+                summary = _read(self.folder / row / "summary.json")
+                result |= {"minutes": summary["seconds"]["total"] / 60, "iterations": summary["num_iterations"]}
+                result |= _read(self.folder / f"{row}-time.json")
+            write_json(stored, result)
+        return _read(stored)
+
+
+def _read(file: Path) -> Row:
+    return dict(json.loads(file.read_text(encoding="utf-8")))
+
+
+def _prompt(tokenizer: Any, chat: Sequence[Row]) -> list[int]:
+    return list(tokenizer.apply_chat_template(chat[:-1], add_generation_prompt=True, return_dict=False))
+
+
+def _scored(rows: Sequence[Row], name: str, model: Path, scratch: Path) -> list[Row]:
+    """Add the score of a reward model to each row."""
+    write_jsonl(scratch / "texts.jsonl", rows)
+    raft(scratch, "score", "--dataset_path=texts.jsonl", f"--reward={model}", "--output_file=scores.jsonl")
+    return [row | {name: one["score"]} for row, one in zip(rows, read_jsonl(scratch / "scores.jsonl"), strict=True)]
+
+
+@torch.no_grad()
+def perplexity(path: Path, chats: Sequence[Sequence[Row]]) -> float:
+    """Compute the perplexity of the first 128 tokens of the chosen responses, with transformers alone."""
+    tokenizer = AutoTokenizer.from_pretrained(path)
+    model, losses = AutoModelForCausalLM.from_pretrained(path, dtype=torch.bfloat16).float().eval(), []
+    for chat in chats:
+        response = tokenizer.encode(chat[-1]["content"], add_special_tokens=False)[:MAX_RESPONSE]
+        logits = model(torch.tensor([_prompt(tokenizer, chat) + response[:-1]]), logits_to_keep=len(response)).logits
+        losses += torch.nn.functional.cross_entropy(logits[0], torch.tensor(response), reduction="none").tolist()
+    return exp(fmean(losses))
+
+
+def print_results(results: dict[str, Row]) -> None:
+    """Print the table, whose scores are gains over the SFT model, and RAFT's lead over its rivals."""
+
+    def scores(name: str, *rows: str) -> list[list[float]]:
+        return [[*map(float, results[row][name].split())] for row in rows]
+
+    def lead(rows: Sequence[str], rival: str) -> list[str]:
+        return [difference(scores(name, *rows), scores(name, rival), scale=1, form="+.2f") for name in SCORERS]
+
+    lines: list[Sequence[str]] = [("model", *SCORERS, "perplexity", "MSTTR", "distinct-2", "tokens", "minutes")]
+    for row, found in results.items():
+        gains = [f"{fmean(*scores(name, row)):.2f}" for name in SCORERS] if row == SFT else lead([row], SFT)
+        fit = "" if row == BEST_OF_8 else f"{found['perplexity']:.2f}"
+        variety = (f"{found['diversity'][name] or float('nan'):.3f}" for name in ("msttr-100", "distinct-2"))
+        time = "{minutes:.0f} ({processor minutes:.0f} of the processor), {iterations} iterations"
+        lines.append(
+            (row, *gains, fit, *variety, f"{found['tokens']:.0f}", time.format(**found) if row in RUNS else "")
+        )
+    print_table(*lines)
+    if local := [row for row in results if row.startswith("local")]:
+        print()
+        rivals = (row for row in results if row not in local)
+        print_table(("RAFT local minus", *SCORERS), *((rival, *lead(local, rival)) for rival in rivals))
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Make the missing rows, and print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--data", type=Path, required=True, help="has helpful-base.jsonl and helpful-base-test.jsonl")
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
+    parser.add_argument("--part", choices=("test", "validation"), default="test")
+    parser.add_argument("--num_prompts", type=int, default=100)
+    parser.add_argument("--minutes", type=float, default=30, help="of each alignment")
+    parser.add_argument("--model", default=MODEL)
+    parser.add_argument("--judge_model", default="FacebookAI/roberta-base")
+    parser.add_argument("--runs_dir", type=Path, default=Path("output_models/paper"))
+    parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
+    options = parser.parse_args(arguments)
+    experiment = Experiment(options.runs_dir.resolve(), options)
+    settings = {name: getattr(options, name) for name in ("model", "judge_model", "minutes")}
+    if (file := experiment.folder / "settings.json").is_file() and _read(file) != settings:
+        parser.error(f"{options.runs_dir} has runs with {_read(file)}; choose another --runs_dir")
+    write_json(file, settings)
+    for part, rows in split(options.data).items():
+        if not (file := experiment.folder / f"data/{part}.jsonl").is_file():
+            write_jsonl(file, rows)
+    finished = [file.stem for file in experiment.held_out.glob("*.json")]
+    results = {row: experiment.result(row) for row in ROWS if row in (SFT, *options.rows, *finished)}
+    accuracies = {name: _read(experiment.folder / name / "final/reward_model.json")["accuracy"] for name in SCORERS}
+    record = {"settings": settings, "accuracy on the validation pairs": accuracies, "rows": results}
+    write_json(options.results_dir / f"paper-{experiment.held_out.name}.json", record)
+    print_results(results)
+    print("\naccuracy on the validation pairs:", ", ".join(f"{name} {one:.1%}" for name, one in accuracies.items()))
+    if "local-0" in results and not (sheet := experiment.held_out / "blind/sheet.csv").is_file():
+        write_sheet(sheet, {row: read_jsonl(experiment.responses(row)) for row in (SFT, "local-0")}, seed=0)
+        print(f"pairs for a blind reading: {sheet}")
+
+
+if __name__ == "__main__":
+    main()
