@@ -78,8 +78,11 @@ class Run:
 
         Args:
             name: ``final``, or ``best``: the policy with the highest held-out reward.
-            dtype, torch_dtype: as in ``from_pretrained``; ``auto`` is the dtype of the run, and None is fp32.
-            device_map, max_memory, offload_folder: as in ``from_pretrained``; without them, the model is on the CPU.
+            dtype: as in ``from_pretrained``; ``auto`` is the dtype of the run, and None is fp32.
+            device_map: as in ``from_pretrained``; None is the CPU.
+            max_memory: the most that an automatic ``device_map`` may take, by device.
+            offload_folder: for the weights that ``device_map`` puts on disk.
+            torch_dtype: the earlier name of ``dtype``.
         """
         from raft.core.config import ModelConfig
         from raft.core.precision import resolve_dtype

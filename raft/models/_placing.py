@@ -44,8 +44,9 @@ def place(model: Any, device_map: Any, max_memory: Any, offload_folder: Any) -> 
     from accelerate.utils import get_balanced_memory, get_max_memory
 
     if device_map in _AUTOMATIC:
-        if max_memory is None and "cpu" in (max_memory := get_max_memory()):
-            max_memory["cpu"] += model.get_memory_footprint()  # it is there already
+        if max_memory is None:  # the host's free memory would lack what the model takes there already
+            own = model.get_memory_footprint()
+            max_memory = {device: free + own * (device == "cpu") for device, free in get_max_memory().items()}
         options = {"max_memory": max_memory, "no_split_module_classes": [*(model._no_split_modules or ())]}
         if device_map != "sequential":
             options["max_memory"] = get_balanced_memory(model, low_zero=device_map == "balanced_low_0", **options)

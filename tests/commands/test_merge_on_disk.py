@@ -1,6 +1,8 @@
 """Merging leaves the weights in their files, and gives the weights that merging in memory gives."""
 
 import json
+import os
+import re
 import shutil
 import subprocess
 import sys
@@ -96,24 +98,26 @@ def test_a_matrix_in_fp32_among_16_bits_stays_exact(tiny_model, tmp_path):
 
 
 PEAK = """
-import re, sys, raft, peft, deepspeed
-from raft.commands.models import merge_lora
+import re, sys, raft
 from raft.models import _on_disk
-from transformers import LlamaForCausalLM
-def size(name): return int(re.search(name + r":\\s+(\\d+)", open("/proc/self/status").read())[1]) * 1024
-_on_disk.SHARD_BYTES, before = 20_000_000, size("VmRSS")
-raft.merge(adapter=sys.argv[1] + "/adapter", dtype="bf16", output_dir=sys.argv[1] + "/merged")
-print(size("VmHWM") - before)
+_on_disk.SHARD_BYTES = 10_000_000
+for folder in sys.argv[1:]:
+    raft.merge(adapter=folder + "/adapter", dtype="bf16", output_dir=folder + "/merged")
+    print("peak", re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])
 """
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_the_peak_is_far_below_the_size_of_the_model(tiny_model, tmp_path):
-    config = LlamaConfig(**SMALL | {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 24})
-    num_weights = make(tmp_path, tiny_model, config, {}).num_parameters()
-    done = subprocess.run([sys.executable, "-c", PEAK, tmp_path], capture_output=True, text=True, check=True)
+def test_the_peak_hardly_grows_with_the_number_of_layers(tiny_model, tmp_path):
+    shape, folders = SMALL | {"hidden_size": 512, "intermediate_size": 2048}, [tmp_path / "2", tmp_path / "24"]
+    configs = {folder: LlamaConfig(**shape | {"num_hidden_layers": int(folder.name)}) for folder in folders}
+    few, many = (make(folder, tiny_model, config, {}).num_parameters() for folder, config in configs.items())
+    # Without these settings, the allocators keep freed memory, which adds noise of the size of this small model.
+    plain = os.environ | {"THP_MEM_ALLOC_ENABLE": "0", "MALLOC_MMAP_THRESHOLD_": "131072"}
+    printed = subprocess.check_output([sys.executable, "-c", PEAK, *folders], text=True, env=plain)
     shutil.rmtree(tmp_path)
-    assert int(done.stdout.split()[-1]) / num_weights < 1.3  # its files have 2 bytes per weight
+    first, second = (1024 * int(size) for size in re.findall(r"peak (\d+)", printed))
+    assert (second - first) / (many - few) < 1  # the files have 2 bytes per weight
 
 
 @pytest.fixture(scope="module")
