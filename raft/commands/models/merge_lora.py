@@ -158,12 +158,7 @@ def merge(
         import_silently()
         _on_disk.save(model, directory, dtype)
         passes.update()
-        complete_config(model, directory)
-        export_tokenizer(tokenizer, directory)
-        if not is_reward:
-            write_modelfile(model, tokenizer, directory)
-        # A merged model without the file would count as one that has lost its record.
-        _seen.save(_seen.seen_by(adapter, base), directory, even_if_empty=True)
+        _write_companions(model, tokenizer, directory, (adapter, base), is_reward=is_reward)
         if contract is not None:
             # Rounded weights change the recorded scores as much as computing in that precision does.
             body = contract.body_dtype if dtype == torch.float32 else "bf16"
@@ -184,12 +179,26 @@ def merge(
             reading=lora.refuse_difference(rounded, stored, "--adapter: the saved model differs from the merged one"),
             largest=float(merged.abs().max()),
         )
-        if (head := Path(adapter, value_heads.FILE)).is_file():
-            shutil.copyfile(head, directory / head.name)
-            if not is_reward and (stored_contract := RewardContract.load(adapter)):
-                replace(stored_contract, base_model=None, base_model_fingerprint=None).save(directory)
+        _copy_value_head(adapter, directory, is_reward=is_reward)
         (directory / "README.md").write_text(card(config, base, contract, changes, is_reward) + usage, encoding="utf-8")
     return changes
+
+
+def _write_companions(model: Any, tokenizer: Any, directory: Path, sources: Sequence[str], *, is_reward: bool) -> None:
+    """Write the files that accompany the weights; ``sources`` are the adapter and its base."""
+    complete_config(model, directory)
+    export_tokenizer(tokenizer, directory)
+    if not is_reward:
+        write_modelfile(model, tokenizer, directory)
+    # A merged model without the file would count as one that has lost its record.
+    _seen.save(_seen.seen_by(*sources), directory, even_if_empty=True)
+
+
+def _copy_value_head(adapter: str, directory: Path, *, is_reward: bool) -> None:
+    if (head := Path(adapter, value_heads.FILE)).is_file():
+        shutil.copyfile(head, directory / head.name)
+        if not is_reward and (contract := RewardContract.load(adapter)):
+            replace(contract, base_model=None, base_model_fingerprint=None).save(directory)
 
 
 def _model(config: MergeConfig, name: str) -> ModelConfig:
