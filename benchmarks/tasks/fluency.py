@@ -1,8 +1,13 @@
-"""A check of fluency that no run trains on: is a sentence about as likely under GPT-2 as those that people wrote?"""
+"""Fluency: is a sentence about as likely under a language model as those that people wrote?
+
+No run trains on the check with GPT-2. A reward may use the one with the untrained policy.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
+from typing import Any
 
 import numpy as np
 import torch
@@ -10,6 +15,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 MODEL = "openai-community/gpt2"
 HUMANS_PASSING = 0.95
+POLICY = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MEDIAN_LOSS = 5.5  # under the policy, of the human sentences for the first 100 training rows of CommonGen
 
 
 def as_sentence(text: str) -> str:
@@ -20,12 +27,26 @@ def as_sentence(text: str) -> str:
 
 def are_fluent(sentences: Sequence[str], by_humans: Sequence[str]) -> list[bool]:
     """Whether the perplexity of each sentence is within that of 95% of the human ones."""
-    tokenizer, model = AutoTokenizer.from_pretrained(MODEL), AutoModelForCausalLM.from_pretrained(MODEL).eval()
+    tokenizer = _loaded(MODEL)[0]
 
-    @torch.no_grad()
     def loss(text: str) -> float:
-        tokens = torch.tensor([[tokenizer.bos_token_id, *tokenizer.encode(as_sentence(text))]])
-        return float(model(input_ids=tokens, labels=tokens).loss)
+        return _loss(MODEL, [tokenizer.bos_token_id, *tokenizer.encode(as_sentence(text))])
 
     limit = np.quantile([*map(loss, by_humans)], HUMANS_PASSING)
     return [bool(loss(sentence) <= limit) for sentence in sentences]
+
+
+def is_likely(sentence: str) -> bool:
+    """Whether the untrained policy finds a sentence at least as likely as half of the human ones."""
+    return _loss(POLICY, _loaded(POLICY)[0].encode(f"\n{as_sentence(sentence)}")) <= MEDIAN_LOSS
+
+
+@cache
+def _loaded(name: str) -> tuple[Any, Any]:
+    return AutoTokenizer.from_pretrained(name), AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32).eval()
+
+
+@torch.no_grad()
+def _loss(name: str, tokens: Sequence[int]) -> float:
+    row = torch.tensor([tokens])
+    return float(_loaded(name)[1](input_ids=row, labels=row).loss)

@@ -24,7 +24,13 @@ from benchmarks.tasks.timed_runs import MARKS, Clock, timed, train_here
 from benchmarks.tasks.trial import TASKS, Result, Trial, raft
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
-UNTRAINED, PROMPT, SFT, RAFT, RANDOM = METHODS = "untrained", "prompt", "sft", "raft", "random"
+UNTRAINED, PROMPT, SFT, RAFT = "untrained", "prompt", "sft", "raft"
+OF_COMMONGEN = {
+    "random": "--collection_strategy=random",
+    "likely": "--reward=benchmarks.tasks.rewards:likely_sentence,correct=1",
+}
+"""The flag of each further run on CommonGen."""
+METHODS = (UNTRAINED, PROMPT, SFT, RAFT, *OF_COMMONGEN)
 NUM_EXAMPLES = 8
 
 
@@ -76,9 +82,9 @@ def supervised(trial: Trial) -> Result:
 
 
 def aligned(trial: Trial, method: str, seed: int) -> Result:
-    """Train with RAFT or its control, and test the model."""
+    """Train with RAFT or a variant, and test the model."""
     name = f"{method}-{seed}"
-    flags = [f"--seed={seed}", *["--collection_strategy=random"] * (method == RANDOM)]
+    flags = [f"--seed={seed}", *OF_COMMONGEN.get(method, "").split()]
     run = trial.once(f"training-{name}", partial(timed, train_here, trial, Clock(MARKS, trial.folder / name), *flags))
     return {"minutes": run["minutes"]} | trial.served(name, trial.folder / name / "run/final")
 
@@ -91,7 +97,7 @@ def measure(trial: Trial, method: str, seeds: Sequence[int]) -> None:
         trial.once(PROMPT, partial(best_prompt, trial))
     elif method == SFT and trial.task.gold:
         trial.once(SFT, partial(supervised, trial))
-    elif method == RAFT or (method == RANDOM and trial.task.name == "commongen"):
+    elif method == RAFT or (method in OF_COMMONGEN and trial.task.name == "commongen"):
         for seed in seeds if method == RAFT else seeds[:1]:
             trial.once(f"{method}-{seed}", partial(aligned, trial, method, seed))
 

@@ -37,6 +37,14 @@ def sentence(responses: Sequence[str], concept_set: Sequence[str], **columns: An
     return [float(_is_sentence(text) and _uses(text, names)) for text, names in zip(texts, concept_set, strict=True)]
 
 
+def likely_sentence(responses: Sequence[str], concept_set: Sequence[str], **columns: Any) -> list[float]:
+    """Return 1 for a response that passes :func:`sentence`, and that a language model finds likely."""
+    from benchmarks.tasks.fluency import is_likely  # imports torch
+
+    scores = sentence(responses, concept_set)
+    return [float(score and is_likely(response)) for score, response in zip(scores, responses, strict=True)]
+
+
 def _is_sentence(text: str) -> bool:
     """Refuse lists, fragments and repetition. A sentence pattern that fits any concepts repeats itself."""
     words = _words(text)
