@@ -32,12 +32,15 @@ from benchmarks.learning import MODEL, difference, print_table
 from benchmarks.tasks.trial import raft
 from raft.data.dialogues import parse_markup
 from raft.data.files.values import iter_values
-from raft.reports.blind import write_sheet
+from raft.reports._measures import repeats_itself
+from raft.reports.blind import count_verdicts, write_sheet
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 MAX_PROMPT, MAX_RESPONSE = 256, 128  # tokens, as in the paper
 TEMPERATURE = 0.5  # the default of an evaluation
-SFT, BEST_OF_8 = "sft", "best-of-8"
+SFT, PROMPTED, BEST_OF_8 = "sft", "prompted", "best-of-8"
+ADVICE = "Answer the last message directly, with concrete and helpful details. Do not repeat yourself."
+SIMILAR = 1.5  # the largest ratio of two responses' characters at which their lengths count as similar
 RUNS = {
     "local-0": ("run_raft_align", "--seed=0"),
     "local-1": ("run_raft_align", "--seed=1"),
@@ -46,7 +49,7 @@ RUNS = {
     "random": ("run_raft_align", "--collection_strategy=random"),
 }
 """The script of each aligned model, and its own flag."""
-ROWS = (SFT, BEST_OF_8, *RUNS)
+ROWS = (SFT, PROMPTED, BEST_OF_8, *RUNS)
 SCORERS = ("reward", "judge")
 Row = dict[str, Any]
 
@@ -151,6 +154,7 @@ class Experiment:
         k = 8 if row == BEST_OF_8 else 1
         flags = [f"--num_samples_per_prompt={k}", f"--temperature={TEMPERATURE}", f"--output_max_length={MAX_RESPONSE}"]
         flags += [f"--model_name_or_path={self.model(row)}", f"--output_file=sampled-{row}.jsonl"]
+        flags += [f"--sampling_system={ADVICE}"] * (row == PROMPTED)
         raft(folder, "sample", "--dataset_path=prompts.jsonl", *flags)
         samples = _scored(read_jsonl(folder / f"sampled-{row}.jsonl"), "reward", self.reward(), folder / row)
         best = [max(group, key=itemgetter("reward")) for _, group in groupby(samples, itemgetter("prompt_id"))]
@@ -163,14 +167,27 @@ class Experiment:
         if not (stored := file.with_suffix(".json")).is_file():
             rows, diversity = read_jsonl(file), json.loads(self.script("run_diversity", str(file), "--json"))
             result: Row = {name: " ".join(f"{one[name]:.3f}" for one in rows) for name in ("reward", "judge")}
-            result |= {"perplexity": perplexity(self.model(row), self.dialogues()), "diversity": diversity}
+            result["diversity"] = diversity
+            if row not in (PROMPTED, BEST_OF_8):  # they have the weights of SFT
+                result["perplexity"] = perplexity(self.model(row), self.dialogues())
             result["tokens"] = fmean(len(one["response_tokens"]) for one in rows)
+            result["repeating"] = fmean(repeats_itself(one["response"]) for one in rows)
             if row in RUNS:
                 summary = _read(self.folder / row / "summary.json")
                 result |= {"minutes": summary["seconds"]["total"] / 60, "iterations": summary["num_iterations"]}
                 result |= _read(self.folder / f"{row}-time.json")
             write_json(stored, result)
         return _read(stored)
+
+    def reading(self, row: str) -> str:
+        """Count the verdicts on a blind sheet that pairs a row's responses with the SFT model's. It starts empty."""
+        if not (sheet := self.held_out / "blind" / f"{row}.csv").is_file():
+            pairs = {name: read_jsonl(self.responses(name)) for name in (SFT, row)}
+            for first, second in zip(*pairs.values(), strict=True):
+                shorter, longer = sorted(len(one["response"]) for one in (first, second))
+                first["columns"] = {"lengths": "similar" if longer <= SIMILAR * shorter else "different"}
+            write_sheet(sheet, pairs, seed=ROWS.index(row))
+        return count_verdicts(sheet, group_by="lengths")
 
 
 def _read(file: Path) -> Row:
@@ -209,15 +226,15 @@ def print_results(results: dict[str, Row]) -> None:
     def lead(rows: Sequence[str], rival: str) -> list[str]:
         return [difference(scores(name, *rows), scores(name, rival), scale=1, form="+.2f") for name in SCORERS]
 
-    lines: list[Sequence[str]] = [("model", *SCORERS, "perplexity", "MSTTR", "distinct-2", "tokens", "minutes")]
+    columns = ("perplexity", "MSTTR", "distinct-2", "repeating", "tokens", "minutes")
+    lines: list[Sequence[str]] = [("model", *SCORERS, *columns)]
     for row, found in results.items():
         gains = [f"{fmean(*scores(name, row)):.2f}" for name in SCORERS] if row == SFT else lead([row], SFT)
-        fit = "" if row == BEST_OF_8 else f"{found['perplexity']:.2f}"
+        fit = f"{found['perplexity']:.2f}" if "perplexity" in found else ""
         variety = (f"{found['diversity'][name] or float('nan'):.3f}" for name in ("msttr-100", "distinct-2"))
         time = "{minutes:.0f} ({processor minutes:.0f} of the processor), {iterations} iterations"
-        lines.append(
-            (row, *gains, fit, *variety, f"{found['tokens']:.0f}", time.format(**found) if row in RUNS else "")
-        )
+        texts = f"{found['repeating']:.0%}", f"{found['tokens']:.0f}"
+        lines.append((row, *gains, fit, *variety, *texts, time.format(**found) if row in RUNS else ""))
     print_table(*lines)
     if local := [row for row in results if row.startswith("local")]:
         print()
@@ -249,13 +266,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     finished = [file.stem for file in experiment.held_out.glob("*.json")]
     results = {row: experiment.result(row) for row in ROWS if row in (SFT, *options.rows, *finished)}
     accuracies = {name: _read(experiment.folder / name / "final/reward_model.json")["accuracy"] for name in SCORERS}
-    record = {"settings": settings, "accuracy on the validation pairs": accuracies, "rows": results}
+    readings = {row: experiment.reading(row).splitlines() for row in results if row != SFT}
+    record = {"settings": settings, "accuracy on the validation pairs": accuracies, "rows": results, "read": readings}
     write_json(options.results_dir / f"paper-{experiment.held_out.name}.json", record)
     print_results(results)
     print("\naccuracy on the validation pairs:", ", ".join(f"{name} {one:.1%}" for name, one in accuracies.items()))
-    if "local-0" in results and not (sheet := experiment.held_out / "blind/sheet.csv").is_file():
-        write_sheet(sheet, {row: read_jsonl(experiment.responses(row)) for row in (SFT, "local-0")}, seed=0)
-        print(f"pairs for a blind reading: {sheet}")
+    print(f"\nblind readings: enter A, B or tie in the sheets in {experiment.held_out / 'blind'}, and run this again")
+    for lines in readings.values():
+        print("", *lines, sep="\n")
 
 
 if __name__ == "__main__":
