@@ -45,7 +45,7 @@ RUNS = {
     "local-0": ("run_raft_align", "--seed=0"),
     "local-1": ("run_raft_align", "--seed=1"),
     "top": ("run_raft_align", "--collection_strategy=top"),
-    "ppo": ("run_ppo", "--seed=0"),
+    "ppo": ("run_ppo", "--raft_batch_size=16"),  # as RAFT; a single iteration of the default 64 takes half the time
     "random": ("run_raft_align", "--collection_strategy=random"),
 }
 """The script of each aligned model, and its own flag."""
