@@ -251,7 +251,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--num_prompts", type=int, default=100)
     parser.add_argument("--minutes", type=float, default=30, help="of each alignment")
     parser.add_argument("--model", default=MODEL)
-    parser.add_argument("--judge_model", default="FacebookAI/roberta-base")
+    parser.add_argument("--judge_model", default="cross-encoder/ms-marco-MiniLM-L6-v2")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models/paper"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options = parser.parse_args(arguments)
