@@ -41,14 +41,21 @@ TEMPERATURE = 0.5  # the default of an evaluation
 SFT, PROMPTED, BEST_OF_8 = "sft", "prompted", "best-of-8"
 ADVICE = "Answer the last message directly, with concrete and helpful details. Do not repeat yourself."
 SIMILAR = 1.5  # the largest ratio of two responses' characters at which their lengths count as similar
+PENALTIES = (
+    f"--reward=rule:overlong,max={MAX_RESPONSE},cache={MAX_RESPONSE}",
+    "--reward=rule:repetition,n=3,max=0",
+    "--reward_weights=1,1.7,3",  # in the first samples of training, the reward rises by about 1.7 per 128 tokens
+    "--temperature=0.7",  # at 1, hardly a sample repeats itself
+)
 RUNS = {
     "local-0": ("run_raft_align", "--seed=0"),
     "local-1": ("run_raft_align", "--seed=1"),
     "top": ("run_raft_align", "--collection_strategy=top"),
     "ppo": ("run_ppo", "--raft_batch_size=16"),  # as RAFT; a single iteration of the default 64 takes half the time
     "random": ("run_raft_align", "--collection_strategy=random"),
+    "penalised": ("run_raft_align", *PENALTIES),
 }
-"""The script of each aligned model, and its own flag."""
+"""The script of each aligned model, and its own flags."""
 ROWS = (SFT, PROMPTED, BEST_OF_8, *RUNS)
 SCORERS = ("reward", "judge")
 Row = dict[str, Any]
@@ -120,7 +127,8 @@ class Experiment:
         flags = [f"--model_name_or_path={self.sft()}", f"--reward={self.reward()}", "--use_lora"]
         flags += [f"--prompt_max_length={MAX_PROMPT}", f"--output_max_length={MAX_RESPONSE}"]
         flags += [f"--max_minutes={self.options.minutes}", "--num_eval_prompts=16"]  # the table has the evaluation
-        adapter, merged = self.trained(row, *RUNS[row], *flags), self.folder / "merged" / row
+        script, *own = RUNS[row]
+        adapter, merged = self.trained(row, script, *flags, *own), self.folder / "merged" / row
         if not merged.is_dir():
             self.script("run_merge_lora", f"--adapter={adapter}", "--dtype=bf16", f"--output_dir={merged}")
         return merged
