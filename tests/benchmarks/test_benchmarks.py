@@ -171,7 +171,7 @@ NOT_RUN = {
     "step_size.py": "each of its cases names a real model and public data",
     "exploration.py": "its tasks name real models, public data and an earlier commit",
     "variety.py": "its tasks name real models, public data and an earlier commit",
-    "paper.py": "it runs eight stages on public data",
+    "paper.py": "it trains for hours on public data",
     "soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "guards.py": "it reads files of four public repositories",
     "tricks.py": "a tiny model learns neither the tricks nor a correct response",
