@@ -11,7 +11,7 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 from raft.core.memory import resident_memory
 from raft.functional.sampling import draw_tokens
 from raft.internals import _half_weights, of_torch
-from raft.rollout.decoding import prefill, shared_prompts
+from raft.rollout.decoding import _prompt_attention, prefill, shared_prompts
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.parameters import SamplingParams
 
@@ -70,7 +70,7 @@ def test_the_samples_are_the_same_without_them(model, products, missing, tiny_mo
     place, name, value = {
         "can_pack": (of_torch, "can_pack", lambda: False),
         "memory": (of_torch, "device_memory", lambda *_: 2**20),
-        "attention": (shared_prompts, "attention_with_mass", lambda *_: torch.ops.aten._no_such_kernel),
+        "attention": (_prompt_attention, "attention_with_mass", lambda *_: torch.ops.aten._no_such_kernel),
     }[missing]
     monkeypatch.setattr(place, name, value)
     assert sample() == expected
