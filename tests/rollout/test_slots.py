@@ -12,9 +12,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core import signals
 from raft.core.config import ModelConfig
-from raft.rollout.decoding import slots
+from raft.rollout.decoding import _prompt_attention, slots
 from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.generate import uniforms_of
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.parameters import SamplingParams
 from raft.runs.journal import Journal, use_journal
@@ -35,6 +36,14 @@ def backend(tiny_model):
     return NativeBackend(AutoTokenizer.from_pretrained(tiny_model))
 
 
+@pytest.fixture(params=["shared prompts", "many bands", "copied prompts"])
+def each_layout(request, monkeypatch):
+    if request.param == "many bands":
+        monkeypatch.setattr(_prompt_attention, "_MAX_PADDING", 0)
+    if request.param == "copied prompts":  # as on a GPU
+        monkeypatch.setattr(slots, "can_share_prompts", lambda model: False)
+
+
 def sample(backend, model, sampling=SAMPLING, may_stream=True):
     with backend.sampling_from(nullcontext(model)):
         options = {"num_samples": 3, "rollout_batch_size": 8, "seed": 0, "iteration": 1}
@@ -47,6 +56,7 @@ def bound(responses):
 
 
 @pytest.mark.parametrize("settings", [{}, {"stop": ("e", "t ")}, {"min_tokens": 9, "top_k": 5}, {"temperature": 0}])
+@pytest.mark.usefixtures("each_layout")
 def test_the_samples_of_chunks_in_fewer_steps(backend, model, settings):
     steps, sampling = [], replace(SAMPLING, **settings)
     bias = 3 * (torch.arange(model.config.vocab_size) == model.config.eos_token_id) * bool(sampling.temperature)
@@ -56,6 +66,31 @@ def test_the_samples_of_chunks_in_fewer_steps(backend, model, settings):
     assert streamed == sample(backend, model, sampling, may_stream=False)
     assert num_steps <= bound(streamed)
     assert settings or sum(steps) - num_steps > bound(streamed)
+
+
+@pytest.mark.usefixtures("each_layout")
+def test_tokens_are_those_of_plain_passes_also_if_prompts_come_back(backend, model):
+    prompts = [PROMPTS[i] for i in torch.randint(6, (50,), generator=torch.Generator().manual_seed(0)) * 2]
+    keys = [[0, i] for i in range(50)]
+    with backend.sampling_from(nullcontext(model)):
+        responses = {i: one for ended in backend.stream(prompts, keys, SHORT, {}, 16) for i, one in ended.items()}
+    for i, prompt in enumerate(prompts):
+        logits = model(torch.tensor([prompt + responses[i].tokens])).logits[0, len(prompt) - 1 : -1]
+        numbers = torch.from_numpy(uniforms_of(keys[i], SHORT))[: len(logits), None]
+        assert responses[i].tokens == (logits.softmax(-1).cumsum(-1) <= numbers).sum(-1).tolist()
+
+
+def test_slots_read_each_prompt_once_and_only_while_it_has_responses(backend, model, monkeypatch):
+    sample(backend, model, SHORT)  # the model's own tests run first
+    prompts, shapes = [[5] * 200] * 4 + [[6] * 10] * 4 + [[7] * 20] * 4, []
+    attend = _prompt_attention.attention_with_mass
+    monkeypatch.setattr(
+        _prompt_attention, "attention_with_mass", lambda q, k, *rest: shapes.append(k.shape[::2]) or attend(q, k, *rest)
+    )
+    with backend.sampling_from(nullcontext(model)):
+        list(backend.stream(prompts, [[i] for i in range(12)], SamplingParams(max_tokens=2, min_tokens=2), {}, 8))
+    num_layers = model.config.num_hidden_layers
+    assert shapes == [(8, 1), (1, 200), (1, 10)] * num_layers + [(4, 1), (1, 20)] * num_layers  # rows, tokens
 
 
 def test_vllm_gets_enough_requests_to_stay_full(tiny_model, model):
@@ -79,6 +114,7 @@ def test_vllm_needs_no_compiler_and_leaves_the_trainer_its_threads(tiny_model, m
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.usefixtures("each_layout")
 def test_a_restart_skips_finished_responses_and_gets_the_same_bits(backend, model, dtype, tmp_path, monkeypatch):
     steps, draw = [], slots.Stream._draw
 

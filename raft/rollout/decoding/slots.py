@@ -9,6 +9,7 @@ Shapes: S slots, V vocabulary.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import groupby
@@ -25,8 +26,10 @@ from raft.internals.of_transformers import cache_argument
 from raft.models._probes import difference, ordinary, passes
 from raft.models.kv_cache import StaticLayer, has_kv_cache, is_plain_kv
 from raft.models.packed_attention import may_pack
+from raft.rollout.decoding._prompt_attention import PromptAttention
 from raft.rollout.decoding.generate import StopStrings, check_drawn, uniforms_of
 from raft.rollout.decoding.prefill import Encoded, prefill
+from raft.rollout.decoding.shared_prompts import can_share_prompts
 from raft.rollout.decoding.steps import WIDTH_STEP, CudaGraphs, grouped_attention, has_usual_heads
 from raft.rollout.parameters import FinishReason, GeneratedResponse, SamplingParams
 
@@ -103,18 +106,24 @@ class Slots(CudaGraphs):
         cache = Cache(layers=[_SlotLayer(layer, position, width) for layer in self.layers])
         return self._logits(self._tokens[:size], position, cache, width)
 
-    def _logits(self, tokens: torch.Tensor, positions: torch.Tensor, cache: Cache, width: int) -> torch.Tensor:
-        is_later = torch.arange(width, device=positions.device) > positions[:, :, None]
+    def _logits(self, tokens: torch.Tensor, columns: torch.Tensor, cache: Cache, width: int) -> torch.Tensor:
+        is_later = torch.arange(width, device=columns.device) > columns[:, None, :, None]
         mask = torch.zeros_like(is_later, dtype=self._mask.dtype).masked_fill_(is_later, -torch.inf)
-        with grouped_attention(self._model):
+        with self._attention(mask):
             return self._model(
                 input_ids=tokens,
-                attention_mask=mask[:, None],
-                position_ids=positions,
+                attention_mask=mask,
+                position_ids=self._positions(columns),
                 **cache_argument(self._model, cache),
                 use_cache=True,
                 logits_to_keep=1,
             ).logits[:, -1]
+
+    def _attention(self, mask: torch.Tensor) -> AbstractContextManager[None]:
+        return grouped_attention(self._model)
+
+    def _positions(self, columns: torch.Tensor) -> torch.Tensor:
+        return columns
 
 
 @torch.no_grad()
@@ -153,6 +162,45 @@ class _Group:
         return prefill(self.model, self.prompts, 0)
 
 
+class _SharingSlots(Slots):
+    """Slots for a CPU, whose buffers hold only the responses. Those to a prompt read one copy of its KV cache.
+
+    A slot reads its prompt until it gets another one or is dropped, even if its response has ended.
+    """
+
+    def __init__(self, model: Any, num_slots: int) -> None:
+        super().__init__(model)
+        self._prompts, self._owners, self._prompt_lengths = PromptAttention(), [0] * num_slots, [0] * num_slots
+        self._group: _Group | None = None
+
+    def assign(self, slots: Sequence[int], group: _Group, place: int) -> None:
+        """Let some slots continue a prompt of the newest group. Its prefill can wait until the next step."""
+        if group is not self._group:
+            self._group = group
+            self._prompts.add([*map(len, group.prompts)], lambda: group.encoded[1])
+        for slot in slots:
+            self._owners[slot], self._prompt_lengths[slot] = self._prompts.newest[place], len(group.prompts[place])
+        self._prompts.keep({*self._owners, *self._prompts.newest})  # responses to the newest may still wait
+
+    def keep(self, rows: torch.Tensor) -> None:
+        """Move these slots to the front, once no response waits."""
+        super().keep(rows)
+        self._owners = [self._owners[row] for row in rows.tolist()]
+        self._prompt_lengths = [self._prompt_lengths[row] for row in rows.tolist()]
+        self._prompts.keep({*self._owners})
+
+    def advance(self, tokens: Sequence[int], positions: Sequence[int]) -> torch.Tensor:
+        """See :class:`Slots`."""
+        columns = [max(0, position - length) for position, length in zip(positions, self._prompt_lengths, strict=True)]
+        return super().advance(tokens, columns)
+
+    def _attention(self, mask: torch.Tensor) -> AbstractContextManager[None]:
+        return self._prompts.of_step(self._model, self._owners, mask)
+
+    def _positions(self, columns: torch.Tensor) -> torch.Tensor:
+        return columns + torch.tensor(self._prompt_lengths)[:, None]
+
+
 @dataclass
 class _Response:
     """A response in a slot; it is ``known`` if it was finished before a restart."""
@@ -189,8 +237,9 @@ class Stream:
         self.stops = StopStrings(tokenizer, sampling.stop, self.ends)
         self.running: list[_Response | None] = [None] * min(num_slots, len(prompts))
         self.waiting = self._queue([tuple(prompt) for prompt in prompts], random_keys, known)
-        self.slots, self.logits = Slots(model), torch.empty(0)
-        width = max(map(len, prompts)) + sampling.max_tokens
+        self.logits, shares = torch.empty(0), can_share_prompts(model)
+        self.slots = _SharingSlots(model, len(self.running)) if shares else Slots(model)
+        width = sampling.max_tokens + (0 if shares else max(map(len, prompts)))
         self.slots.allocate(len(self.running), width + -width % WIDTH_STEP)
         self.compacts_below = 1 / 2 if model.get_input_embeddings().weight.is_cuda else 7 / 8
 
@@ -230,19 +279,27 @@ class Stream:
             new = {slot: response for slot, (response, _) in alike}
             for slot, response in new.items():
                 self.running[slot] = response
-            if not all(response.known for response in new.values()):
-                (logits, cache, _), place = group.encoded, group.prompts.index(prompt)
-                self.slots.put([*new], cache, place, len(prompt))
-                if not len(self.logits):
-                    self.logits = logits.new_zeros(len(self.running), logits.shape[1])
-                self.logits[[*new]] = logits[place]
+            self._start([*new], group, prompt, is_replay=all(response.known for response in new.values()))
         used = [slot for slot, one in enumerate(self.running) if one]
         if 0 < len(used) <= self.compacts_below * len(self.running):
             self.running = [self.running[slot] for slot in used]
+            self.slots.keep(rows := torch.tensor(used, device=self.model.get_input_embeddings().weight.device))
             if len(self.logits):
-                self.slots.keep(rows := torch.tensor(used, device=self.logits.device))
                 self.logits = self.logits[rows]
         return bool(used)
+
+    def _start(self, slots: list[int], group: _Group, prompt: tuple[int, ...], *, is_replay: bool) -> None:
+        """Give some slots a prompt, and the logits of its next token."""
+        place = group.prompts.index(prompt)
+        if isinstance(self.slots, _SharingSlots):  # also in a replay: a prompt's rows affect each other's rounding
+            self.slots.assign(slots, group, place)
+        elif not is_replay:
+            self.slots.put(slots, group.encoded[1], place, len(prompt))
+        if not is_replay:
+            logits = group.encoded[0]
+            if not len(self.logits):
+                self.logits = logits.new_zeros(len(self.running), logits.shape[1])
+            self.logits[slots] = logits[place]
 
     def _draw(self) -> list[int]:
         """Draw the next token of every slot: the step's only wait for the device."""
