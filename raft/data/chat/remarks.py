@@ -16,6 +16,9 @@ from raft.data.dialogues import PREFILL, Message
 SPELLS_MARKUP = "message that spells control tokens: they stay text (--template raw parses them as control tokens)"
 OWN_ENDS = "text with its own BOS or EOS: not added again"
 MERGED = "answer tokenised separately: the tokenizer would merge its start with the end of the prompt"
+_UNPARSED_DIALOGUE = (
+    "dialogue read as one user message: put a blank line before each Human: and Assistant: to get turns"
+)
 
 TextAndCalls = tuple[str, list[Call]]
 
@@ -37,6 +40,9 @@ def remarks_on(layout: Layout, messages: Sequence[Message], segments: Sequence[S
             yield OWN_ENDS
     elif any(layout.texts.spells_control_tokens(f"{text}{calls}") for text, calls in parts):
         yield SPELLS_MARKUP
+    questions = [message["content"] for message in messages if message["role"] == "user"]
+    if len(questions) == 1 and not isinstance(layout, RawLayout) and _is_inline_dialogue(questions[0]):
+        yield _UNPARSED_DIALOGUE
 
     num_answers = sum(message["role"] == "assistant" for message in messages[num_before_user(messages) :])
     if 0 < sum(segment.is_answer for segment in segments) < num_answers:
@@ -50,6 +56,11 @@ def remarks_on(layout: Layout, messages: Sequence[Message], segments: Sequence[S
     after_open_thoughts = [after for before, after in pairwise(segments) if before.text.rstrip().endswith(THINK)]
     if any(THOUGHT not in segment.text for segment in after_open_thoughts):
         yield f"answer without {THOUGHT}, but the chat template's prompt ends with {THINK}"
+
+
+def _is_inline_dialogue(text: str) -> bool:
+    """Whether a text has Anthropic's markers without their blank lines, as in DeepSpeed-Chat's files."""
+    return text.lstrip().startswith("Human:") and "Assistant:" in text and "\n\nAssistant:" not in text
 
 
 def _text_of(segments: Sequence[Segment]) -> str:
