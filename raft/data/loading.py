@@ -15,7 +15,7 @@ from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
 from raft.data._readers import NO_READERS, Readers
 from raft.data.earlier import reader_for, split_for
-from raft.data.files.locations import HELD_OUT
+from raft.data.files.locations import HELD_OUT, _advice_on_unsplit_file
 from raft.data.pairs import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWANTED
 from raft.data.reading import ReadingConfig, reason
 from raft.data.row_reader import RowReader
@@ -112,8 +112,13 @@ def load_rows(
 
     # Other data than the task's may lack the columns that --columns names.
     checked_path = dataset_path if flag == "--dataset_path" and not only else None
-    with growing_heap():
-        rows = _parse_all(values(), reader, kinds, max_rows=max_rows, only=only, checked_path=checked_path)
+    try:
+        with growing_heap():
+            rows = _parse_all(values(), reader, kinds, max_rows=max_rows, only=only, checked_path=checked_path)
+    except UserError as error:
+        if files and "train" in splits and (advice := _advice_on_unsplit_file(str(error), dataset_path, flag)):
+            raise UserError(f"{advice} The invalid file: {error}") from error
+        raise
     rows = reader.finished(rows)[:max_rows]
     doubt = _report_columns(reader, rows, named(dataset_path), say)
     if not rows:

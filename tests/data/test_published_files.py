@@ -351,3 +351,21 @@ def test_a_stray_quotation_mark_does_not_change_the_separator():
     Path("table.csv").write_text('q,a\nx,1\ny,so; yes\nz,"Hi" he said\nw,4\n')
     with pytest.raises(UserError, match=r"table\.csv:4: found a quotation mark"):
         load_rows("table.csv", kinds={"prompt"})
+
+
+def test_an_error_in_a_file_without_a_split_says_how_to_exclude_the_file(capsys):
+    def error_of(path):
+        run(f"preview --stage align --model_name_or_path model --dataset_path {path}", 2)
+        return capsys.readouterr().err
+
+    for name in ("helpful/train", "harmless/train", "helpful/test", "attempts/all"):
+        write_jsonl(Path(f"hh/{name}.jsonl"), [{"prompt": name}])
+    assert len(load_rows("hh", kinds={"prompt"}).rows) == 3
+
+    write_jsonl(Path("hh/attempts/all.jsonl"), [{"transcript": "Hi", "rating": 0}])
+    error = error_of("hh")
+    assert error.index("are read too") < error.index("pass hh::train") < error.index("all.jsonl:1: found")
+    assert len(load_rows("hh::train", kinds={"prompt"}).rows) == 2
+    assert "::train" not in error_of("hh/attempts") + error_of("hh/helpful,hh/attempts/all.jsonl")
+    Path("hh/attempts/all.jsonl").rename("hh/attempts/train.jsonl")
+    assert "::train" not in error_of("hh")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -209,6 +210,18 @@ def _of_split(files: list[str], directory: str, splits: Sequence[str]) -> list[s
     note(f"{directory}: using split {split}, ignoring {ignored}. {remedy}")
     also = None if split == "train" else split  # files without a split in their name belong to train
     return [path for path in files if named[path] in (split, also)]
+
+
+def _advice_on_unsplit_file(error: str, dataset_path: str, flag: str) -> str:
+    """Say how to exclude the file that an error starts with, if it has no split and lies among train files."""
+    for directory in filter(os.path.isdir, _names(dataset_path, flag)):
+        named = {path: _split_of(os.path.relpath(path, directory)) for path in _files_under(directory, flag)}
+        if "train" in named.values() and any(error.startswith(path) for path in named if not named[path]):
+            return (
+                f"{flag}: files in {directory} without a split in their name are read too, and one is invalid. "
+                f"To read only the train files, pass {shlex.quote(f'{directory}::train')}."
+            )
+    return ""
 
 
 def _split_of(path: str) -> str | None:
