@@ -97,6 +97,8 @@ def main(config: MigrateConfig) -> None:
         translation = translate(launch.flags, path.parent, command=command, is_script=is_script, num_ranks=ranks)
     except UserError as error:
         raise UserError(f"{str(path) if str(path) not in str(error) else ''}: {error}".removeprefix(": ")) from error
+    if translation.tool == "another tool" and re.search(r"\braft_align\.py\b", read_text(path)):
+        _add_lmflow_constants(translation)  # no flag has shown that the script is LMFlow's
     translation.notes += _first_steps(translation, path)
     print("\n".join(lines_of(translation, path)))
     for note in translation.notes:
@@ -203,7 +205,26 @@ def translate(
     _fill(translation, rules.Job(job, directory, translation.command, num_ranks, translation.notes), is_script)
     if shortest := translation.settings.get("output_max_length_from"):
         translation.settings.setdefault("output_max_length", max(128, shortest))  # LMFlow's default
+    if translation.tool == "LMFlow" and job.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}:
+        _add_lmflow_constants(translation)
     return translation
+
+
+def _add_lmflow_constants(translation: Translation) -> None:
+    """Set what LMFlow's RAFT aligner hard-codes. Its filters only get a note, because they can drop all of the data."""
+    settings = translation.settings
+    if translation.command != "align" or settings.get("algorithm", "raft") != "raft":
+        return
+    constants: dict[str, Any] = {"temperature": 0.85}
+    if "prompt_max_length" not in settings:
+        translation.notes.append("LMFlow drops long prompts. To do the same, set prompt_max_length: 256")
+    if settings.get("collection_strategy", "local") == "local":
+        constants["stop"] = ["###Human"]
+        if "discard_regex" not in settings:
+            translation.notes.append("LMFlow discards responses with a #. To do the same, set discard_regex: ['#']")
+    for name, value in constants.items():
+        if name not in settings:
+            settings[name], translation.origins[name] = value, "hard-coded in LMFlow"
 
 
 def _fill(translation: Translation, job: rules.Job, is_script: bool) -> None:

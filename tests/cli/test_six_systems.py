@@ -165,7 +165,8 @@ def test_hints(line, hint, capsys):
 
 def test_a_translation_names_what_the_file_does_not_say(capsys):
     printed = migrate("raft.sh", "python raft_align.py --raft_batch_size 8 --exp_id x --output_min_length 96", capsys)
-    assert yaml.safe_load(printed) == {"raft_batch_size": 8, "output_max_length_from": 96, "output_max_length": 128}
+    lengths = {"output_max_length_from": 96, "output_max_length": 128}
+    assert yaml.safe_load(printed) == {"raft_batch_size": 8, "temperature": 0.85, "stop": ["###Human"], **lengths}
     assert "# first: set reward" in printed
     line = "python raft_align.py --raft_batch_size 8 --exp_id x --max_new_tokens 200 --output_min_length 96"
     assert yaml.safe_load(migrate("raft.sh", line, capsys))["output_max_length"] == 200
@@ -271,3 +272,27 @@ def test_paths_in_a_settings_file_are_the_callers_then_the_repositorys(tmp_path,
     config = parse(COMMANDS["align"].load([])[0], ["--config", str(tmp_path / "run.yaml")], prog="")
     assert config.raft.dataset_path == f"{tmp_path}/chats.jsonl,data/prompts/train.jsonl"
     assert (config.reward.reward, config.run.output_dir) == ([f"a={tmp_path}/rm"], f"{tmp_path}/out")
+
+
+@pytest.mark.parametrize("start", ["examples/raft_align.py", "own.py --output_reward_path rewards.txt"])
+def test_what_lmflows_aligner_hard_codes_is_set_or_named(start, capsys):
+    line = f"python {start} --raft_batch_size 8 --exp_id x --collection_strategy"
+    printed = migrate("raft.sh", f"{line} local", capsys)
+    settings = yaml.safe_load(printed)
+    assert (settings["temperature"], settings["stop"]) == (0.85, ["###Human"])
+    assert not settings.keys() & {"discard_regex", "prompt_max_length"}
+    assert printed.count("set discard_regex: ['#']") == printed.count("set prompt_max_length: 256") == 1
+
+    printed = migrate("raft.sh", f"{line} local --temperature 0.5 --stop END --prompt_max_length 64", capsys)
+    settings = yaml.safe_load(printed)
+    assert (settings["temperature"], settings["stop"]) == (0.5, ["END"])
+    assert "256" not in printed
+
+    printed = migrate("raft.sh", f"{line} top", capsys)
+    assert "###Human" not in printed
+    assert "discard_regex" not in printed
+
+
+@pytest.mark.parametrize("line", ["reward_model_name_or_path: rm", "num_train_epochs: 1"])
+def test_lmflows_other_pipelines_get_no_settings_of_its_aligner(line, capsys):
+    assert "temperature" not in migrate("job.yaml", f"conversation_template: llama3\n{line}", capsys)
