@@ -144,3 +144,19 @@ def test_a_directory_or_no_file_is_refused(tmp_path: Path, capsys: pytest.Captur
     assert capsys.readouterr().err.endswith(f": raft diversity {folder}/0000.jsonl {folder}/0010.jsonl\n")
     assert cli.main(["diversity", "--json"]) == 2
     assert "--files is required" in capsys.readouterr().err
+
+
+def test_the_instances_of_an_lmflow_file_are_its_rows(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    rows = [{"text": text} for text in TEXTS]
+    expected = json_of(capsys, rows_file(tmp_path / "plain.jsonl", rows))
+    assert json_of(capsys, rows_file(tmp_path / "a.json", [{"type": "text_only", "instances": rows}])) == expected
+    for other in (3, [{"text": "not a response"}]):
+        assert (
+            json_of(capsys, rows_file(tmp_path / "b.jsonl", [row | {"instances": other} for row in rows])) == expected
+        )
+
+    pairs = [{"input": "Hi", "output": text} for text in TEXTS]
+    file = rows_file(tmp_path / "c.json", [{"type": "text2text", "instances": pairs}])
+    assert json_of(capsys, file, "--column=output") == expected
+    assert cli.main(["diversity", file]) == 2
+    assert "c.json[0]: expected response or text" in capsys.readouterr().err

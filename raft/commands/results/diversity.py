@@ -23,6 +23,7 @@ from raft.core.folders import entries
 from raft.data.columns import NAMES, plain_name
 from raft.data.files.streams import TextFile
 from raft.data.files.values import SUFFIXES, iter_values, suffix_of
+from raft.data.formats import instances_of
 from raft.data.reading import check_encoding, encoding_argument
 from raft.functional.diversity import length_report, token_report
 from raft.functional.tokens import tokenize
@@ -115,7 +116,7 @@ def read_responses(path: Path, column: str | None = None, encoding: str | None =
         raise UserError(f"--files: got {kind} {path}, expected a file of responses.{hint}")
     if path.name.lower().endswith(SUFFIXES) and suffix_of(str(path)) != ".txt":
         values = iter_values(str(path), encoding=encoding, names={*NAMES, plain_name(column or "text")})
-        responses = [_response(value, source, column) for source, value in values]
+        responses = [response for source, value in values for response in _responses(value, source, column)]
     else:
         responses = _lines(path, encoding)
     if not responses:
@@ -132,6 +133,16 @@ def _lines(path: Path, encoding: str | None) -> list[Response]:
     if len(responses) < len(lines):
         print(f"{path}: skipped {len(lines) - len(responses)} blank lines", file=sys.stderr)
     return responses
+
+
+def _responses(value: object, source: str, column: str | None) -> list[Response]:
+    """Read a row's own response, or else those in the ``instances`` of an LMFlow object."""
+    try:
+        return [_response(value, source, column)]
+    except UserError:
+        if not (isinstance(value, dict) and isinstance(value.get("instances"), list)):
+            raise
+    return [_response(row, place, column) for row, place in instances_of(value, source)]
 
 
 def _response(value: object, source: str, column: str | None) -> Response:
