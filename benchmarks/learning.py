@@ -65,7 +65,7 @@ def difference(values: ArrayLike, baseline: ArrayLike, scale: float = 100, form:
     """Format the mean difference of (seeds, questions) or (questions,), with its 95% interval over the questions."""
     change = scale * (np.atleast_2d(values).mean(0) - np.atleast_2d(baseline).mean(0))
     interval = " to ".join(f"{end:{form}}" for end in mean_interval(change) or ())
-    return f"{change.mean():{form}} ({interval})"
+    return f"{change.mean():{form}}" + (f" ({interval})" if interval else "")
 
 
 def bits(texts: Sequence[str]) -> np.ndarray:

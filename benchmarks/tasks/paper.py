@@ -30,6 +30,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.learning import MODEL, difference, print_table
 from benchmarks.tasks.trial import raft
+from raft.core.errors import UserError
 from raft.data.dialogues import parse_markup
 from raft.data.files.values import iter_values
 from raft.reports._measures import repeats_itself
@@ -65,7 +66,9 @@ def split(data: Path) -> dict[str, list[Row]]:
     """Divide the pairs so that no two parts share an opening question. A sixteenth of the training file validates."""
 
     def read(name: str) -> list[Any]:
-        return [row for _, row in iter_values(str(next(data.glob(f"{name}*"), data / name)))]
+        if not (file := next(data.glob(f"{name}*"), None)):
+            raise UserError(f"--data: found no {name} in {data}. Create it as benchmarks/paper.md describes.")
+        return [row for _, row in iter_values(str(file))]
 
     def opening(row: Row) -> bytes:
         return str(row["chosen"]).split("\n\nAssistant:")[0].strip().encode()
@@ -250,6 +253,21 @@ def print_results(results: dict[str, Row]) -> None:
         print_table(("RAFT local minus", *SCORERS), *((rival, *lead(local, rival)) for rival in rivals))
 
 
+def _prepare(folder: Path, settings: Row, data: Path) -> None:
+    """Store the settings and the data. Once a stage has started in the folder, refuse a change of either."""
+    parts = {folder / f"data/{part}.jsonl": rows for part, rows in split(data).items()}
+    stored = folder / "settings.json"
+    has_runs = any((folder / name).is_dir() for name in (SFT, *SCORERS, *RUNS))
+    if has_runs and stored.is_file() and _read(stored) != settings:
+        raise UserError(f"{folder} has runs with {_read(stored)}; choose another --runs_dir")
+    if has_runs and any(file.is_file() and read_jsonl(file) != rows for file, rows in parts.items()):
+        raise UserError(f"{folder} has runs on other data than {data}; choose another --runs_dir")
+    write_json(stored, settings)
+    for file, rows in parts.items():
+        if not (has_runs and file.is_file()):
+            write_jsonl(file, rows)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Make the missing rows, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
@@ -265,12 +283,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     experiment = Experiment(options.runs_dir.resolve(), options)
     settings = {name: getattr(options, name) for name in ("model", "judge_model", "minutes")}
-    if (file := experiment.folder / "settings.json").is_file() and _read(file) != settings:
-        parser.error(f"{options.runs_dir} has runs with {_read(file)}; choose another --runs_dir")
-    write_json(file, settings)
-    for part, rows in split(options.data).items():
-        if not (file := experiment.folder / f"data/{part}.jsonl").is_file():
-            write_jsonl(file, rows)
+    try:
+        _prepare(experiment.folder, settings, options.data)
+    except UserError as error:
+        parser.error(str(error))
     finished = [file.stem for file in experiment.held_out.glob("*.json")]
     results = {row: experiment.result(row) for row in ROWS if row in (SFT, *options.rows, *finished)}
     accuracies = {name: _read(experiment.folder / name / "final/reward_model.json")["accuracy"] for name in SCORERS}

@@ -1,9 +1,12 @@
-"""The parts of benchmarks.tasks.paper that need no training: the division of the data, and the blind reading."""
+"""The parts of benchmarks.tasks.paper that need no training."""
 
 import csv
 from argparse import Namespace
+from subprocess import CalledProcessError
 
-from benchmarks.tasks.paper import Experiment, split
+import pytest
+
+from benchmarks.tasks.paper import Experiment, main, print_results, split
 from raft.runs.files import write_jsonl
 
 
@@ -38,3 +41,36 @@ def test_a_reading_keeps_its_verdicts_and_counts_them_by_length(tmp_path):
         csv.writer(file).writerows([header, *rows])
     counts = [line.split()[-3:] for line in experiment.reading("top").splitlines()]
     assert counts == [["sft", "top", "tie"], ["1", "2", "0"], ["0", "1", "0"], ["1", "1", "0"]]  # all, similar, others
+
+
+def test_a_missing_file_is_named_before_anything_is_written(tmp_path, capsys):
+    with pytest.raises(SystemExit):
+        main([f"--data={tmp_path}", f"--runs_dir={tmp_path}/runs"])
+    assert "found no helpful-base-test.jsonl" in capsys.readouterr().err
+    assert not (tmp_path / "runs").exists()
+
+
+def test_data_and_settings_may_change_only_until_a_stage_has_started(tmp_path, monkeypatch, capsys):
+    def fail(self, name, *flags):
+        raise CalledProcessError(2, name)
+
+    def start(question, model, outcome):
+        write_jsonl(tmp_path / "helpful-base.jsonl", [pair(f"{question} {i}?") for i in range(40)])
+        with pytest.raises(outcome):
+            main([f"--data={tmp_path}", f"--runs_dir={tmp_path}/runs", f"--model={model}"])
+        return capsys.readouterr().err
+
+    monkeypatch.setattr(Experiment, "script", fail)
+    write_jsonl(tmp_path / "helpful-base-test.jsonl", [pair("Why?")])
+    start("Is it", "typo", CalledProcessError)
+    start("Was it", "tiny", CalledProcessError)
+    (tmp_path / "runs/sft").mkdir()
+    assert "has runs on other data" in start("Is it", "tiny", SystemExit)
+    assert "'model': 'tiny'" in start("Was it", "large", SystemExit)
+    start("Was it", "tiny", CalledProcessError)
+
+
+def test_a_gain_on_few_prompts_has_no_interval(capsys):
+    row = {"judge": "0 1", "diversity": {"msttr-100": 1, "distinct-2": 1}, "repeating": 0, "tokens": 5}
+    print_results({"sft": row | {"reward": "0 1"}, "prompted": row | {"reward": "1 1"}})
+    assert "| prompted | +0.50 | +0.00 |" in capsys.readouterr().out
