@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.tasks import equal_time, published, rewards, timed_runs, trial
+from benchmarks.tasks import equal_time, fluency, published, rewards, timed_runs, trial
 from raft.cli.main import main
 from raft.runs.files import read_jsonl, write_jsonl
 
@@ -57,6 +57,14 @@ def test_a_sentence_needs_every_concept_in_some_form_and_is_no_list():
         "A man is a type of ball that throws a type of man.",
     ]
     assert rewards.sentence(right + wrong, ["man_N#throw_V#ball_N"] * 9) == [1, 1] + [0] * 7
+
+
+@pytest.mark.parametrize(("max_loss", "expected"), [(1000, [1, 0]), (0, [0, 0])])
+def test_a_likely_sentence_needs_the_concepts_and_a_low_loss(max_loss, expected, talkative_model, monkeypatch):
+    monkeypatch.setattr(rewards, "_forms", lambda word: {word})  # only the benchmarks install simplemma
+    monkeypatch.setattr(fluency, "POLICY", str(talkative_model))
+    monkeypatch.setattr(fluency, "MEDIAN_LOSS", max_loss)
+    assert rewards.likely_sentence(["A man has a ball.", "A man has a dog."], ["man_N#ball_N"] * 2) == expected
 
 
 def test_a_mark_gets_the_last_model_before_it_and_saving_takes_no_time(monkeypatch, tmp_path):
