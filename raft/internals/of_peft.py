@@ -92,7 +92,8 @@ def _adapter_output(layer: Any, name: str, inputs: torch.Tensor) -> Any:
     scaling = layer.scaling[name]
     inputs = layer.lora_dropout[name](inputs.to(down.weight.dtype))
     if not layer.use_dora.get(name):
-        return up(down(inputs)) * scaling
+        # Scale the few values between the matrices, and not the wide output, unless a bias must be scaled too.
+        return up(down(inputs) * scaling) if up.bias is None else up(down(inputs)) * scaling
     dora = layer.lora_magnitude_vector[name]
     return dora(inputs, lora_A=down, lora_B=up, scaling=scaling, base_layer=layer.base_layer, adapter_name=name)
 
