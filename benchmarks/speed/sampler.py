@@ -3,7 +3,7 @@
     python benchmarks/speed/sampler.py
     .venv-vllm/bin/python benchmarks/speed/sampler.py --vllm eager compiled    # `bash tests/vllm.sh` installs it
     python benchmarks/speed/sampler.py --dtype bf16 --gguf bf16.gguf --num_tokens 48 512
-    python benchmarks/speed/sampler.py --dialogues helpful-base.jsonl.gz --num_tokens 128
+    python benchmarks/speed/sampler.py --dialogues helpful-base.jsonl.gz --num_tokens 256 --slots 64
 
 Each of 16 sums gets 8 responses of exactly 48 tokens, on one thread. Responses in dialogues end when the model ends
 them. All rows take turns, and the best turn counts.
@@ -45,30 +45,31 @@ from raft.internals._half_weights import half_product  # noqa: E402
 from raft.internals.of_torch import linear_with  # noqa: E402
 from raft.models.kv_cache import cache_bytes  # noqa: E402
 from raft.rollout.decoding.backend import NativeBackend  # noqa: E402
+from raft.rollout.decoding.rollout import rollout  # noqa: E402
 from raft.rollout.parameters import SamplingParams  # noqa: E402
 
 OWN, PRODUCTS = "the built-in sampler", "the decode steps' matrix products alone"
 DTYPES = {"fp32": "float32", "bf16": "bfloat16"}
 VLLM = {"eager": {"enforce_eager": True}, "compiled": {"enforce_eager": False}}
-MAX_PROMPT = 256  # tokens, as in the paper
 Row = Callable[[int], int]  # samples responses of up to that many tokens, and counts their tokens
 _engines: list[Any] = []  # of a process of vLLM
 
 
 @dataclass(frozen=True)
 class Work:
-    """Prompts, the number of responses to each, and whether these may end before their limit."""
+    """Prompts, the number of responses to each, whether these may end early, and how many are decoded together."""
 
     prompts: list[list[int]]
     k: int
     may_end: bool
+    slots: int
 
     def __len__(self) -> int:
         return self.k * len(self.prompts)
 
 
-def load_work(tokenizer: Any, dialogues: str | None, num_prompts: int, k: int) -> Work:
-    """Take the first sums, or the first dialogues of a file of HH-RLHF that fit ``MAX_PROMPT``."""
+def load_work(tokenizer: Any, dialogues: str | None, num_prompts: int, k: int, slots: int | None = None) -> Work:
+    """Take the first sums, or the first dialogues of a file of HH-RLHF."""
     chats: Iterator[Any]
     rows: Iterator[Any] = (row for _, row in iter_values(dialogues or str(ROOT / "data/arithmetic/held_out.jsonl")))
     if dialogues:
@@ -76,17 +77,19 @@ def load_work(tokenizer: Any, dialogues: str | None, num_prompts: int, k: int) -
     else:
         chats = ([{"role": "user", "content": row["prompt"]}] for row in rows)
     prompts = (tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False) for chat in chats)
-    return Work([*islice((one for one in prompts if len(one) <= MAX_PROMPT), num_prompts)], k, bool(dialogues))
+    ordered = sorted(islice(prompts, num_prompts), key=len, reverse=True)  # as in a run
+    return Work(ordered, k, bool(dialogues), min(slots or sys.maxsize, k * len(ordered)))
 
 
 def built_in(model: Any, tokenizer: Any, work: Work, *, merges: bool = False) -> Row:
     """Sample as an iteration does, which includes packing the weights and encoding the prompts."""
-    backend, numbers = NativeBackend(tokenizer, merges=merges), range(len(work))
+    backend = NativeBackend(tokenizer, merges=merges)
+    options: dict[str, Any] = {"num_samples": work.k, "rollout_batch_size": work.slots, "may_stream": True}
 
     def sample(length: int) -> int:
         params = SamplingParams(max_tokens=length, min_tokens=0 if work.may_end else length)
         with backend.sampling_from(nullcontext(model)):
-            found = backend.generate(work.prompts, [i // work.k for i in numbers], [[i] for i in numbers], params)
+            found = rollout(backend, work.prompts, sampling=params, seed=0, iteration=1, **options)
         return sum(len(one.tokens) for one in found)
 
     return sample
@@ -118,7 +121,7 @@ def products(model: Any, num_rows: int) -> Row:
 def vllm(name: str, settings: dict[str, Any], work: Work) -> Iterator[Row]:
     """Start vLLM in a process of its own."""
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
-        pool.submit(_start_vllm, name, settings, len(work)).result()
+        pool.submit(_start_vllm, name, settings, work.slots).result()
         yield lambda length: pool.submit(_ask_vllm, work, length).result()
 
 
@@ -145,10 +148,10 @@ def _ask_vllm(work: Work, length: int) -> int:
 
 @contextmanager
 def llama_cpp(gguf: str, work: Work, width: int) -> Iterator[Row]:
-    """Start ``llama-server`` with a slot for every response, each of ``width`` tokens."""
+    """Start ``llama-server`` with slots of ``width`` tokens."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    address, slots = f"http://127.0.0.1:{port}", len(work)
+    address, slots = f"http://127.0.0.1:{port}", work.slots
     flags = f"--host 127.0.0.1 --port {port} --parallel {slots} --ctx-size {slots * width} --threads 1 --cache-ram 0"
 
     def ask(length: int, prompt: list[int]) -> int:
@@ -202,14 +205,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--num_prompts", type=int, default=16)
     parser.add_argument("--num_samples_per_prompt", type=int, default=8, help="an evaluation has 1")
     parser.add_argument("--dialogues", help="a file of HH-RLHF, in place of the sums")
+    parser.add_argument("--slots", type=int, help="the most responses that are decoded together; by default, all")
     parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args(arguments)
     tokenizer = AutoTokenizer.from_pretrained(options.model)
     model = AutoModelForCausalLM.from_pretrained(options.model, dtype=DTYPES[options.dtype]).eval()
-    work = load_work(tokenizer, options.dialogues, options.num_prompts, options.num_samples_per_prompt)
+    work = load_work(tokenizer, options.dialogues, options.num_prompts, options.num_samples_per_prompt, options.slots)
     width = max(map(len, work.prompts)) + max(options.num_tokens)
     with ExitStack() as stack:
-        rows = {OWN: built_in(model, tokenizer, work), PRODUCTS: products(model, len(work))}
+        rows = {OWN: built_in(model, tokenizer, work), PRODUCTS: products(model, work.slots)}
         for name in options.vllm:
             settings = {**VLLM[name], "dtype": DTYPES[options.dtype], "max_model_len": width}
             rows[f"vLLM, {name}"] = stack.enter_context(vllm(options.model, settings, work))
