@@ -126,7 +126,8 @@ def merged_copies(model: nn.Module, *, kept: KeptCopies | None = None) -> Iterat
     with ExitStack() as stack, torch.no_grad():
         for layer in adapted_layers(model).values():
             base = layer.base_layer
-            if type(layer) is Linear and type(base).__name__ in _PLAIN_LAYERS and not layer.lora_variant:
+            is_plain = type(layer) is Linear and type(base).__name__ in _PLAIN_LAYERS and not layer.lora_variant
+            if is_plain and all(up.bias is None for up in layer.lora_B.values()):
                 is_large = type(base) is nn.Linear and _gains_from_packing(base.weight)
                 half = kept.product(base) if kept and is_large else None
                 forward = _with_adapters(half, layer) if half else linear_with(_merged_weight(layer), base.bias)

@@ -6,6 +6,7 @@ import json
 import shutil
 from pathlib import Path
 
+import peft
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -13,7 +14,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.engine.engine import Engine
-from raft.internals.of_peft import merged_copies
+from raft.internals.of_peft import add_adapters_before_rounding, merged_copies
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach, load_adapter, merged_weights
 from raft.rewards.models.reward_model import load_reward_model
@@ -158,6 +159,21 @@ def test_a_bf16_layer_keeps_an_adapter_output_far_below_its_grid_step(runs, kind
     trained = [inputs, layer.lora_A.default.weight, layer.lora_B.default.weight]
     for own, other in zip(*(torch.autograd.grad(out, trained, before) for out in (after, of_peft)), strict=True):
         assert (own - other).norm() < 0.02 * other.norm()
+
+
+@pytest.mark.parametrize("has_bias", [False, True])
+@torch.no_grad()
+def test_faster_adapters_compute_what_peft_does(has_bias):
+    torch.manual_seed(0)
+    config = peft.LoraConfig(r=2, lora_alpha=3, target_modules=["0"], lora_bias=has_bias)
+    model, inputs = peft.get_peft_model(torch.nn.Sequential(torch.nn.Linear(8, 8)), config), torch.randn(4, 8)
+    for weight in model.parameters():
+        weight.normal_()
+    expected = model(inputs)
+    with merged_copies(model):
+        torch.testing.assert_close(model(inputs), expected)
+    add_adapters_before_rounding(model)
+    torch.testing.assert_close(model(inputs), expected)
 
 
 def test_merging_into_bf16_keeps_the_gain(runs):
