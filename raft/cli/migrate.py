@@ -218,6 +218,8 @@ def _add_lmflow_constants(translation: Translation) -> None:
     constants: dict[str, Any] = {"temperature": 0.85}
     if "prompt_max_length" not in settings:
         translation.notes.append("LMFlow drops long prompts. To do the same, set prompt_max_length: 256")
+    if "collection_strategy" not in settings:
+        translation.notes.append("assuming collection_strategy: local. With top, LMFlow does not cut or discard")
     if settings.get("collection_strategy", "local") == "local":
         constants["stop"] = ["###Human"]
         if "discard_regex" not in settings:

@@ -291,6 +291,8 @@ def test_what_lmflows_aligner_hard_codes_is_set_or_named(start, capsys):
     printed = migrate("raft.sh", f"{line} top", capsys)
     assert "###Human" not in printed
     assert "discard_regex" not in printed
+    assert "assuming" not in printed
+    assert "assuming collection_strategy: local" in migrate("raft.sh", f"{line} $STRATEGY", capsys)
 
 
 @pytest.mark.parametrize("line", ["reward_model_name_or_path: rm", "num_train_epochs: 1"])

@@ -13,6 +13,7 @@ from raft.runs.files import write_jsonl
         (" Human: Hi Assistant: Hello. Human: Why? Assistant:", "auto", True),
         ("Human: Hi\nAssistant:", "human_assistant", True),
         ("Human: Hi\n\nAssistant: Hello.\n\nHuman: Why?\n\nAssistant:", "auto", False),
+        ("\n\nHuman: Hi Assistant:", "auto", True),
         ("Human: Hi Assistant:", "raw", False),
         ("Translate this. Human: Hi Assistant: Hello.", "auto", False),
         ("Human: is this word a noun?", "auto", False),

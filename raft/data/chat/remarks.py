@@ -60,7 +60,9 @@ def remarks_on(layout: Layout, messages: Sequence[Message], segments: Sequence[S
 
 def _is_inline_dialogue(text: str) -> bool:
     """Whether a text has Anthropic's markers without their blank lines, as in DeepSpeed-Chat's files."""
-    return text.lstrip().startswith("Human:") and "Assistant:" in text and "\n\nAssistant:" not in text
+    # After a leading blank line, the parser has removed the first marker.
+    is_marked = text.lstrip().startswith("Human:") or text.rstrip().endswith("Assistant:")
+    return is_marked and "Assistant:" in text and "\n\nAssistant:" not in text
 
 
 def _text_of(segments: Sequence[Segment]) -> str:
