@@ -38,6 +38,7 @@ def backend(tiny_model):
 
 @pytest.fixture(params=["shared prompts", "many bands", "copied prompts"])
 def each_layout(request, monkeypatch):
+    monkeypatch.setattr(slots, "_MIN_SAVED", 0)
     if request.param == "many bands":
         monkeypatch.setattr(_prompt_attention, "_MAX_PADDING", 0)
     if request.param == "copied prompts":  # as on a GPU
@@ -81,7 +82,7 @@ def test_tokens_are_those_of_plain_passes_also_if_prompts_come_back(backend, mod
 
 
 def test_slots_read_each_prompt_once_and_only_while_it_has_responses(backend, model, monkeypatch):
-    sample(backend, model, SHORT)  # the model's own tests run first
+    assert slots.can_share_prompts(model)
     prompts, shapes = [[5] * 200] * 4 + [[6] * 10] * 4 + [[7] * 20] * 4, []
     attend = _prompt_attention.attention_with_mass
     monkeypatch.setattr(
@@ -91,6 +92,9 @@ def test_slots_read_each_prompt_once_and_only_while_it_has_responses(backend, mo
         list(backend.stream(prompts, [[i] for i in range(12)], SamplingParams(max_tokens=2, min_tokens=2), {}, 8))
     num_layers = model.config.num_hidden_layers
     assert shapes == [(8, 1), (1, 200), (1, 10)] * num_layers + [(4, 1), (1, 20)] * num_layers  # rows, tokens
+    shapes.clear()
+    sample(backend, model, SHORT)
+    assert not shapes, "short prompts are faster to copy"
 
 
 def test_vllm_gets_enough_requests_to_stay_full(tiny_model, model):
@@ -151,6 +155,7 @@ def test_a_size_that_ran_out_of_memory_is_not_tried_again(backend, model, may_st
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("may_stream", [True, False])
+@pytest.mark.usefixtures("each_layout")
 def test_no_kv_cache_outlives_its_rollout(backend, model, may_stream, dtype):
     def caches():
         return {id(one) for one in gc.get_objects() if type(one) is torch.Tensor and one.dim() == 4}

@@ -35,6 +35,7 @@ from raft.rollout.parameters import FinishReason, GeneratedResponse, SamplingPar
 
 NUM_GROUPS = 4  # prefills that fill all slots; the KV cache of one of them waits outside the slots
 MAX_PIECE = 512  # new tokens of a slot in one pass, whose attention mask has a row for each
+_MIN_SAVED = 64  # tokens that a row no longer reads; fewer do not pay for attending to its prompt separately
 
 
 class _SlotLayer(StaticLayer):
@@ -201,6 +202,12 @@ class _SharingSlots(Slots):
         return columns + torch.tensor(self._prompt_lengths)[:, None]
 
 
+def _gains_from_sharing(prompts: Sequence[Sequence[int]]) -> bool:
+    """Whether the prompts of a stream's responses are long, and either repeated or unequal in length."""
+    per_response = sum(len(prompt) for prompt, _ in groupby(prompts)) / len(prompts)
+    return max(map(len, prompts)) - per_response >= _MIN_SAVED
+
+
 @dataclass
 class _Response:
     """A response in a slot; it is ``known`` if it was finished before a restart."""
@@ -237,7 +244,7 @@ class Stream:
         self.stops = StopStrings(tokenizer, sampling.stop, self.ends)
         self.running: list[_Response | None] = [None] * min(num_slots, len(prompts))
         self.waiting = self._queue([tuple(prompt) for prompt in prompts], random_keys, known)
-        self.logits, shares = torch.empty(0), can_share_prompts(model)
+        self.logits, shares = torch.empty(0), _gains_from_sharing(prompts) and can_share_prompts(model)
         self.slots = _SharingSlots(model, len(self.running)) if shares else Slots(model)
         width = sampling.max_tokens + (0 if shares else max(map(len, prompts)))
         self.slots.allocate(len(self.running), width + -width % WIDTH_STEP)
