@@ -59,6 +59,7 @@ EXCLUDED = {
     "benchmarks/tasks/paper.py": "it trains for hours on public data",
     "benchmarks/tasks/variety.py": "its tasks name real models, public data and an earlier commit",
     "raft reward --dataset_path helpful-base": "that benchmark's reward model, from public data",
+    "raft align --dataset_path helpful-base": "a timed run with that reward model",
     "--resume --max_minutes": "it takes that time; tests/cli/test_second_run.py",
     "raft watch": "a server that runs until it is stopped; tests/commands/test_watch.py",
     ".venv-vllm/": "vLLM, which is optional",
