@@ -99,7 +99,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     trial = Trial.prepared(TASKS["wikisql"], options.data, options.runs_dir)
     curves = {method: [curve(trial, method, seed) for seed in options.seeds] for method in options.methods}
     before = published.untrained(trial)
-    write_json(options.results_dir / "published-wikisql.json", trial.results())
+    write_json(options.results_dir / "equal_time-wikisql.json", trial.results())
     draw(curves, before, options.results_dir / "equal_time.png")
     report(curves)
 
