@@ -142,6 +142,7 @@ def test_a_restart_skips_finished_responses_and_gets_the_same_bits(backend, mode
 
 
 @pytest.mark.parametrize("may_stream", [False, True])
+@pytest.mark.usefixtures("each_layout")
 def test_a_size_that_ran_out_of_memory_is_not_tried_again(backend, model, may_stream, capsys):
     def limit(_, inputs):
         if len(inputs[0]) > 4:
