@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
 
-FORMAT = 7
+FORMAT = 8
 """Recorded in environment.json. Formats 1 (raft 0.1.0) and 2 (0.2.0) are recognised by their settings."""
 
 _FORMAT = ContextVar("format", default=FORMAT)
@@ -58,6 +58,7 @@ class Since(Enum):
     CONTINUED_REWARD_MODELS = 6, "raft reward reads a reward model that it starts from as scoring does"
     BOUNDED_STEPS = 7, "the step control takes neither rounding nor a low temperature for a justified step"
     RANKED_CUT_OFF = 7, "responses that were cut off are kept if discarding them would undo the ranking"
+    USABLE_BEST = 8, "best/ is never a model that the comparison calls worse"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""
