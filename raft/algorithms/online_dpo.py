@@ -23,13 +23,14 @@ from raft.engine.preferences import add_reference, preference_batching, preferen
 from raft.engine.snapshot import at_snapshot, take_snapshot
 from raft.engine.sums import Sums
 from raft.functional.pairing import PairSelection, select_pairs
-from raft.functional.selection import shuffled
+from raft.functional.selection import Rewards, shuffled
 from raft.models.dropout import disable_dropout
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.rounds import check_compares_responses, check_keeps_duplicates
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.scoring import without_kl_differences
+from raft.rollout._cut_off import rewards_for_pairs
 from raft.rollout.samples import Sample, rewards_of
 
 
@@ -77,12 +78,14 @@ class OnlineDpo(Configured):
 
     def select(self, samples: Sequence[Sample], iteration: int) -> PairSelection:
         """The best and the worst response to each prompt; two random ones as a control."""
-        rewards = without_kl_differences(np.array(rewards_of(samples)), samples, self.config.raft)
+        rewards: Rewards = without_kl_differences(np.array(rewards_of(samples)), samples, self.config.raft)
         prompts: list[Any] = [sample.prompt_index for sample in samples]
         if self.config.acting.environment:  # its reset may give each sample another prompt
             prompts = [(sample.prompt_index, *sample.prompt.tokens) for sample in samples]
         if self.config.raft.collection_strategy == "random":
             rewards = shuffled(rewards, prompts, np.random.default_rng([self.config.run.seed, iteration]))
+        elif self.config.discard.discard_unfinished is None:
+            rewards = rewards_for_pairs(samples, prompts, rewards)
         return select_pairs(rewards, prompts, [tuple(sample.response_tokens) for sample in samples])
 
     def reference(self, run: OnPolicyRun) -> AbstractContextManager[Any]:

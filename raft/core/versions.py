@@ -58,6 +58,7 @@ class Since(Enum):
     CONTINUED_REWARD_MODELS = 6, "raft reward reads a reward model that it starts from as scoring does"
     BOUNDED_STEPS = 7, "the step control takes neither rounding nor a low temperature for a justified step"
     RANKED_CUT_OFF = 7, "responses that were cut off are kept if discarding them would undo the ranking"
+    ANSWERS_FIRST = 8, "a response that was cut off in its thoughts gives way to any other, whatever its reward"
     USABLE_BEST = 8, "best/ is never a model that the comparison calls worse"
 
     def applies(self, version: int | None = None) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.progress import Progress
-from raft.rollout._cut_off import is_cut_off, restore_best, set_aside
+from raft.rollout._cut_off import is_cut_off, set_aside, settle
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, first_tries
 
@@ -38,9 +38,10 @@ def keep_ranking(config: OnPolicyConfig, progress: Progress, samples: Sequence[S
     """Take back :func:`discard_cut_off` where it would undo the ranking. A call with more samples decides again."""
     if _has_default(config) and progress.memory.get(_ENDS):
         set_aside(samples)
+    if config.discard.discard_unfinished is None and config.needs.selects:  # cut-off thoughts always give way
         raft = config.raft
         prompts = [sample.prompt_index for sample in samples]
-        restore_best(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept)
+        settle(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept)
 
 
 def _has_default(config: OnPolicyConfig) -> bool:

@@ -37,7 +37,8 @@ class DiscardConfig:
     discard_unfinished: bool | None = argument(
         None,
         "Discard responses that reached their maximum length without EOS. Default: true for raft and raft++, unless "
-        "the prompt has no finished response that is nearly as good, or the model ends hardly any, as base models do.",
+        "the prompt has no finished response that is nearly as good, or the model ends hardly any, as base models do. "
+        "A response that was cut off in its thoughts gives way to any other.",
         on_resume="next_iteration",
     )
     discard_rule: list[str] = argument(

@@ -2,6 +2,8 @@
 
 Training on responses without an end teaches the model not to stop, so they give way to finished ones. But a reward
 may prefer them, and the finished responses are then the worst. A default must not train on those.
+
+A response that was cut off in its thoughts has no answer that a reward could prefer, so it gives way to any other.
 """
 
 from __future__ import annotations
@@ -10,7 +12,9 @@ import math
 from collections.abc import Hashable, Iterable, Sequence
 from statistics import fmean
 
+from raft.functional.selection import Rewards
 from raft.rewards.discard_rules import NO_EOS
+from raft.rollout.earlier import _prefers_answers
 from raft.rollout.samples import Sample
 
 _LEAST_GAIN = 0.5  # the fraction of the selection's gain over the mean reward that the finished responses must keep
@@ -21,6 +25,23 @@ def is_cut_off(sample: Sample) -> bool:
     return sample.finish_reason == "length" and sample.turns[-1].role != "user"
 
 
+def _is_cut_in_thoughts(sample: Sample) -> bool:
+    return _prefers_answers() and is_cut_off(sample) and sample.as_candidate().lacks_answer
+
+
+def rewards_for_pairs(samples: Sequence[Sample], prompts: Sequence[Hashable], rewards: Rewards) -> Rewards:
+    """Remove the rewards of cut-off thoughts that could be chosen over an answer. Worse ones can still be rejected."""
+    are_cut = [*map(_is_cut_in_thoughts, samples)]
+    best: dict[Hashable, float] = {}
+    for prompt, reward, is_cut in zip(prompts, rewards, are_cut, strict=True):
+        if not (is_cut or reward is None or math.isnan(reward)):
+            best[prompt] = max(reward, best.get(prompt, reward))
+    return [
+        None if reward is None or (is_cut and reward >= best.get(prompt, math.inf)) else reward
+        for prompt, reward, is_cut in zip(prompts, rewards, are_cut, strict=True)
+    ]
+
+
 def set_aside(samples: Iterable[Sample]) -> None:
     """Discard the samples that were cut off, but remember their rewards, which still count in the mean."""
     for sample in samples:
@@ -28,12 +49,13 @@ def set_aside(samples: Iterable[Sample]) -> None:
             sample.discarded, sample.low_reward, sample.reward = NO_EOS, sample.reward, None
 
 
-def restore_best(
+def settle(
     samples: Sequence[Sample], prompts: Sequence[Hashable], strategy: str, batch_size: int, per_prompt: int
 ) -> None:
     """Undo :func:`set_aside` among competing samples, if their finished ones are much worse or if there are none.
 
-    A random selection gets all of them back: as a control, it must depend neither on rewards nor on lengths.
+    Cut-off thoughts are set aside, also if they were not before, unless all competing samples are such thoughts.
+    A random selection gets all samples back: as a control, it must depend neither on rewards nor on lengths.
 
     Args:
         prompts: equal for the samples of one prompt.
@@ -44,7 +66,14 @@ def restore_best(
     for prompt, sample in zip(prompts, samples, strict=True):
         by_group.setdefault(None if strategy == "top" else prompt, []).append(sample)
 
-    for members in by_group.values():
+    for group in by_group.values():
+        members, thoughts = list[Sample](), list[Sample]()
+        for sample in group:
+            (thoughts if _is_cut_in_thoughts(sample) else members).append(sample)
+        if members and strategy != "random":
+            set_aside(thoughts)
+        else:
+            members = group
         aside = {
             place: sample.low_reward
             for place, sample in enumerate(members)

@@ -38,3 +38,7 @@ def sampler_features() -> SamplerFeatures:
         reports_logprobs=Since.SAMPLER_CORRECTION.applies(),
         vllm_schedules=Since.VLLM_SCHEDULES.applies(),
     )
+
+
+def _prefers_answers() -> bool:
+    return Since.ANSWERS_FIRST.applies()

@@ -1,6 +1,7 @@
 """By default, responses that were cut off give way to finished ones, but never so that the ranking is reversed."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -120,3 +121,78 @@ def test_base_models_and_policy_gradients_keep_all_responses(align, tiny_model, 
     rows, _ = align("length", flags.replace("BASE", tiny_model))
     assert any(row["selected"] and row["finish_reason"] == "length" for row in rows)
     assert not any(row["discarded"] for row in rows)
+
+
+def write_thoughts(thoughts, *scored, **fields):
+    """Write responses to one prompt: the best one is cut off in these thoughts, the others have their score as text."""
+    common = {"prompt": "Go", "response_tokens": [5], "finish_reason": "length"}
+    others = [common | {"response": str(score), "score": score, "finish_reason": end} for score, end in scored]
+    write_jsonl(Path("scored.jsonl"), [common | {"response": thoughts, "score": 99} | fields, *others])
+
+
+def written_by(command):
+    assert cli.main(f"{command} --output_file out.jsonl".split()) == 0
+    return read_jsonl(Path("out.jsonl"))
+
+
+@pytest.mark.parametrize(
+    ("thoughts", "fields"),
+    [
+        *((f"{opening}Hm", {}) for opening in ("<think>", "<seed:think>", "[THINK]", "<|channel|>analysis<|message|>")),
+        ("<think>Hm</think>\n", {}),
+        ("Hm", {"prompt_tail": "assistant\n<think>\n"}),
+        ("Hm", {"as_sampled": "<think>Hm"}),
+    ],
+)
+def test_cut_off_thoughts_are_neither_selected_nor_chosen(thoughts, fields):
+    write_thoughts(thoughts, (2, "eos"), (1, "eos"), **fields)
+    assert [row["score"] for row in written_by("select --dataset_path scored.jsonl")] == [2]
+    assert [(row["chosen"][0]["content"], row["margin"]) for row in written_by("pairs scored.jsonl")] == [("2", 1)]
+
+
+def test_a_cut_off_response_to_a_list_of_texts_does_not_prevent_pairs():
+    write_thoughts("Hm", (2, "eos"), (1, "eos"), prompt=["Go"])
+    assert len(written_by("pairs scored.jsonl")) == 1
+
+
+def test_cut_off_thoughts_can_be_rejected():
+    write_thoughts("<think>Hm", (100, "eos"))
+    assert written_by("pairs scored.jsonl")[0]["rejected"][0]["content"] == "<think>Hm"
+
+
+@pytest.mark.parametrize(
+    ("others", "flags", "expected"),
+    [
+        ([(1, "eos")], "--collection_strategy top --raft_batch_size 2", [1]),
+        ([(1, "eos")], "--keep_per_prompt 2", [1]),
+        ([(1, "eos")], "--no_discard_unfinished", [99]),
+        ([(1, "eos")], "--collection_strategy random --keep_per_prompt 2", [99, 1]),
+        ([(8, "length"), (6, "eos"), (1, "eos"), (1, "eos")], "", [6]),  # as without the thoughts
+        ([(1, "eos"), *[(0, "length")] * 10], "", [1]),  # hardly any response ends
+        ([], "", [99]),
+    ],
+)
+def test_cut_off_thoughts_give_way_to_any_answer_by_default(others, flags, expected):
+    write_thoughts("<think>Hm", *others)
+    assert [row["score"] for row in written_by(f"select --dataset_path scored.jsonl {flags}")] == expected
+
+
+@pytest.mark.parametrize(
+    ("flags", "prefers_answers"),
+    [
+        ("", True),
+        ("--algorithm raft++ --collection_strategy top", True),
+        ("--algorithm online-dpo", True),
+        ("--no_discard_unfinished", False),
+        ("--algorithm online-dpo --no_discard_unfinished", False),
+    ],
+)
+def test_a_run_prefers_finished_responses_to_thoughts_that_its_prompt_opened(
+    align, talkative_model, flags, prefers_answers
+):
+    template = shutil.copytree(talkative_model, Path("thinker")) / "chat_template.jinja"
+    template.write_text(template.read_text() + "{% if add_generation_prompt %}<think>{% endif %}")
+    rows, _ = align("length", f"--model_name_or_path thinker {flags}")
+    can_finish = {row["prompt_id"] for row in rows if row["finish_reason"] == "eos"}
+    ends = {row["finish_reason"] for row in rows if row["selected"] and row["prompt_id"] in can_finish}
+    assert (ends == {"eos"}) == prefers_answers

@@ -16,6 +16,7 @@ from raft.core.config import check_at_least, require
 from raft.core.errors import UserError, brief
 from raft.data.dialogues import assistant, user
 from raft.functional.pairing import select_pairs
+from raft.rollout._cut_off import rewards_for_pairs
 from raft.rollout.samples import Row, Sample, as_sample, read_samples, turns_as_json
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
 
@@ -71,7 +72,8 @@ def main(config: PairsConfig) -> None:
         # A file of pairs cannot hold an empty response.
         rewards = [sample.known_reward if sample.response.strip() else None for sample in samples]
         prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
-        found = select_pairs(rewards, prompts, [sample.response for sample in samples], generator)
+        ranked = rewards_for_pairs([*map(_with_only_messages, samples)], prompts, rewards)
+        found = select_pairs(ranked, prompts, [sample.response for sample in samples], generator)
         pairs += [as_row(samples[chosen], samples[rejected]) for chosen, rejected in found.pairs]
         num_ties, num_unscored = num_ties + found.num_ties, num_unscored + found.num_unscored
     counts = f"prompts without one: {num_ties} with equal rewards, {num_unscored} with fewer than two scored responses"
@@ -81,6 +83,12 @@ def main(config: PairsConfig) -> None:
         raise UserError(f"--run_dir {options.run_dir}: found no pair ({counts}).")
     write_jsonl(Path(options.output_file), clear)
     print(f"{len(clear)} pairs in {options.output_file}; {counts}")
+
+
+def _with_only_messages(sample: Sample) -> Sample:
+    """Make a sample's thoughts readable, because the prompt of a scored file can be any list."""
+    messages = tuple(message for message in sample.prompt.messages if isinstance(message, dict))
+    return replace(sample, prompt=replace(sample.prompt, messages=messages))
 
 
 def scored_samples(file: Path) -> Iterator[list[Sample]]:

@@ -19,7 +19,7 @@ from raft.data.tally import listed
 from raft.functional.selection import select
 from raft.onpolicy.rejection_config import num_kept
 from raft.rewards.discard_rules import BELOW, NO_EOS, WRONG, discard_reason
-from raft.rollout._cut_off import is_cut_off, restore_best, set_aside
+from raft.rollout._cut_off import is_cut_off, set_aside, settle
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
@@ -78,7 +78,8 @@ def _discard_cut_off(
             set_aside([sample])
     step = config.step
     per_prompt = num_kept(step.keep_per_prompt, step.collection_strategy)
-    restore_best(samples, prompts, step.collection_strategy, step.raft_batch_size or len(samples), per_prompt)
+    if any("score" in row for row in rows):
+        settle(samples, prompts, step.collection_strategy, step.raft_batch_size or len(samples), per_prompt)
 
 
 def _judged(row: dict[str, Any], where: str, config: SelectConfig) -> Sample:
