@@ -29,8 +29,8 @@ from tests.documented import NO_CURVES
 from tests.processes import ROOT, Forked
 
 RELEASES = ROOT / "tests/releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = COMMITS = (
-    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c"
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = COMMITS = (
+    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5"
 )  # fmt: skip
 STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
 
@@ -145,6 +145,16 @@ def test_a_stored_run_keeps_its_step_control_and_its_discards(raft):
     of_selection = selection_kl(rewards, [i // 8 for i in range(len(rows))], selected)
     assert last["step_size/justified"] > of_selection + 0.01, "the low temperature counts"
     assert {row["discarded"] for row in rows if row["finish_reason"] == "length"} == {"no EOS"}
+
+
+@pytest.mark.parametrize("commit", [SEVENTH])
+def test_a_stored_run_keeps_its_responses_epochs_and_loss_if_its_command_is_repeated(raft):
+    run = "align_defaults_stopped"
+    task = "--model_name_or_path tiny --dataset_path prompts.jsonl --reward reward_lora/final --use_lora"
+    raft(f"align {task} --resume auto --output_dir {run}")
+    assert len(read_jsonl(Path(run, "iterations/0003/samples.jsonl"))) == 4 * 8
+    assert losses(run) == pytest.approx(json.loads(Path("losses.json").read_text())[run], abs=1e-4)
+    assert "kl_loss_coefficient: 0.0\n" in Path(run, "config.yaml").read_text()
 
 
 @pytest.mark.parametrize("commit", COMMITS)
