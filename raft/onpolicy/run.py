@@ -28,6 +28,7 @@ from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, Sums
 from raft.models.logprobs import SampledFrom, reference_policy
 from raft.models.sharding import layer_by_layer
+from raft.onpolicy._more_time import why_nothing_to_train
 from raft.onpolicy.checkpoints import Checkpoints
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.config import OnPolicyConfig
@@ -321,6 +322,8 @@ class OnPolicyRun(Released):
         if self.progress.steps_taken or self.progress.at_the_start:
             return  # the run continues inside an iteration or from its start, so there is nothing to catch up on
         estimate_last_iteration(self.config, self.progress)  # --max_minutes may have changed
+        if self.is_last and self.config.raft.max_minutes is not None:
+            self.say(why_nothing_to_train(self.config, self.progress, self.engine.num_steps))
         self.metrics = read_metrics_of(self.directory, self.progress.iteration)
         if self.evaluator.is_due(self.is_last):
             self.evaluate_once()

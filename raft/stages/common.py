@@ -30,6 +30,7 @@ from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy._defaults import rate_scale
+from raft.onpolicy._more_time import with_more_iterations
 from raft.onpolicy._processes import check_processes
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
@@ -121,6 +122,7 @@ def _resolve_settings(config: C, run: RunDirectory) -> C:
     if run.resumes:
         check_resumable(run, changed)
     print_changed(changed)
+    config = with_more_iterations(config, run, recorded)
     return preserve_step_size(run, config, recorded)
 
 

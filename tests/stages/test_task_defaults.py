@@ -142,6 +142,31 @@ def test_a_budget_of_time_uses_as_many_prompts_as_fit(align, monkeypatch, capsys
     align(f"{flags} --max_minutes 60 --resume")
     assert json.loads(Path("run/summary.json").read_text())["num_iterations"] == 12
 
+    align(f"{flags} --max_minutes 5 --resume --num_raft_iteration 13")
+    assert "has already taken 12.0 minutes" in capsys.readouterr().out
+
+
+def test_more_minutes_train_on_after_all_prompts_but_the_same_minutes_do_not(align, capsys):
+    def resumed(flags):
+        assert cli.main(f"align --output_dir run --resume {flags}".split()) == 0
+        return json.loads(Path("run/summary.json").read_text())["num_iterations"]
+
+    first = align("--output_max_length 2 --max_minutes none")["num_raft_iteration"]
+    assert resumed("--max_minutes 600") == 2 * first
+    assert "has used all 19 prompts" in capsys.readouterr().out
+    assert resumed("--max_minutes 600") == resumed("") == 2 * first
+    assert "nothing to train" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("limit", ["--num_raft_iteration", "--max_steps"])
+def test_more_minutes_name_the_given_limit_that_ended_the_run(align, capsys, limit):
+    flags = f"--output_max_length 2 --raft_batch_size 20 {limit} 1"
+    align(f"{flags} --max_minutes 300")
+    capsys.readouterr()
+    align(f"{flags} --max_minutes 600 --resume")
+    assert json.loads(Path("run/summary.json").read_text())["num_iterations"] == 1
+    assert f"To continue: --resume with a higher {limit}" in capsys.readouterr().out
+
 
 @pytest.mark.parametrize(
     ("flags", "every"),
