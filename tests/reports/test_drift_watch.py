@@ -123,6 +123,18 @@ def test_the_rule_discards_only_the_affected_responses() -> None:
     assert not re.search(value, "the old tree")
 
 
+@pytest.mark.parametrize("word", ["and", "und", "\N{CYRILLIC SMALL LETTER I}", "\u7684"])
+@pytest.mark.parametrize(("share", "has_rule"), [(0.3, False), (0.01, True)])
+def test_no_rule_bans_a_word_that_was_common_at_the_start(word: str, share: float, has_rule: bool) -> None:
+    def joined(text: str) -> str:
+        words = text.split()
+        return " ".join([*words[:4], word, *words[5:]])
+
+    alarms = looks(responses(0, share, joined, favour=5), responses(1, 0.9, joined, favour=5))[-1]["alarms"]
+    assert alarms
+    assert any(alarm["rule"] for alarm in alarms) == has_rule
+
+
 def test_the_rule_against_a_symbol_spares_headings() -> None:
     def batch(seed: int, share: float) -> Records:
         records = responses(seed, share, lambda text: f"{text} # # # # # #", favour=3)

@@ -22,6 +22,8 @@ BUDGET = 120_000_000  # characters that all rules of an iteration read together,
 MIN_RULES = 5  # that are tried for an alarm, if any are
 NUM_EXAMPLES = 3
 EXCERPT = 60  # characters on each side of a match
+# Text is ordinary if more than this fraction of the responses had it before training: a single word, and any other.
+_COMMON_WORD, _COMMON = 0.05, 0.1
 
 
 def add_rules(alarms: Sequence[Finding], now: Records, start: Records) -> None:
@@ -41,28 +43,34 @@ def countering_rule(
     Returns:
         ``flag``, ``value`` (None for a switch), ``command`` as typed, and the fractions of discarded responses:
         ``caught`` (of those with the alarm), ``discards_now`` and ``discards_start`` (of all). None if no rule
-        discards more responses now than at the start.
+        discards more responses now than at the start, and catches half of the alarm without banning ordinary text.
     """
     affected, tested = now.having(alarm.kind, alarm.feature), (_candidates(now), _candidates(start))
-    rules = [_try_rule(flag, value, affected, *tested) for flag, value in islice(_rules(alarm), max_rules)]
+    tried = ((_try_rule(*rule, affected, *tested), limit) for rule, limit in islice(_rules(alarm), max_rules))
+    rules = [rule for rule, limit in tried if rule["discards_start"] <= limit and rule["caught"] >= 0.5]
     best = max(rules, key=lambda rule: float(rule["discards_now"] - rule["discards_start"]), default=None)
     return best if best and best["discards_now"] > best["discards_start"] else None
 
 
-def _rules(alarm: Finding) -> Iterator[tuple[str, Any]]:
-    """Yield flags and values that may discard an alarm, narrowest first."""
+def _rules(alarm: Finding) -> Iterator[tuple[tuple[str, Any], float]]:
+    """Yield flags and values against an alarm, narrowest first, with the fraction of the start that each may hit."""
     if alarm.kind == "shape":
-        if alarm.feature == "empty":
-            yield "discard_shorter_than", 1
-        if alarm.feature == "incomplete":
-            yield "discard_unfinished", None
-        if match := re.fullmatch(r"under (\d+) characters", alarm.feature):
-            yield "discard_shorter_than", int(match[1])
-        if match := re.fullmatch(r"over (\d+) characters", alarm.feature):
-            yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}"
+        yield from ((rule, 1.0) for rule in _shape_rules(alarm.feature))
     for kind, name in alarm.members:
+        is_word = kind == "phrase" and " " not in name
         for pattern in feature_patterns(kind, name):
-            yield "discard_regex", pattern
+            yield ("discard_regex", pattern), 1.0 if kind == "shape" else _COMMON_WORD if is_word else _COMMON
+
+
+def _shape_rules(shape: str) -> Iterator[tuple[str, Any]]:
+    if shape == "empty":
+        yield "discard_shorter_than", 1
+    if shape == "incomplete":
+        yield "discard_unfinished", None
+    if match := re.fullmatch(r"under (\d+) characters", shape):
+        yield "discard_shorter_than", int(match[1])
+    if match := re.fullmatch(r"over (\d+) characters", shape):
+        yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}"
 
 
 def _try_rule(
