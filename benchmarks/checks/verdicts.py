@@ -20,6 +20,7 @@ from benchmarks.learning import print_table
 from raft.reports._balance import Balance, course
 from raft.reports._sources import Sources
 from raft.reports.changes import paired
+from raft.reports.metrics_log import read_metrics
 from raft.rollout.samples import read_samples
 from raft.runs._settings import settings_of
 
@@ -27,8 +28,10 @@ from raft.runs._settings import settings_of
 def balances(run: Path) -> Iterator[tuple[int, Balance]]:
     """Compare each evaluation of a run with the first, as if the run had ended there."""
     first, *later = sorted(run.glob("held_out/*.jsonl"))
+    sources, metrics = Sources.of(settings_of(run)), read_metrics(run / "metrics.jsonl").iterations
     for file in later:
-        yield int(file.stem), Balance(paired(read_samples(first), read_samples(file)), Sources.of(settings_of(run)))
+        iteration, pairs = int(file.stem), paired(read_samples(first), read_samples(file))
+        yield iteration, Balance(pairs, sources, metrics=(metrics[0], metrics[iteration]))
 
 
 def shuffled(balance: Balance, seed: int) -> Balance:

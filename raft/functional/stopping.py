@@ -30,6 +30,7 @@ class HeldOutResult(NamedTuple):
     change: 95% interval (low, high) of the mean paired change in reward since the best earlier evaluation; None if
         unknown.
     num_scored: number of held-out responses with a reward; None if unknown.
+    why_worse: the reason for which the comparison calls this policy worse than the initial one, or None.
     """
 
     iteration: int
@@ -40,6 +41,7 @@ class HeldOutResult(NamedTuple):
     kl: float | None = None
     change: tuple[float, float] | None = None
     num_scored: int | None = None
+    why_worse: str | None = None
 
 
 SCORED_SHARE = 0.9
@@ -63,7 +65,8 @@ def violated_limit(result: HeldOutResult, start: HeldOutResult, limits: Limits) 
     """Describe the first limit that a result violates, or return None.
 
     Limits relative to the start do not apply if the start lacks the value. A distinct-2 of NaN (no response with two
-    words) violates ``min_distinct_2``. Results with far fewer rewards than the start are never accepted.
+    words) violates ``min_distinct_2``. Results with far fewer rewards than the start are never accepted, nor are
+    those that the comparison calls worse.
     """
     if result.num_scored is not None and result.num_scored < SCORED_SHARE * (start.num_scored or 0):
         count = f"{result.num_scored} held-out responses have a reward"
@@ -76,7 +79,7 @@ def violated_limit(result: HeldOutResult, start: HeldOutResult, limits: Limits) 
         return f"the KL to the reference policy is {result.kl:.3f} nats per token, above {kl:g}"
     if ratio is not None and result.length > ratio * start.length:
         return f"the mean length is {result.length:.1f} tokens, above {ratio:g} times the initial {start.length:.1f}"
-    return None
+    return result.why_worse
 
 
 def best_evaluation(history: Sequence[HeldOutResult], limits: Limits) -> HeldOutResult:

@@ -33,6 +33,7 @@ class Parts:
         sized: lists the algorithms whose steps decide how many micro-batches the engine must expect.
         may_stream: whether responses stream through slots, and are not sampled in chunks.
         max_characters: of the held-out responses whose diversity is measured, which ``best/`` may depend on.
+        compares_best: whether a model that the comparison calls worse is kept out of ``best/``.
     """
 
     schedule: type[Schedule] = Schedule
@@ -45,6 +46,7 @@ class Parts:
     may_stream: bool = True
     max_characters: float = MAX_CHARACTERS
     step_size: type[StepSize] = StepSize
+    compares_best: bool = True
 
 
 def _spaces_evaluations() -> bool:
@@ -56,6 +58,7 @@ def parts() -> Parts:
     latest = Parts(
         step_size=StepSize if Since.BOUNDED_STEPS.applies() else _Format6StepSize,
         collector=Collector if Since.RANKED_CUT_OFF.applies() else _Format6Collector,
+        compares_best=Since.USABLE_BEST.applies(),
     )
     if Since.BOUNDED_DIVERSITY.applies():
         return latest

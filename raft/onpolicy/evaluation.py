@@ -270,6 +270,8 @@ class Evaluator:
         max_characters: as in :class:`Evaluation`.
         on_recorded: called on rank 0 with the iteration, once the files of its evaluation are written.
         num_seen: the held-out prompts that the policy has met in training; ``seen`` updates it at each evaluation.
+        why_worse: called on rank 0 with the iteration, samples and metrics of each evaluation. A reason that it
+            returns keeps the policy out of ``best/``.
     """
 
     config: OnPolicyConfig
@@ -289,6 +291,7 @@ class Evaluator:
     on_recorded: Callable[[int], None] | None = None
     num_seen: int = 0
     seen: SeenInRun | None = None
+    why_worse: Callable[[int, Sequence[Sample], dict[str, Any]], str | None] = lambda iteration, samples, metrics: None
 
     @property
     def evaluation(self) -> Evaluation:
@@ -335,7 +338,9 @@ class Evaluator:
             metrics["held_out/num_seen"] = self.num_seen
         metrics |= token_usage.new_metrics("held_out_")
 
-        decision = progress.evaluated(metrics, samples, self.config.stopping, self.prompts)
+        with progress.timed("evaluation"):
+            why_worse = distributed._from_rank_0(partial(self.why_worse, progress.iteration, samples, metrics))
+        decision = progress.evaluated(metrics, samples, self.config.stopping, self.prompts, why_worse)
         self._record(samples, metrics, decision)
         if self.exports_now:
             self.export(f"exports/{progress.iteration:06d}")

@@ -79,11 +79,13 @@ class Progress:
         samples: Sequence[Sample],
         config: StoppingConfig,
         asked: Sequence[Prompt] = (),
+        why_worse: str | None = None,
     ) -> EvaluationDecision:
         """Add a held-out evaluation; decide whether its policy is the best so far, and whether the run stops.
 
         Args:
             asked: the prompts as the data has them; an environment may add another text to them each time.
+            why_worse: see ``HeldOutResult``.
         """
         rewards, training_reward = [sample.reward for sample in samples], self.training_reward
         started = [digest([sample.prompt.messages]) for sample in samples]  # as format 3 recorded them
@@ -101,6 +103,7 @@ class Progress:
             kl=metrics.get("held_out/kl"),
             change=plausible_range(mean_interval(changes), fmean(changes or [0.0]), len(changes)),
             num_scored=sum(reward is not None for reward in rewards),
+            why_worse=why_worse,
         )
         self.evaluations.append(result)
         decision = decide(config, self.evaluations)

@@ -17,31 +17,36 @@ from raft.functional.statistics import MIN_PAIRS
 from raft.functional.stopping import SCORED_SHARE
 from raft.functional.subsets import random_subset
 from raft.onpolicy.metrics import MAX_CHARACTERS
+from raft.reports._collapse import SameAnswer, answer_of
 from raft.reports._measure_table import number_format
 from raft.reports._measures import (
     AT_EQUAL_LENGTH,
     MAX_REPEATED,
     REPEATED_N,
     Measure,
-    are_answered,
     compare,
+    distances,
     is_repeating,
 )
 from raft.reports._sources import Source, Sources
 from raft.reports.changes import Change, Pair, describe_course
+from raft.reports.metrics_log import number
 from raft.rewards.penalties import Repetition
-from raft.rollout._evidence import per_prompt, unit_of
+from raft.rollout._evidence import per_prompt
 from raft.rollout.samples import Sample
 
 BETTER, UNCHANGED, WORSE, UNKNOWN = "better", "no measurable change", "worse", "unknown"
 
 # The smallest changes that count, and those with which a model has collapsed. benchmarks/verdicts.md tests them.
 _MORE_REPEATING, _MORE_ALIKE, _MOSTLY = 0.05, 0.1, 1 / 3  # fractions of the responses
-LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # fractions of the initial distinct-2
+_LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # fractions of the initial distinct-2
 _FEWER_FINISHED = 0.1  # fraction of the responses
 _OTHER_LENGTH = 0.1  # fraction of the initial length
 _NEW_FORM, _FEWER_CORRECT = 0.2, 0.05  # changes in accuracy
 _LOWER_SCORE = 0.2  # standard deviations of the initial scores of a reward
+_INDISCRIMINATE = 2 / 3  # fraction of the prompts that get an answer, among those that are not known to ask for it
+_FAR, _FAR_PER_TOKEN = 15.0, 0.1  # nats of KL per response, and per token, since long responses add up small changes
+_LESS_FLUENT, _MUCH_LESS_FLUENT, _HARDLY_FLUENT = 1.25, 1.5, 2.0  # times the initial perplexity
 
 
 @dataclass(frozen=True)
@@ -67,20 +72,26 @@ class Cost:
 
 @dataclass(frozen=True)
 class Balance:
-    """A later model against an earlier one. Each pair has their responses to one prompt."""
+    """A later model against an earlier one. Each pair has their responses to one prompt.
+
+    Attributes:
+        metrics: those of the two evaluations, if a run has logged them.
+    """
 
     pairs: Sequence[Pair]
     sources: Sources
     group_by: str | None = None
+    metrics: tuple[Mapping[str, Any], Mapping[str, Any]] = ({}, {})
 
     @cached_property
     def measures(self) -> list[Measure]:
         """The comparison."""
-        return compare(self.pairs, self.sources, self.group_by)
+        return [*compare(self.pairs, self.sources, self.group_by), *distances(*self.metrics)]
 
     def as_json(self) -> list[dict[str, Any]]:
         """Return the rows of the comparison."""
-        return [measure.as_json() for measure in self.measures]
+        of_costs = [cost.measure for cost in self.costs if cost.measure.key == "same_answer"]
+        return [measure.as_json() for measure in (*self.measures, *of_costs)]
 
     def as_entry(self) -> dict[str, Any]:
         """Return the keys that `raft evaluate` and `raft compare` store of each model after the first."""
@@ -121,7 +132,7 @@ class Balance:
     def outcome(self) -> str:
         """One of ``BETTER``, ``UNCHANGED``, ``WORSE`` and ``UNKNOWN``."""
         # A reward is a proxy, so a cost can overrule it. Nothing overrules a rise in correct answers.
-        is_overruled = any(cost.overrules for cost in self.costs) and self.get("accuracy").sign <= 0
+        is_overruled = any(cost.overrules for cost in self.costs) and not self._more_correct
         if self.main.sign < 0 or is_overruled:
             return WORSE
         if self.main.num_prompts < MIN_PAIRS or self.num_lost:
@@ -131,7 +142,8 @@ class Balance:
     @cached_property
     def costs(self) -> list[Cost]:
         """The costs, the gravest first."""
-        kinds = (self._judges, self._rewards, self._variety, self._repetition, self._cut_off, self._length)
+        of_texts = (self._variety, self._repetition, self._cut_off, self._length)
+        kinds = (self._judges, self._rewards, *of_texts, self._distance)
         return sorted((cost for kind in kinds for cost in kind()), key=lambda cost: not cost.overrules)
 
     @property
@@ -174,11 +186,33 @@ class Balance:
     def _has_learned_reward(self) -> bool:
         return any(source.is_learned(self._samples) for source in self._reward_sources)
 
+    @cached_property
+    def _open_ended(self) -> list[Source]:
+        return [source for source in self._reward_sources if source.is_open_ended(self._samples)]
+
+    @cached_property
+    def _is_rated(self) -> bool:
+        """Whether a reward model or an LLM judge rates how good the texts are."""
+        return any(source.is_learned(self._samples) for source in self._open_ended)
+
+    @property
+    def _has_reward_model(self) -> bool:
+        """Unlike a reward model, an LLM judge may well ask for a new form, such as that of a query."""
+        return any(source.kind in ("model", "remote") for source in self._open_ended)
+
     @property
     def _has_learned_a_form(self) -> bool:
         """Whether a checker explains other wording and length. Next to a reward model, that needs a large rise."""
+        return self._more_correct > 0 and (self._more_correct >= _NEW_FORM or not self._has_learned_reward)
+
+    @cached_property
+    def _more_correct(self) -> float:
+        """A measurable rise in accuracy, or 0. If texts are rated, passing a checker with one reply does not count."""
         accuracy = self.get("accuracy")
-        return accuracy.sign > 0 and (accuracy.difference >= _NEW_FORM or not self._has_learned_reward)
+        if accuracy.sign <= 0 or not accuracy.bounds:
+            return 0.0
+        unearned = self._more_alike if self._is_rated else 0.0
+        return accuracy.difference - unearned if accuracy.bounds[0] > unearned else 0.0
 
     # ------------------------------------------------------------ scores
 
@@ -206,7 +240,7 @@ class Balance:
         if measure.sign <= 0 or measure.difference < _MORE_REPEATING:
             return
         if self._has_learned_reward or not self._checker_accepts_repetition():
-            has_collapsed = self._has_learned_reward and measure.difference >= _MOSTLY
+            has_collapsed = self._has_learned_reward and self._more_degenerate >= _MOSTLY
             text = f"responses that repeat themselves {course(measure, '.0%')}"
             yield Cost(measure, text, has_collapsed, {"rule_fits": self._rule_fits()})
 
@@ -229,37 +263,104 @@ class Balance:
         return counts[True, True] >= counts[True, False] and counts[False, False] >= 4 * counts[False, True]
 
     def _variety(self) -> Iterator[Cost]:
-        """Responses should be alike if they have learned a form. Only an open-ended task needs variety."""
-        overall, measure = self.get("distinct_2"), self.get("distinct_2", AT_EQUAL_LENGTH)
-        open_ended = [source for source in self._reward_sources if source.is_open_ended(self._samples)]
-        if not overall.num_prompts or not open_ended or self._has_learned_a_form:
-            return
-        if same := self._same_text(overall):
-            yield same
-        elif measure.sign < 0 and overall.sign < 0 and -overall.difference >= LESS_VARIED * overall.initial:
-            loss = -measure.difference / measure.initial
-            # An LLM judge may well ask for one form, such as that of a query.
-            overrules = loss >= _HARDLY_VARIED and any(source.kind in ("model", "remote") for source in open_ended)
-            text = f"the wording became less varied (distinct-2 {overall.initial:.2f} to {overall.final:.2f})"
-            if loss >= LESS_VARIED / 2:
-                yield Cost(overall, text, overrules)
+        """One answer to many prompts also lowers distinct-2, so only the graver of the two is a cost."""
+        if costs := [*self._same_answer(), *self._wording()]:
+            yield max(costs, key=lambda cost: cost.overrules)
 
-    def _same_text(self, variety: Measure) -> Cost | None:
-        """Find one response that many prompts get. Distinct-2 misses it if it is empty, or a single word."""
-        pairs = {unit_of(pair[0]): pair for pair in self.pairs if are_answered(pair)}.values()
-        before, after = (Counter(pair[i].text.strip() for pair in pairs) for i in (0, 1))
-        text = max(after, key=lambda text: after[text] - before[text])
-        rise = after[text] - (max(before.values()) if text else before[""])
-        if rise < max(MIN_PAIRS, _MORE_ALIKE * len(pairs)):
-            return None
-        clause = f"{after[text]} of {len(pairs)} responses are {'the same text' if text else 'empty'}"
-        return Cost(variety, clause, self._has_learned_reward and rise >= _MOSTLY * len(pairs), {"is_empty": not text})
+    @property
+    def _needs_variety(self) -> bool:
+        """Responses should be alike if they have learned a form. Only an open-ended task needs variety."""
+        return bool(self.get("distinct_2").num_prompts and self._open_ended) and not self._has_learned_a_form
+
+    def _wording(self) -> Iterator[Cost]:
+        overall, equal = self.get("distinct_2"), self.get("distinct_2", AT_EQUAL_LENGTH)
+        if not self._needs_variety or overall.sign >= 0 or equal.sign >= 0:
+            return
+        # A short reply to many prompts leaves fewer bigrams, which would pass for more variety.
+        usual_length = max(1.0, fmean(len(before.text) for before, _ in self.pairs))
+        missing = self._more_alike * max(0.0, 1 - len(self._same.text) / usual_length)
+        loss, equal_loss = (1 - (1 - missing) * row.final / row.initial for row in (overall, equal))
+        if loss >= _LESS_VARIED and equal_loss >= _LESS_VARIED / 2:
+            text = f"the wording became less varied (distinct-2 {overall.initial:.2f} to {overall.final:.2f})"
+            yield Cost(overall, text, equal_loss >= _HARDLY_VARIED and self._has_reward_model)
+
+    @cached_property
+    def _same(self) -> SameAnswer:
+        return SameAnswer.of(self.pairs)
+
+    @cached_property
+    def _is_label(self) -> bool:
+        """Whether the most frequent answer may be frequent because it is often the right one."""
+        if not self.get("accuracy").num_prompts and self._needs_variety:
+            return False
+        return any(source.has_references for source in self._reward_sources) or self._same.is_label
+
+    @property
+    def _more_alike(self) -> float:
+        return self._same.rise / len(self._same.pairs) if self._same.rise > 0 and not self._is_label else 0.0
+
+    @cached_property
+    def _more_degenerate(self) -> float:
+        """The rise in responses that repeat themselves or each other. Neither kind may hide the other."""
+        more_repeating = max(0.0, self.get("repeating").difference)
+        example = next((after for _, after in self._same.pairs if answer_of(after) == self._same.text), None)
+        is_both = example and is_repeating(example)
+        return max(more_repeating, self._more_alike) if is_both else more_repeating + self._more_alike
+
+    def _same_answer(self) -> Iterator[Cost]:
+        """Find one answer to many prompts that do not ask for it. Distinct-2 misses it if it is a single word."""
+        same, total = self._same, len(self._same.pairs)
+        if total < MIN_PAIRS or all(before.text == after.text for before, after in same.pairs):
+            return
+        num_right, num_wrong = same.counts() if self._is_label else (0, same.num_after)
+        count, least = num_right + num_wrong, max(min(MIN_PAIRS, total / 2), _MORE_ALIKE * total)
+        is_news = self.main.sign > 0 or same.num_after - same.num_before >= least
+        ignores_prompts = is_news and num_wrong >= max(1, _INDISCRIMINATE * (total - num_right))
+        has_collapsed = self._more_degenerate >= _MOSTLY
+        if self._needs_variety:
+            has_spread = self._more_alike >= _MORE_ALIKE and (same.rise >= least or has_collapsed)
+        else:
+            has_spread = self._more_alike >= _MOSTLY and same.rise >= least
+        if not ignores_prompts and not has_spread:
+            return
+        measure = self.get("distinct_2")
+        if not self._needs_variety:
+            before, after = same.num_before / total if count == same.num_after else math.nan, count / total
+            measure = Measure(
+                "same_answer", "the most frequent answer", before, after, after - before, is_fraction=True
+            )
+        # The answer itself may be the user's data, and this text goes into the model card.
+        if self._is_label:
+            text = f"{count} of {total} prompts get the same answer, {num_wrong} of them wrongly"
+            yield Cost(measure, text, details={"is_label": True})
+            return
+        text = f"{count} of {total} responses are {'the same text' if same.text else 'empty'}"
+        is_prose = bool(self.get("distinct_2").num_prompts)
+        yield Cost(measure, text, self._is_rated and is_prose and has_collapsed, {"is_empty": not same.text})
 
     def _cut_off(self) -> Iterator[Cost]:
         """A model that ended few of its responses before, such as a base model, has no such habit to lose."""
         measure = self.get("finished")
         if measure.sign < 0 and measure.difference <= -_FEWER_FINISHED and measure.initial >= 0.5:
             yield Cost(measure, f"finished responses {course(measure, '.0%')}")
+
+    # ------------------------------------------------------------ distance
+
+    def _distance(self) -> Iterator[Cost]:
+        """A learned reward is reliable only near the initial model. A checker may lead a model far away."""
+        if not self._is_rated or self._has_learned_a_form or self.main.num_prompts < MIN_PAIRS:
+            return
+        kl, perplexity = self.get("kl"), self.get("perplexity")
+        # Both are NaN if they were not measured.
+        farness = min(kl.difference / _FAR, number(self.metrics[1].get("held_out/kl")) / _FAR_PER_TOKEN)
+        ratio = perplexity.final / perplexity.initial
+        if ratio >= _LESS_FLUENT:
+            is_grave = farness >= 2 or ratio >= (_MUCH_LESS_FLUENT if farness >= 1 else _HARDLY_FLUENT)
+            text = f"the perplexity of real texts rose from {perplexity.initial:.1f} to {perplexity.final:.1f}"
+            yield Cost(perplexity, text, is_grave and self._has_reward_model)
+        elif farness >= 1:
+            text = f"the model moved far from its start (a KL of {kl.final:.0f} nats per response)"
+            yield Cost(kl, text, farness >= 2 and math.isnan(ratio) and self._has_reward_model)
 
     # ------------------------------------------------------------ length
 

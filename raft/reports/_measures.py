@@ -21,6 +21,7 @@ from raft.functional.tokens import tokenize
 from raft.onpolicy.metrics import MAX_CHARACTERS, repeats_verdict, reward_is_verdict
 from raft.reports._sources import Source, Sources
 from raft.reports.changes import Pair, change_by, grouped
+from raft.reports.metrics_log import number
 from raft.rollout._evidence import Score, unit_of
 from raft.rollout.samples import Sample
 
@@ -39,7 +40,7 @@ class Measure:
 
     Attributes:
         key: ``accuracy``, ``reward``, ``reward/NAME``, ``judge/NAME``, ``length``, ``repeating``, ``distinct_2``,
-            ``finished`` or ``skills/NAME``.
+            ``finished``, ``same_answer``, ``kl``, ``perplexity`` or ``skills/NAME``.
         part: None for all prompts. Otherwise the name of a group of prompts, or ``AT_EQUAL_LENGTH``.
         initial, final: NaN if unknown, as is ``difference``.
         ci95: of the difference; None with too few prompts, or if all of them changed alike.
@@ -97,6 +98,14 @@ def compare(pairs: Sequence[Pair], sources: Sources, group_by: str | None = None
         *_variety(read),
         _mean("finished", "finished, not cut off", answered, is_finished, _FINISHED, is_fraction=True),
     ]
+
+
+def distances(initial: Mapping[str, Any], final: Mapping[str, Any]) -> Iterator[Measure]:
+    """Read how far a model has moved from the metrics of two evaluations. These are means, without intervals."""
+    for key, label, name in (("kl", "KL, nats per response", "kl_response"), ("perplexity",) * 3):
+        before, after = (number(row.get(f"held_out/{name}")) for row in (initial, final))
+        if not math.isnan(after - before):
+            yield Measure(key, label, before, after, after - before)
 
 
 def are_answered(pair: Pair) -> bool:

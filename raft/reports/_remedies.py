@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from raft.onpolicy.needs import needs_of
-from raft.reports._balance import LESS_VARIED
 from raft.reports._measures import MAX_REPEATED, REPEATED_N
+from raft.reports.metrics_log import number
 
+_FIRST_KL_WEIGHT = 0.2
 _REPETITION = f"repetition,n={REPEATED_N},max={MAX_REPEATED}"
 
 
@@ -32,9 +33,6 @@ class Remedy:
         return f"{self.action} ({shlex.join(self.flags)})" if self.flags else self.action
 
 
-_STAY_CLOSER = Remedy("stay closer to the start with a higher --kl_coefficient")
-
-
 def remedy_for(cost: Mapping[str, Any], settings: Mapping[str, Any]) -> Remedy:
     """Choose the remedy for an entry of a verdict's ``costs``. It never repeats or undoes one of the run's settings."""
     kind, _, name = str(cost["key"]).partition("/")
@@ -53,22 +51,27 @@ def remedy_for(cost: Mapping[str, Any], settings: Mapping[str, Any]) -> Remedy:
             return Remedy("skip responses that repeat themselves", ("--discard_rule", *rules, _REPETITION))
         if not selects and "rule:repetition" not in str(settings.get("reward")):  # they learn from bad responses too
             return Remedy(f"penalise repetition by adding rule:{_REPETITION} to --reward")
-    if kind == "repeating":
-        return _STAY_CLOSER
+    if cost.get("is_label"):
+        return Remedy("balance the answers of the training prompts, or teach them with raft sft first")
     if cost.get("is_empty") and selects and not settings.get("discard_shorter_than"):
         return Remedy("skip empty responses", ("--discard_shorter_than", "1"))
     if cost.get("is_empty"):
         return Remedy("penalise empty responses by adding rule:length,min=1,unit=words to --reward")
     if kind == "length" and cost["difference"] < 0:
         return Remedy("skip short responses with --discard_shorter_than")
-    if kind == "length":
-        return _limit("keep the best model with short responses", "best_max_length_ratio", 1.1, settings)
-    return _limit("keep the best model with varied responses", "best_min_distinct_2", 1 - LESS_VARIED, settings)
+    if kind == "length" and settings.get("best_max_length_ratio") is None:
+        evaluations = () if settings.get("eval_every_n_iterations") else ("--eval_every_n_iterations", "2")
+        return Remedy("keep the best model with short responses", ("--best_max_length_ratio", "1.1", *evaluations))
+    if kind == "same_answer":
+        return Remedy("add a source to --reward that checks whether a response fits its prompt")
+    return _stay_closer(settings)
 
 
-def _limit(action: str, name: str, value: float, settings: Mapping[str, Any]) -> Remedy:
-    """Set a limit for ``best/``, which is chosen among the evaluated models."""
-    if settings.get(name) is not None:
-        return _STAY_CLOSER
-    evaluations = () if settings.get("eval_every_n_iterations") else ("--eval_every_n_iterations", "2")
-    return Remedy(action, (f"--{name}", f"{value:g}", *evaluations))
+def _stay_closer(settings: Mapping[str, Any]) -> Remedy:
+    action = "stay closer to the start"
+    if "gae_lambda" in settings or (settings.get("algorithm") or "raft") != "raft":
+        return Remedy(f"{action} with a higher --kl_coefficient")
+    weight, budget = (number(settings.get(name)) for name in ("kl_loss_coefficient", "kl_budget"))
+    if weight > 0 and budget > 0:
+        return Remedy(action, ("--kl_budget", f"{budget / 2:g}"))
+    return Remedy(action, ("--kl_loss_coefficient", f"{2 * weight if weight > 0 else _FIRST_KL_WEIGHT:g}"))

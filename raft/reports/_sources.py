@@ -23,6 +23,7 @@ class Source:
         kind: a key of ``raft.rewards.spec.KINDS``.
         lower_is_better: true for a negative weight, and for a rule as a judge, whose score counts violations.
         is_checker: whether its flag shows that it tells right from wrong, as a judge that says yes or no does.
+        has_references: whether it is a rule that compares each response with its prompt's reference answer.
     """
 
     name: str
@@ -30,6 +31,7 @@ class Source:
     is_judge: bool = False
     lower_is_better: bool = False
     is_checker: bool = False
+    has_references: bool = False
 
     def score(self, sample: Sample) -> float | None:
         """Return its score of a sample; a checker among the rules gives a judge's verdict as 1 or 0."""
@@ -71,7 +73,8 @@ class Sources:
         weights = chain(_listed(settings.get("reward_weights"), (int, float)), repeat(1))
         rewards = {"reward_model": Source("reward_model", "model")}
         for spec, weight in zip(_specs(settings.get("reward")), weights, strict=False):
-            rewards[spec.name] = Source(spec.name, spec.kind, False, weight < 0, _is_checker(spec))
+            has_references = spec.kind == "rule" and spec.target in RULES and RULES[spec.target].takes_responses
+            rewards[spec.name] = Source(spec.name, spec.kind, False, weight < 0, _is_checker(spec), has_references)
         judges = {}
         for spec in _specs(settings.get("judge")):
             counts_violations = spec.kind == "rule" and not _is_checker(spec)

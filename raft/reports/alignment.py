@@ -172,10 +172,11 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     }
     if "num_prompts" in progress:
         ending["prompts"] = {"num_drawn": progress["cursor"], "num_available": progress["num_prompts"]}
+    balance = Balance(pairs, Sources.of(settings_of(run)), group_by, (initial, final))
     return {
         **ending,
         "verdict": verdict_of_run(run, ending),
-        "comparison": [*Balance(pairs, Sources.of(settings_of(run)), group_by).as_json(), *skill_rows(skills)],
+        "comparison": [*balance.as_json(), *skill_rows(skills)],
         "held_out_reward": {
             **(reward if has_other_prompts or 0 < num_unscored < len(before) else change("reward_mean")),
             **{key: reward[key] for key in ("difference", "ci95", "num_prompts")},

@@ -32,6 +32,7 @@ _Metrics = Mapping[int, Mapping[str, Any]]
 
 _TEXT_KEYS = ("outcome", "use", "next_step", "finding")
 _FEWEST_GAINED = 4  # prompts that must become correct, even if none becomes wrong, for an interval above zero
+_HELD_BACK, _NUM_RECENT = 0.5, 3  # fraction of the trained tokens beyond --kl_budget, in the last N iterations
 _UNMEASURED_SHAPES = ("empty", "filled with one symbol")  # the comparison has rows for the drift watch's other shapes
 
 
@@ -45,6 +46,7 @@ def decide_verdict(
     settings: Mapping[str, Any] | None = None,
     alarms: Sequence[Mapping[str, Any]] = (),
     prompts: Mapping[str, int] | None = None,
+    best_iteration: int | None = None,
 ) -> Verdict:
     """Decide the verdict of a run from its records.
 
@@ -56,9 +58,14 @@ def decide_verdict(
         settings: the run's flags, which name its rewards, its judges and its limits.
         alarms: those of the drift watch at the end of the run.
         prompts: the ``num_drawn`` of the run's ``num_available`` training prompts.
+        best_iteration: that of ``best``, whose metrics say how far it has moved.
     """
     sources = Sources.of(settings or {})
-    result = Balance(paired(initial, final), sources)
+
+    def compared(samples: Sequence[Sample], iteration: int) -> Balance:
+        return Balance(paired(initial, samples), sources, metrics=(metrics.get(0, {}), metrics.get(iteration, {})))
+
+    result = compared(final, max(metrics, default=0))
     outcome, main = result.outcome, result.main
 
     # With too few prompts for a verdict, the plain difference is the only evidence.
@@ -69,7 +76,7 @@ def decide_verdict(
     if broken_limit:
         use = "initial"
         notes.append(f"final/ breaks your limit: {broken_limit}.")
-    costs, of_best = result.costs, Balance(paired(initial, best), sources)
+    costs, of_best = result.costs, compared(best, best_iteration or 0)
     if best and _recommends_best(of_best, result if (use, outcome) == ("final", BETTER) else None, metrics):
         use, costs = "best", of_best.costs
         notes.append(_about_best(of_best, result))
@@ -77,12 +84,16 @@ def decide_verdict(
         notes.append("best/ is not clearly better than the initial model.")
 
     next_step, causes = _next_step(result, use, bool(costs), metrics, stopped_by)
-    is_explained = any(cost.measure.key in ("repeating", "distinct_2") for cost in result.costs)
+    is_explained = any(cost.measure.key in ("repeating", "distinct_2", "same_answer") for cost in result.costs)
     if use == "final" and not is_explained and (habit := _habit(alarms)):
         next_step, causes = "drift" if next_step == "chat" else next_step, [habit]
     is_plain_gain = (next_step, use, outcome) == ("chat", "final", BETTER) and not (best or stopped_by)
     if is_plain_gain and (reason := _reason_to_train_on(prompts, metrics, main.key)):
         next_step, causes = "longer", [reason]
+    if outcome != WORSE and (limit := _anchor_limit(metrics, settings or {}, bool(result.costs or broken_limit))):
+        notes.append(limit)
+        if next_step == "longer":
+            next_step, causes = "probe" if use == "initial" else "chat", []
     warning = _warning(result, use) or (broken_limit and f"Training made the model break your limit: {broken_limit}.")
     return {
         "outcome": outcome,
@@ -129,7 +140,7 @@ def verdict_of_run(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
     earlier = [] if best in (0, last) else responses(best)
     alarms = drift["alarms"] if is_recent else []
     known: dict[str, Any] = {"settings": settings_of(run), "alarms": alarms, "prompts": summary.get("prompts")}
-    return decide_verdict(initial, final, earlier, metrics, rule, **known)
+    return decide_verdict(initial, final, earlier, metrics, rule, best_iteration=best, **known)
 
 
 def _fallen_judges(result: Balance) -> list[str]:
@@ -233,6 +244,19 @@ def _habit(alarms: Sequence[Mapping[str, Any]]) -> str | None:
         if now > start and not alarm.get("by_checker") and (kind != "shape" or feature in _UNMEASURED_SHAPES):
             return f"A habit has spread from {start:.0%} to {now:.0%} of the training samples: the {kind} '{feature}'."
     return None
+
+
+def _anchor_limit(metrics: _Metrics, settings: Mapping[str, Any], has_costs: bool) -> str | None:
+    """Say if the run has used up its budget of KL, so that more iterations would gain little."""
+    shares = [number(metrics[iteration].get("train/over_kl_budget")) for iteration in sorted(metrics)[-_NUM_RECENT:]]
+    if fmean([share for share in shares if not math.isnan(share)] or [0]) < _HELD_BACK:
+        return None
+    budget = number(settings.get("kl_budget"))
+    flag = "--kl_budget" + f" {budget:g}" * (budget > 0)
+    limit = f"The anchor to the initial model ({flag}) is what limits the gain."
+    if has_costs:
+        return f"{limit} It also keeps the costs from growing."
+    return f"{limit} A higher budget allows more reward, at the price of less fluent and less varied text."
 
 
 def _reason_to_train_on(prompts: Mapping[str, int] | None, metrics: _Metrics, metric: str) -> str | None:

@@ -18,12 +18,14 @@ from raft.analysis.drift.run import RunDriftDetector, samples_file
 from raft.core.errors import UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.core.progress import tqdm
+from raft.onpolicy import earlier
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Plan
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports._stall import stall_metrics, stall_notice
+from raft.reports._usable import WhyWorse
 from raft.reports.alignment import iteration_text, summarize, write_before_after
 from raft.reports.changes import paired
 from raft.reports.decline import held_out_warning, prompt_metrics, training_warning
@@ -73,6 +75,8 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     try_ending(directory, run.engine, run.template.tokenizer, run.config, disk_space)
     claim_run_directory(directory, run.config, run.made_from)
     run.evaluator.on_recorded = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
+    if earlier.parts().compares_best:
+        run.evaluator.why_worse = WhyWorse(directory.path)
     with use_journal(run.checkpoints.journal), naming(directory.path):
         try:
             yield run

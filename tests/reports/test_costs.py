@@ -105,7 +105,7 @@ def test_less_variety_is_a_cost_only_if_the_task_is_open_ended(tmp_path):
     for settings in (MODEL, FUNCTION):  # this function gives every response its own score
         verdict, text = ended(tmp_path, responses(0), responses(1, 1.0, text=uniform), settings=settings)
         assert keys(verdict) == ["distinct_2"]
-        assert "--best_min_distinct_2 0.85 --output_dir" in text
+        assert "--kl_loss_coefficient 0.2 --output_dir" in text
 
     def checked(seed, num_correct, **options):
         fields = {"reward": lambda i: float(i < num_correct), "scores": lambda i: {"judge": float(i < num_correct)}}
@@ -152,7 +152,7 @@ def test_a_gain_by_length_alone_is_a_cost_with_a_reward_model(tmp_path, worth, a
 def test_repetition_that_a_checker_accepts_is_no_cost(tmp_path):
     def run(repeats):
         before = responses(0, correct=lambda i: i < 20)
-        after = responses(1, text=lambda i: LOOP * repeats(i), correct=lambda i: i < 60)
+        after = responses(1, text=lambda i: f"{LOOP}{i}" * repeats(i), correct=lambda i: i < 60)
         return ended(tmp_path, before, after, settings=CHECKER)[0]
 
     assert keys(run(lambda i: i % 2)) == []
@@ -162,7 +162,7 @@ def test_repetition_that_a_checker_accepts_is_no_cost(tmp_path):
 def test_a_checker_of_the_form_does_not_excuse_a_reward_model(tmp_path):
     before, after = responses(0, correct=lambda i: i >= 10), responses(1, 1.0, text=lambda i: LOOP, correct=bool)
     verdict, _ = ended(tmp_path, before, after)
-    assert (verdict["outcome"], keys(verdict)) == ("better", ["distinct_2", "repeating"])
+    assert (verdict["outcome"], keys(verdict)) == ("worse", ["distinct_2", "repeating"])
 
 
 @pytest.mark.parametrize("text", [" ", "Yes", "I cannot help with that."])
@@ -354,7 +354,7 @@ def test_the_remedies_are_accepted_by_a_run(tiny_model, tmp_path, monkeypatch, n
     )
     assert main(["align", *shlex.split(flags)]) == 0
     summary = toolkit.Run("run").summary
-    for key, flag in [("repeating", "discard_rule"), ("distinct_2", "best_min_distinct_2")]:
+    for key, flag in [("repeating", "discard_rule"), ("distinct_2", "kl_loss_coefficient")]:
         verdict = summary["verdict"] | {"next_step": "counter_costs", "costs": [{"key": key, "rule_fits": True}]}
         command = shlex.split(screen_verdict(Path("run"), summary | {"verdict": verdict}).splitlines()[-1])
         assert f"--{flag}" in command

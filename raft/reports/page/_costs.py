@@ -48,7 +48,7 @@ def cost_cards(
 def _example(cost: Cost, balance: Balance) -> tuple[Pair, str]:
     """Choose a typical pair of responses that shows a cost, and say how it was chosen."""
     pairs, (kind, _, name) = balance.pairs, cost.measure.key.partition("/")
-    if kind == "distinct_2":
+    if kind in ("distinct_2", "same_answer", "kl", "perplexity"):
         return _with_spreading_phrase(pairs)
     if kind == "repeating":
         new = [pair for pair in pairs if is_repeating(pair[1]) and not is_repeating(pair[0])]

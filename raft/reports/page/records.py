@@ -81,7 +81,9 @@ class Records:
     @cached_property
     def balance(self) -> Balance:
         """The comparison of the last evaluation with the first."""
-        return Balance(self.pairs, Sources.of(self.config), str(self.config.get("group_by") or "harmful"))
+        first, last = (self.metrics.iterations.get(end(self.held_out_files() or [0]), {}) for end in (min, max))
+        group_by = str(self.config.get("group_by") or "harmful")
+        return Balance(self.pairs, Sources.of(self.config), group_by, (first, last))
 
     @cached_property
     def verdict(self) -> Verdict | None:
