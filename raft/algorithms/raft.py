@@ -7,10 +7,10 @@ b is ``--raft_batch_size``. ``--collection_strategy`` decides which responses co
     top     sample one response to each of b*k prompts, and keep the best b of them all
     random  sample as for local, but keep a random response; this is a control for experiments
 
-This code deviates from the paper in four ways. The optimizer and the learning-rate schedule continue from one
-iteration to the next. Held-out responses have a temperature of their own. The loss has the temperature of the samples:
-see ``raft.data.tokens._sampled``. Without ``--learning_rate``, the run finds its own rate: see
-``raft.onpolicy.step_size``.
+This code deviates from the paper in five ways. The optimizer and the learning-rate schedule continue from one
+iteration to the next. Held-out responses have a temperature of their own. The loss can have that of the samples: see
+``raft.data.tokens._sampled``. Without ``--learning_rate``, the run finds its own rate: see ``raft.onpolicy.step_size``.
+With a reward model or a judge, an anchor holds the policy near its start: see ``raft.functional._anchor``.
 
     raft align --collection_strategy local --num_samples_per_prompt 8
 """
@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from raft.algorithms._anchored_loss import anchored_loss, with_reference
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.data.tokens._sampled import fitted_as_sampled
@@ -32,8 +33,10 @@ from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
+from raft.engine.sums import LossFn
 from raft.functional import selection
 from raft.functional.step_size import selection_kl
+from raft.models.dropout import disable_dropout
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import max_samples
@@ -73,12 +76,16 @@ class Raft(Configured):
         rows = [sample.token_row() for sample in selected]
         if self.config.raft.loss_distribution == "sampling":
             rows = fitted_as_sampled(rows, [sample.sampled_with for sample in selected])
+        loss: LossFn = next_token_loss
+        if rows and self.config.is_anchored:
+            rows = with_reference(run, rows)
+            loss = anchored_loss(self.config.algorithm.kl_loss_coefficient, self.config.algorithm.kl_budget)
 
         resumes_training = run.progress.steps_taken > 0  # then the restart has already happened
         if self.initial and rows and not resumes_training:
             run.engine.restart(self.initial)
         evidence = _evidence(self.config.raft, samples, indices, rows)
-        return run.train(rows, next_token_loss, evidence=evidence) | pool_metrics
+        return run.train(rows, loss, evidence=evidence) | pool_metrics
 
     @property
     def num_rows(self) -> int:
@@ -95,6 +102,8 @@ class Raft(Configured):
 
     def build_engines(self, policy: Engine) -> dict[str, Engine]:
         """Return {}, because RAFT trains only the policy. Copy its initial weights if iterations restart from them."""
+        if self.config.is_anchored:
+            disable_dropout(policy.module, keep_lora=True)  # the anchor would take its noise for a change
         if self.config.pool.restart_from_initial:
             self.initial[:] = policy.local_copy()
         return {}

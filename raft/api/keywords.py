@@ -173,6 +173,7 @@ class _AlignAlgorithm(TypedDict, total=False):
     switch_when: int | str | None
     switch_learning_rate: float | None
     switch_temperature: float | None
+    kl_budget: float
 
 
 class _AlignDpo(TypedDict, total=False):

@@ -93,10 +93,10 @@ def response_logprobs(
 
 
 def in_slices(
-    reader: Callable[[torch.Tensor, Batch], torch.Tensor], logits: torch.Tensor, batch: Batch
+    reader: Callable[[torch.Tensor, Batch], torch.Tensor], logits: torch.Tensor, batch: Batch, max_logits: int = 1 << 26
 ) -> torch.Tensor:
     """Apply a reader to few columns at a time: its copies in fp32 take several times the memory of the logits."""
-    size = max(1, (1 << 26) // logits[:, 0].numel())
+    size = max(1, max_logits // logits[:, 0].numel())
     parts = zip(logits.split(size, 1), batch.columns.split(size), strict=True)
     return torch.cat([reader(part, replace(batch, columns=columns)) for part, columns in parts], 1)
 

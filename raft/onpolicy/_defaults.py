@@ -16,6 +16,7 @@ from typing import Any
 from raft.core.config import LoraConfig, TrainingConfig
 from raft.core.resources import GYM, held_out_of
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS
+from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, TEACHERS, has_learned_reward, objection
 from raft.onpolicy.needs import ONLINE_DPO, needs_of
 from raft.rewards.references import has_only_checkers
 
@@ -110,6 +111,11 @@ def _finds_its_rate(flags: Flags) -> bool:
     return _algorithms(flags)[0] == "raft" and is_wanted and not has_measured_rate
 
 
+def _is_anchored(flags: Flags) -> bool:
+    has_own_task = bool(flags.maps[0].keys() & {*OF_A_TASK})  # raft:default has a function as its reward
+    return _algorithms(flags) == ["raft"] and has_own_task and has_learned_reward(flags) and not objection(flags)
+
+
 def _has_generated_tasks(flags: Flags) -> bool:
     return str(flags.get("dataset_path") or flags.get("eval_dataset_path")).startswith(GYM)
 
@@ -124,6 +130,12 @@ CHECKERS = Derived(
     "algorithm reward",
     lambda flags: _algorithms(flags) == ["raft"] and has_only_checkers(flags),
 )
+LEARNED = Derived(
+    "RAFT on a reward model or an LLM judge",
+    " ".join(["algorithm use_lora kl_num_responses kl_coefficient", *OF_A_TASK, *TEACHERS]),
+    _is_anchored,
+)
+ANCHOR = Derived("the anchor", "kl_loss_coefficient", lambda flags: flags.get("kl_loss_coefficient"))
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
 DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: _algorithms(flags)[0] == ONLINE_DPO)
@@ -204,6 +216,7 @@ _SAME = Derived("that temperature", "", lambda flags: flags["temperature"])
 # ------------------------------------------------------------------ the table
 
 _MEASURED = "Tuned on one small model in benchmarks/equal_time.md"
+_ANCHORED = "See benchmarks/anchor.md"
 _LORA_NEEDS_MORE = "Adapters need higher rates"
 _UNTUNED = "Common, and not tuned here"
 
@@ -239,6 +252,12 @@ ALIGN = (
     Default("kl_num_responses", (CHECKERS,), 4, "Measuring takes less of a short iteration"),
     Default("eval_every_n_iterations", (CHECKERS,), 3, "The training samples show the accuracy, too"),
     Default("eval_every_n_iterations", (CHECKERS, MANY), _RARELY, "Not with early stopping or limits for best/"),
+    Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
+    Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
+    Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _ANCHORED),
+    Default("num_samples_per_prompt", (LEARNED, ANCHOR, _without("top_reward_percentage")), 4, _ANCHORED),
+    Default("num_train_epochs", (LEARNED, ANCHOR), 1, _ANCHORED),
+    Default("per_device_train_batch_size", (LEARNED, ANCHOR, _without("gradient_accumulation_steps")), 4, _ANCHORED),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),
     Default("target_step", (ADAPTING,), TARGET_STEP, "No fixed rate suits every model: see benchmarks/step_size.md"),
     Default("learning_rate", (), 1e-5, "A fixed rate for full fine-tuning"),

@@ -18,7 +18,7 @@ OF_THE_SWITCH = ("switch_when", "switch_learning_rate", "switch_temperature")
 
 @dataclass(frozen=True)
 class AlgorithmConfig:
-    """Algorithm (the other flags of this group are for policy gradients)"""
+    """Algorithm (except for those of the KL, the other flags of this group are for policy gradients)"""
 
     algorithm: str = argument(
         "raft",
@@ -38,7 +38,11 @@ class AlgorithmConfig:
     )
     clip_low: float = argument(0.2, "Clip the probability ratio at 1 - clip_low.")
     clip_high: float = argument(0.2, "Clip the probability ratio at 1 + clip_high; 0.28 keeps more entropy.")
-    kl_loss_coefficient: float = argument(0.0, "Add this times KL to the reference policy (k3 estimator) to the loss.")
+    kl_loss_coefficient: float = argument(
+        0.0,
+        "Add this times the KL to the reference policy to the loss. It is RAFT's anchor, and 0 gives the paper's loss. "
+        "Policy gradients use the k3 estimator.",
+    )
     entropy_coefficient: float = argument(0.0, "Subtract this times the entropy of the policy from the loss.")
     switch_when: str | None = argument(
         None,
@@ -48,6 +52,12 @@ class AlgorithmConfig:
     )
     switch_learning_rate: float | None = argument(None, "Peak learning rate after the switch; none: --learning_rate.")
     switch_temperature: float | None = argument(None, "Temperature after the switch; none: --temperature.")
+    kl_budget: float = argument(
+        0.0,
+        "How far RAFT may move the model from its start, in nats per response (per 100 tokens of a longer one). Beyond "
+        "this, the weight of --kl_loss_coefficient rises steeply. 0: a constant weight.",
+        on_resume="next_iteration",
+    )
 
     @property
     def switch_rule(self) -> tuple[str, int]:
@@ -59,7 +69,11 @@ class AlgorithmConfig:
 
     def __post_init__(self) -> None:
         check_at_least(1, self, "updates_per_iteration")
-        check_at_least(0, self, "kl_loss_coefficient", "entropy_coefficient")
+        check_at_least(0, self, "kl_loss_coefficient", "entropy_coefficient", "kl_budget")
+        require(
+            self.algorithm == "raft" or not self.kl_budget,
+            f"--kl_budget: got {self.kl_budget:g} with --algorithm {self.algorithm}, expected raft.",
+        )
         require(0 < self.clip_low <= 1, f"--clip_low: got {self.clip_low}, expected a number in (0, 1].")
         require(self.clip_high > 0, f"--clip_high: got {self.clip_high}, expected a number > 0.")
         check_at_least(0, self, "switch_learning_rate")
@@ -76,7 +90,8 @@ class AlgorithmConfig:
     def check_unused(self) -> None:
         """Raise UserError if a flag for policy gradients is set."""
         others = "a policy gradient, such as raft++ or grpo"
-        check_unchanged(self, self.algorithm, expected=others, but=("algorithm", *OF_THE_SWITCH))
+        of_anchor = ("kl_loss_coefficient", "kl_budget") if self.algorithm == "raft" else ()
+        check_unchanged(self, self.algorithm, expected=others, but=("algorithm", *OF_THE_SWITCH, *of_anchor))
 
     def alone(self, name: str) -> AlgorithmConfig:
         """Return the flags as one algorithm of a switch has them."""

@@ -389,6 +389,11 @@ class OnPolicyConfig(HasInputs):
         return all(needs.own_steps for needs in self.needs_of_phases)
 
     @property
+    def is_anchored(self) -> bool:
+        """Whether RAFT's loss has the anchor. In a switch, ``--kl_loss_coefficient`` is that of policy gradients."""
+        return False
+
+    @property
     def other_models(self) -> dict[str, tuple[str, str]]:
         """The flag and the path of each engine that does not start from the policy's weights, by its name."""
         return {}
@@ -489,6 +494,11 @@ class AlignConfig(OnPolicyConfig):
     def needs_of_phases(self) -> list[Needs]:
         """See :class:`OnPolicyConfig`."""
         return needs_of(self.algorithm.algorithm)
+
+    @property
+    def is_anchored(self) -> bool:
+        """See :class:`OnPolicyConfig`."""
+        return self.algorithm.algorithm == "raft" and self.algorithm.kl_loss_coefficient > 0
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:

@@ -256,9 +256,9 @@ def needs_reference_copy(config: OnPolicyConfig, *, every_rank: bool) -> bool:
     """Whether any rank loads the initial model a second time, as the reference policy.
 
     Args:
-        every_rank: whether the loss or a KL penalty needs the reference, and not only the measurement of the KL.
+        every_rank: whether the loss or a KL penalty needs the reference, and not only metrics or RAFT's anchor.
     """
-    measures_kl = config.measuring.kl_num_responses > 0 and not config.lora.use_lora
+    measures_kl = (config.measuring.kl_num_responses > 0 or config.is_anchored) and not config.lora.use_lora
     return (every_rank or measures_kl) and not (lends_base(config) or config.lora.bits)
 
 
@@ -287,11 +287,13 @@ def share_base(config: OnPolicyConfig, engine: Engine) -> SharedBase | None:
 def load_reference(config: OnPolicyConfig, engine: Engine, *, every_rank: bool) -> Any:
     """The reference policy: a frozen copy of the initial model, or None if adapters can be disabled instead.
 
-    The KL penalty and some algorithms (``every_rank``) need it on every device. To measure the KL, rank 0 keeps a copy
-    in host memory. Under ZeRO-3 every rank has a share.
+    The KL penalty and some algorithms (``every_rank``) need it on every device. To measure the KL and for RAFT's
+    anchor, rank 0 keeps a copy in host memory. With ``--offload_reference_model`` every rank does, and so they share
+    the anchor's work. Under ZeRO-3 every rank has a share.
     """
     every_rank = every_rank or config.raft.kl_coefficient > 0
-    is_on_this_rank = every_rank or distributed.is_main() or engine.zero_stage == 3
+    shares_anchor = config.is_anchored and config.sharing.offload_reference_model
+    is_on_this_rank = every_rank or shares_anchor or distributed.is_main() or engine.zero_stage == 3
     if not is_on_this_rank or not needs_reference_copy(config, every_rank=every_rank):
         return None
     model = load_frozen(config.model, config.training)

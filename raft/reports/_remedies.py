@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT
 from raft.onpolicy.needs import needs_of
 from raft.reports._measures import MAX_REPEATED, REPEATED_N
 from raft.reports.metrics_log import number
 
-_FIRST_KL_WEIGHT = 0.2
 _REPETITION = f"repetition,n={REPEATED_N},max={MAX_REPEATED}"
 
 
@@ -74,4 +74,6 @@ def _stay_closer(settings: Mapping[str, Any]) -> Remedy:
     weight, budget = (number(settings.get(name)) for name in ("kl_loss_coefficient", "kl_budget"))
     if weight > 0 and budget > 0:
         return Remedy(action, ("--kl_budget", f"{budget / 2:g}"))
-    return Remedy(action, ("--kl_loss_coefficient", f"{2 * weight if weight > 0 else _FIRST_KL_WEIGHT:g}"))
+    if weight > 0:
+        return Remedy(action, ("--kl_loss_coefficient", f"{2 * weight:g}"))
+    return Remedy(action, ("--kl_loss_coefficient", f"{KL_COEFFICIENT:g}", "--kl_budget", f"{KL_BUDGET:g}"))

@@ -22,9 +22,11 @@ _CHOSEN_BY_THE_RUN = (
     *("max_length", "num_train_epochs"),
     *("learning_rate", "target_step", "prompt_max_length", "output_max_length", "validation_split_percentage"),
     *("discard_unfinished", "sampling_strategy", "num_raft_iteration", "eval_every_n_iterations"),
-    *("loss_distribution", "temperature"),
+    *("loss_distribution", "temperature", "kl_loss_coefficient", "kl_budget"),
+    *("num_samples_per_prompt", "per_device_train_batch_size"),
 )
 """Flags whose default depends on the task or on the release. A resumed run keeps its own values."""
+_ZERO_AT_FIRST = ("target_step", "kl_loss_coefficient", "kl_budget")
 
 
 def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]) -> C:
@@ -36,9 +38,10 @@ def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]
         if name in LATER_DEFAULTS and (_group(recorded, group).get(name, value), value) == LATER_DEFAULTS[name]:
             chosen[name] = LATER_DEFAULTS[name][0]
         if recorded and name in _CHOSEN_BY_THE_RUN and not is_given(config, name):  # the parser has not read the run
-            older_than_the_flag = 0.0 if name == "target_step" else declared["legacy_value"] or value
+            older_than_the_flag = 0.0 if name in _ZERO_AT_FIRST else declared["legacy_value"] or value
             stored = _group(recorded, group).get(name, older_than_the_flag)
-            if _is_comparable(stored, value):  # otherwise the file is corrupt, and the comparison refuses it
+            is_k = name == "num_samples_per_prompt" and isinstance(stored, int | None)  # none stands for 8
+            if is_k or _is_comparable(stored, value):  # otherwise the file is corrupt, and the comparison refuses it
                 chosen[name] = stored
     return with_derived(config, **chosen)
 

@@ -69,6 +69,7 @@ def duration(config: AlignConfig | PpoRunConfig, models: Sequence[Model], machin
         scoring += reading([policy, policy], num_samples)  # the reference policy has the policy's size
     elif any(needs.logprobs for needs in config.needs_of_phases):
         scoring += reading(trained + [policy] * algorithm.reads_reference, num_rows)
+    scoring += reading([policy] * config.is_anchored, num_rows)
     rows_read = config.training.num_train_epochs * num_rows / num_processes
     recomputes = bool(config.model.gradient_checkpointing)
     per_iteration = {

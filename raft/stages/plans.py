@@ -11,8 +11,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 
+from raft.algorithms._anchored_loss import anchored_loss, with_predictions
 from raft.algorithms.clipped_loss import clipped_loss
 from raft.algorithms.critic import critic_lora, critic_source, critic_training
 from raft.algorithms.ppo import Ppo
@@ -37,6 +39,7 @@ from raft.data.tokens.encoding import TokenRow, encode_rows
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
 from raft.engine.losses import next_token_loss
 from raft.engine.preferences import preference_loss
+from raft.functional._anchor import NUM_COMPARED
 from raft.functional.logprobs import kl_divergence
 from raft.models.adapter_settings import recorded_bits
 from raft.models.forward import read, target_logits
@@ -256,6 +259,8 @@ def _reading(config: OnPolicyConfig, policies: Sequence[Model], length: int, *, 
     if config.raft.kl_coefficient > 0 or any(needs.logprobs for needs in config.needs_of_phases):
         for model in policies if penalizes_kl else policies[:1]:
             yield _halving("scoring", model, rows(config.reward.scoring_batch_size(on_gpu=False)), _logprobs)
+    if config.is_anchored:  # it halves its batch if it must
+        yield _halving("measuring", policies[-1], rows(1), _logprobs)
     if num_measured := min(config.measuring.kl_num_responses, ROWS_AT_ONCE):
         for model in policies:
             yield _halving("measuring", model, rows(num_measured), _statistics)
@@ -295,6 +300,9 @@ def _training(config: OnPolicyConfig, policy: Model, length: int, num_rows: int,
             yield _preference_pass([PreferencePair(row, row) for row in rows], config.dpo, policy, machine)
         elif needs.ratios:
             yield _clipped_pass(config, rows, policy, machine)
+        elif config.is_anchored:
+            anchored = [with_predictions(row, np.zeros((row.num_targets, 2 * NUM_COMPARED + 1))) for row in rows]
+            yield Pass("training", "policy", _micro_batch(anchored, policy, machine), anchored_loss(1, 1), trains=True)
         else:
             yield Pass("training", "policy", _micro_batch(rows, policy, machine), next_token_loss, trains=True)
     if config.replay.replay_dataset_path:  # these texts have a loss on every token

@@ -26,6 +26,7 @@ eval_every_n_iterations: 5
 eval_temperature: 0.0
 
 # Training
+kl_loss_coefficient: 0.0 # as published, without the anchor
 loss_distribution: model # the published loss, also at another temperature
 num_train_epochs: 1
 learning_rate: 1.0e-6

@@ -14,6 +14,7 @@ temperature: 1.0
 prompt_max_length: 256
 output_max_length: 128
 inference_batch_size_per_device: 256
+kl_loss_coefficient: 0.0 # as published, without the anchor
 loss_distribution: model # the published loss, also at another temperature
 num_train_epochs: 2
 learning_rate: 2.0e-5

@@ -109,7 +109,7 @@ def test_the_distance_from_the_start_counts_under_a_reward_model(last, settings,
     [
         ({"kl_loss_coefficient": 0.2, "kl_budget": 5}, "--kl_budget 2.5 --output_dir"),
         ({"kl_loss_coefficient": 0.2, "kl_budget": 0}, "--kl_loss_coefficient 0.4 --output_dir"),
-        ({"kl_loss_coefficient": 0, "kl_budget": 5}, "--kl_loss_coefficient 0.2 --output_dir"),
+        ({"kl_loss_coefficient": 0, "kl_budget": 5}, "--kl_loss_coefficient 0.1 --kl_budget 6 --output_dir"),
         ({"algorithm": "grpo"}, "a higher --kl_coefficient"),
     ],
 )

@@ -105,7 +105,7 @@ def test_less_variety_is_a_cost_only_if_the_task_is_open_ended(tmp_path):
     for settings in (MODEL, FUNCTION):  # this function gives every response its own score
         verdict, text = ended(tmp_path, responses(0), responses(1, 1.0, text=uniform), settings=settings)
         assert keys(verdict) == ["distinct_2"]
-        assert "--kl_loss_coefficient 0.2 --output_dir" in text
+        assert "--kl_loss_coefficient 0.1 --kl_budget 6 --output_dir" in text
 
     def checked(seed, num_correct, **options):
         fields = {"reward": lambda i: float(i < num_correct), "scores": lambda i: {"judge": float(i < num_correct)}}

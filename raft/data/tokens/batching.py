@@ -77,7 +77,7 @@ class Batch:
         columns: (K,) positions that predict a target in any row: the only ones that need logits.
         weight: sum of the rows' weights (by default their number of targets), which normalises the step's loss.
         tree: segments of a packed row (B=1), if attention is computed per segment.
-        values: name -> (B, L), the rows' values per token; 0 at padding.
+        values: name -> (B, L, ...), the rows' values per token; 0 at padding.
         owners: (B, L), the index of each token's row among the R; one of them for shared tokens.
         ends: (2, R), the place in ``input_ids`` of each row's last token.
         of_pairs: name -> (N, ...), the pairs' ``values``.
@@ -140,7 +140,9 @@ def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
         assert row.values.keys() == names, f"rows of a batch have {[*names]} and {[*row.values]} per token"
 
     def stacked(sequences: Iterable[Sequence[float]], padding: int = 0, dtype: type = np.int64) -> torch.Tensor:
-        table: np.ndarray = np.full((len(rows), length), padding, dtype)  # numpy copies lists faster than torch
+        sequences = [*sequences]
+        shape = (len(rows), length, *np.shape(sequences[0][:1])[1:])
+        table: np.ndarray = np.full(shape, padding, dtype)  # numpy copies lists faster than torch
         for line, place, sequence in zip(table, places, sequences, strict=True):
             line[place] = sequence
         return torch.from_numpy(table)

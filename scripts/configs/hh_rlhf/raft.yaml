@@ -14,6 +14,7 @@ discard_regex: ["#"]
 eval_dataset_path: null
 num_eval_prompts: 512
 eval_every_n_iterations: 5
+kl_loss_coefficient: 0.0 # as published, without the anchor
 loss_distribution: model # the published loss; remove this line to keep more variety
 num_train_epochs: 4
 learning_rate: 2.0e-5

@@ -1,0 +1,101 @@
+"""RAFT's loss with the anchor, and the reference policy's predictions that it needs: see ``raft.functional._anchor``.
+
+The reference reads the selected responses once, before the training. So a step runs only the policy, and a copy of the
+reference is never on the device together with activations. A resumed run reads them again, as they never change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.checkpoint import checkpoint
+
+from raft.core import distributed
+from raft.core.memory import halve_on_oom
+from raft.core.progress import tqdm
+from raft.data.tokens._sampled import PLAIN
+from raft.data.tokens.batching import Batch, Batching
+from raft.data.tokens.encoding import TokenRow
+from raft.engine.losses import read_in_chunks
+from raft.engine.sums import LossFn, LossSums
+from raft.functional._anchor import excess_penalty, logprob_and_kl, sketch
+from raft.functional._as_sampled import as_sampled
+from raft.functional.logprobs import token_logprobs
+from raft.models.forward import read
+from raft.models.logprobs import in_slices, reference_policy
+from raft.models.sharding import layer_by_layer
+from raft.onpolicy.run import OnPolicyRun
+
+REFERENCE = "reference"  # the name of the sketches among a row's values
+_TOKENS_PER_PASS = 1024  # a longer row gets a pass of its own
+_LOGITS_PER_SLICE = 1 << 23
+
+
+def anchored_loss(coefficient: float, budget: float) -> LossFn:
+    """Return the loss of SFT plus the anchor, for the rows of :func:`with_reference`. A budget of 0 is no budget."""
+
+    def loss(model: Any, batch: Batch) -> LossSums:
+        logprobs, kl = map(batch.sum_by_row, read_in_chunks(model, batch, _logprob_and_kl).unbind(-1))
+        lengths = batch.sum_by_row(torch.ones_like(batch.targets, dtype=kl.dtype))
+        penalty, metrics = kl, {"anchor_kl": kl.sum()}
+        if budget:
+            excess = excess_penalty(kl, lengths, budget)
+            penalty, metrics["over_kl_budget"] = kl + excess, (lengths * (excess > 0)).sum()
+        return LossSums((coefficient * penalty - logprobs).sum(), metrics)
+
+    return loss
+
+
+def _logprob_and_kl(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
+    """Map logits (B, K, V) to each target's log-probability as it was sampled, and the KL at temperature 1."""
+    if PLAIN.keys() & batch.values.keys():
+        return in_slices(_of_two_distributions, logits, batch, _LOGITS_PER_SLICE)
+    return torch.stack(logprob_and_kl(logits, batch.at_targets(REFERENCE)), -1)
+
+
+def _of_two_distributions(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
+    """The backward pass recomputes the KL's distribution, so that only one is stored, as without the anchor."""
+    _, kl = checkpoint(logprob_and_kl, logits, batch.at_targets(REFERENCE), use_reentrant=False)
+    settings = {name: batch.at_targets(name) for name in PLAIN if name in batch.values}
+    sampled = as_sampled(logits, batch.targets, **settings)
+    return torch.stack([token_logprobs(sampled, batch.targets.clamp(min=0)), kl], -1)
+
+
+def with_reference(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list[TokenRow]:
+    """Add the reference policy's predictions to rows. The ranks that have the reference share the work."""
+    copy, batching = run.measures.reference, run.measures.batching
+    have_copy = distributed.all_gather(copy is not None)  # all ranks, only rank 0, or none: an adapter needs no copy
+    rank, num_readers = distributed.rank(), sum(have_copy) or len(have_copy)
+    rows_per_pass = max(1, _TOKENS_PER_PASS // max(len(row.tokens) for row in rows))
+    groups = batching.groups(rows, min(rows_per_pass, run.config.training.per_device_train_batch_size))
+
+    own: dict[int, np.ndarray] = {}
+    with run.progress.timed("training"), run.engine.generating(by_layer=True) as policy, layer_by_layer(copy):
+        if rank < num_readers:
+            with reference_policy(policy, copy) as reference:
+                for group in tqdm(groups[rank::num_readers], "anchor", unit="batch", leave=False, disable=rank > 0):
+                    work = partial(_predictions, reference, batching, [rows[i] for i in group])
+                    own.update(zip(group, halve_on_oom(work, len(group), what="responses"), strict=True))
+        predictions = {i: table for part in distributed.all_gather(own) for i, table in part.items()}
+    return [with_predictions(row, predictions.pop(i)) for i, row in enumerate(rows)]
+
+
+def with_predictions(row: TokenRow, of_targets: np.ndarray) -> TokenRow:
+    """Put the reference's sketches, one for each target, at their places in the row."""
+    table: Any = np.zeros((len(row.tokens), of_targets.shape[1]), np.float32)
+    table[1:][row.loss_mask[1:]] = of_targets
+    return replace(row, values={**row.values, REFERENCE: table})
+
+
+def _predictions(model: Any, batching: Batching, rows: Sequence[TokenRow], part: range) -> list[np.ndarray]:
+    def reader(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
+        return sketch(logits, batch.targets, batch.position_ids[:, batch.columns])
+
+    batch = batching.collate([rows[i] for i in part]).to(next(model.parameters()).device)
+    values = read(model, batch, partial(in_slices, reader, max_logits=_LOGITS_PER_SLICE))
+    return [np.array(of_row, np.float32).reshape(-1, values.shape[-1]) for of_row in batch.split_by_row(values)]

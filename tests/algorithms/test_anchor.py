@@ -1,0 +1,147 @@
+"""The anchor holds a run near its start: its numbers, its equivalences, and the runs that get it."""
+
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from raft.cli import main as cli
+from raft.cli.arguments import parse
+from raft.core.errors import UserError
+from raft.functional._anchor import excess_penalty, logprob_and_kl, sketch
+from raft.onpolicy.config import AlignConfig
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.interruptions import interrupted
+from tests.stages.runs import run_many
+
+pytestmark = pytest.mark.usefixtures("no_reports")
+TIGHT = "--kl_loss_coefficient 0.5 --kl_budget 0.05"
+RECIPES = Path(__file__).parents[2] / "scripts/configs"
+
+
+@pytest.fixture
+def command(talkative_model, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rewards.py").write_text("def letters(responses):\n    return [text.count('o') for text in responses]")
+    write_jsonl(Path("rows.jsonl"), ({"prompt": f"{i} dog" + " fox" * (i % 3)} for i in range(40)))
+    usual = (
+        f"align --model_name_or_path {talkative_model} --dtype fp32 --num_eval_prompts 2 "
+        f"--dataset_path {tmp_path}/rows.jsonl --reward {tmp_path}/rewards.py:letters "
+        "--output_max_length 8 --eval_every_n_iterations 0 --report_to none "
+        "--num_train_epochs 1 --raft_batch_size 8 --num_samples_per_prompt 4 --num_raft_iteration 2 "
+        "--learning_rate 3e-3 --lr_scheduler_type constant --drift_false_alarms 0 --no_discard_unfinished"
+    )
+    return lambda run, flags: f"{usual} --output_dir {tmp_path / run} {flags}".split()
+
+
+def logged(run, name="train/loss"):
+    return [row[name] for row in read_jsonl(Path(run, "metrics.jsonl")) if name in row and "reward/all_mean" in row]
+
+
+def test_a_sketch_of_a_large_flat_vocabulary_has_the_exact_kl_on_average():
+    generator = torch.Generator().manual_seed(0)
+    reference = 2 * torch.randn(150_000, generator=generator)
+    policy = reference + 0.5 * torch.randn(150_000, generator=generator)
+    assert reference.softmax(0).topk(64).values.sum() < 0.15, "the likeliest tokens would miss most of it"
+    exact = torch.nn.functional.kl_div(policy.log_softmax(0), reference.softmax(0), reduction="sum")
+    sketches = sketch(reference.expand(100, -1), torch.full((100,), 149_999), torch.arange(100))
+    logprobs, kl = logprob_and_kl(policy.expand(100, -1), sketches)
+    assert kl.mean().item() == pytest.approx(exact.item(), rel=0.05)
+    assert logprobs[0].item() == pytest.approx(policy.log_softmax(0)[-1].item())
+
+
+def test_the_reference_itself_is_not_pulled_even_if_it_forbids_tokens():
+    logits = torch.tensor([[1.0, 2.0, 0.5, -torch.inf, -torch.inf]], requires_grad=True)
+    kl = logprob_and_kl(logits, sketch(logits.detach(), torch.tensor([2]), torch.tensor([0])))[1]
+    assert kl == 0
+    assert torch.autograd.grad(kl, logits)[0].abs().max() < 1e-7
+
+
+def test_a_long_response_has_a_larger_budget():
+    penalty = excess_penalty(torch.tensor([4.0, 7.0, 7.0, 12.0]), torch.tensor([10.0, 100.0, 200.0, 200.0]), 5)
+    assert penalty.tolist() == [0, 5 * 2**2 / 5, 0, 5 * 2**2 / 10]
+
+
+@pytest.mark.parametrize(("temperature", "max_logits"), [(1, 1 << 26), (0.7, 5000)], ids=["whole", "cold in chunks"])
+def test_the_loss_is_that_of_transformers(command, talkative_model, temperature, max_logits, monkeypatch):
+    monkeypatch.setattr("raft.engine.losses.MAX_LOGITS", max_logits)
+    monkeypatch.setattr("raft.functional._anchor.NUM_COMPARED", 1000)
+    flags = f"{TIGHT} --export_every_n_iterations 1 --export_rounding none --temperature {temperature}"
+    assert cli.main(command("run", flags)) == 0
+    models = [AutoModelForCausalLM.from_pretrained(p) for p in (min(Path("run/exports").iterdir()), talkative_model)]
+    tokenizer, total, count = AutoTokenizer.from_pretrained(talkative_model), 0, 0
+    for row in read_jsonl(Path("run/iterations/0002/selected.jsonl")):
+        prompt = tokenizer.apply_chat_template(row["prompt"], add_generation_prompt=True)["input_ids"]
+        tokens = torch.tensor([prompt + row["response_tokens"]])
+        now, initial = (model(tokens).logits[0, len(prompt) - 1 : -1].detach() for model in models)
+        kl = torch.nn.functional.kl_div(now.log_softmax(-1), initial.softmax(-1), reduction="sum")
+        total += torch.nn.functional.cross_entropy(now / temperature, tokens[0, len(prompt) :], reduction="sum")
+        total += 0.5 * (kl + 5 * max(0, kl - 0.05) ** 2 / 0.05)
+        count += len(now)
+    assert logged("run", "train/over_kl_budget")[1] > 0
+    assert logged("run")[1] == pytest.approx(total.item() / count, rel=1e-3)
+
+
+def test_a_long_run_gains_and_stays_at_its_budget(command, capsys):
+    long = "--num_raft_iteration 30 --save_every_n_iterations 0"
+    for run, flags in {"budget": "--kl_budget 1", "constant": "--kl_loss_coefficient 0.1"}.items():
+        assert cli.main(command(run, f"{long} {flags}")) == 0
+    assert "(--kl_loss_coefficient 0.1, rising beyond --kl_budget 1 nats" in capsys.readouterr().out
+    held, free = (fmean(logged(run, "kl/per_response")[-8:]) for run in ("budget", "constant"))
+    assert held < 2.5 < free / 2
+    rewards = logged("budget", "reward/all_mean")
+    assert fmean(rewards[-8:]) > 1.3 * rewards[0]
+
+
+@pytest.mark.parametrize("kind", ["--kl_num_responses 0", "--use_lora"], ids=["all weights", "LoRA"])
+def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, kind, tmp_path):
+    flags = f"{TIGHT} {kind} --num_train_epochs 2"
+    assert cli.main(command("plain", flags)) == 0
+    halves = f"{flags} --per_device_train_batch_size 4"
+    assert cli.main(command("accumulated", f"{halves} --gradient_accumulation_steps 2")) == 0
+    with interrupted("step", 4):
+        assert cli.main(command("resumed", f"{flags} --save_steps 1")) != 0
+    assert cli.main(["align", "--output_dir", "resumed", "--resume"]) == 0
+    ranks = {"two": "", "shared": "--offload_reference_model", "zero3": "--deepspeed raft:zero3"}
+    run_many(tmp_path, [command(run, f"{halves} {own}") for run, own in ranks.items()], 2)
+
+    assert logged("plain", "train/anchor_kl")[1] > 1e-3
+    assert logged("resumed") == logged("plain")
+    for run in ("accumulated", *ranks):
+        for name in ("train/loss", "train/anchor_kl"):
+            assert logged(run, name) == pytest.approx(logged("plain", name), rel=2e-3), run
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("--reward raft:helpful", (0.1, 6, 4, 1)),
+        ("--dataset_path raft:prompts", (0.1, 6, 4, 1)),
+        ("--reward llm:http://127.0.0.1:1/v1,model=m --reward rule:math", (0.1, 6, 4, 1)),
+        ("--reward raft:helpful --kl_loss_coefficient 0.5", (0.5, 0, 4, 1)),
+        ("--reward raft:helpful --kl_budget 0 --top_reward_percentage 0.5", (0.1, 0, 2, 1)),
+        ("--reward raft:helpful --kl_loss_coefficient 0", (0, 0, 8, 2)),
+        ("--reward raft:helpful --candidates column:gold", (0, 0, 8, 2)),
+        ("--reward raft:helpful --kl_num_responses 0", (0, 0, 8, 2)),
+        ("--reward raft:helpful --kl_num_responses 0 --use_lora", (0.1, 6, 4, 1)),
+        ("--reward raft:helpful --algorithm raft,grpo --switch_when 2", (0, 0, 8, 2)),
+        ("--reward rewards.py:letters,correct=1", (0, 0, 4, 1)),
+        ("--reward rule:math", (0, 0, 4, 1)),
+        ("--reward rule:math --kl_budget 3", (0.1, 3, 4, 1)),
+        ("--reward rewards.py:letters", (0, 0, 8, 2)),
+        ("", (0, 0, 4, 2)),
+        ("--config {}/paper_hh_llama7b.yaml", (0, 0, 32, 2)),
+        ("--config {}/hh_rlhf/raft.yaml --reward raft:helpful", (0, 0, 8, 4)),
+    ],
+)
+def test_only_a_learned_reward_brings_the_anchor(command, flags, expected):
+    config = parse(AlignConfig, [flag.format(RECIPES) for flag in flags.split()], prog="")
+    anchor = config.algorithm
+    assert (anchor.kl_loss_coefficient, anchor.kl_budget, config.raft.k, config.training.num_train_epochs) == expected
+
+
+def test_other_algorithms_refuse_a_budget():
+    with pytest.raises(UserError, match="--kl_budget: got 3 with --algorithm grpo, expected raft"):
+        parse(AlignConfig, ["--algorithm", "grpo", "--kl_budget", "3"], prog="")
