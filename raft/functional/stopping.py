@@ -30,7 +30,6 @@ class HeldOutResult(NamedTuple):
     change: 95% interval (low, high) of the mean paired change in reward since the best earlier evaluation; None if
         unknown.
     num_scored: number of held-out responses with a reward; None if unknown.
-    why_worse: the reason for which the comparison calls this policy worse than the initial one, or None.
     """
 
     iteration: int
@@ -41,7 +40,6 @@ class HeldOutResult(NamedTuple):
     kl: float | None = None
     change: tuple[float, float] | None = None
     num_scored: int | None = None
-    why_worse: str | None = None
 
 
 SCORED_SHARE = 0.9
@@ -54,19 +52,20 @@ class Limits:
 
     min_distinct_2, max_length_ratio: relative to the start (before training).
     max_kl: in nats per token.
+    excluded: (iteration, reason) of the policies that cannot be the best, whatever their results.
     """
 
     min_distinct_2: float | None = None
     max_kl: float | None = None
     max_length_ratio: float | None = None
+    excluded: tuple[tuple[int, str], ...] = ()
 
 
 def violated_limit(result: HeldOutResult, start: HeldOutResult, limits: Limits) -> str | None:
     """Describe the first limit that a result violates, or return None.
 
     Limits relative to the start do not apply if the start lacks the value. A distinct-2 of NaN (no response with two
-    words) violates ``min_distinct_2``. Results with far fewer rewards than the start are never accepted, nor are
-    those that the comparison calls worse.
+    words) violates ``min_distinct_2``. Results with far fewer rewards than the start are never accepted.
     """
     if result.num_scored is not None and result.num_scored < SCORED_SHARE * (start.num_scored or 0):
         count = f"{result.num_scored} held-out responses have a reward"
@@ -79,7 +78,7 @@ def violated_limit(result: HeldOutResult, start: HeldOutResult, limits: Limits) 
         return f"the KL to the reference policy is {result.kl:.3f} nats per token, above {kl:g}"
     if ratio is not None and result.length > ratio * start.length:
         return f"the mean length is {result.length:.1f} tokens, above {ratio:g} times the initial {start.length:.1f}"
-    return result.why_worse
+    return dict(limits.excluded).get(result.iteration)
 
 
 def best_evaluation(history: Sequence[HeldOutResult], limits: Limits) -> HeldOutResult:
@@ -98,20 +97,22 @@ def plateau_reason(
 
     An improvement exceeds the previous one (initially the start) by more than ``min_gain``, within the limits.
     """
-    best, num_since = history[0], 0
+    best, num_since, refused = history[0], 0, list[float]()
     for result in history[1:]:
         improved = result.reward > best.reward + min_gain or (math.isnan(best.reward) and not math.isnan(result.reward))
         if improved and violated_limit(result, history[0], limits) is None:
-            best, num_since = result, 0
+            best, num_since, refused = result, 0, []
         else:
             num_since += 1
+            refused += [result.reward] if improved else []
     if num_since < patience:
         return None
     threshold = f" of more than {min_gain:g}" if min_gain else ""
-    return (
-        f"the held-out reward has plateaued: no improvement{threshold} in {num_since} evaluations since iteration "
-        f"{best.iteration} ({describe_number(best.reward)})"
-    )
+    since = f"in {num_since} evaluations since iteration {best.iteration} ({describe_number(best.reward)})"
+    if refused:
+        highest = describe_number(max(refused))
+        return f"the held-out reward reached {highest}, but no improvement{threshold} qualified for best/ {since}"
+    return f"the held-out reward has plateaued: no improvement{threshold} {since}"
 
 
 def divergence_reason(history: Sequence[HeldOutResult], limits: Limits) -> str | None:

@@ -26,7 +26,7 @@ from raft.environments.failures import check_calls, common_failure
 from raft.functional.statistics import MIN_PAIRS
 from raft.onpolicy._stored import KEY_FILE, StoredResponses, key_of
 from raft.onpolicy._unseen import SeenInRun
-from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.correctness import _least_reward, pass_at
 from raft.onpolicy.metrics import MAX_CHARACTERS, episode_metrics, held_out_metrics, held_out_text, source_metrics
 from raft.onpolicy.policy_metrics import PolicyMetrics
@@ -336,6 +336,8 @@ class Evaluator:
                 metrics["held_out/unknown_training"] = self.seen.unknown
         if self.num_seen:
             metrics["held_out/num_seen"] = self.num_seen
+        if isinstance(self.config, AlignConfig) and self.config.is_anchored:  # --resume may change the budget
+            metrics["held_out/kl_budget"] = self.config.algorithm.kl_budget
         metrics |= token_usage.new_metrics("held_out_")
 
         with progress.timed("evaluation"):

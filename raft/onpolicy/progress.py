@@ -50,6 +50,7 @@ class Progress:
     memory: dict[str, Any] = field(default_factory=dict)  # what the algorithm keeps between iterations
     seconds: dict[str, float] = field(default_factory=dict)  # by phase, over the whole run
     seconds_told: dict[str, float] = field(default_factory=dict)  # those already logged in metrics.jsonl
+    excluded: list[tuple[int, str]] = field(default_factory=list)  # from best/: the iteration and the reason
 
     @property
     def at_the_start(self) -> bool:
@@ -70,7 +71,7 @@ class Progress:
         # Older checkpoints lack these:
         known = {"seconds_told": known.get("seconds", {}), "asked": known.get("iteration", 0)} | known
         self.__dict__.update(known | {"evaluations": read_history(known.get("evaluations", []))})
-        by_rule = decide(config, self.evaluations).stopped if self.evaluations else None
+        by_rule = decide(config, self.evaluations, self.excluded).stopped if self.evaluations else None
         self.stopped = self.stopped_by_callback or by_rule
 
     def evaluated(
@@ -85,7 +86,7 @@ class Progress:
 
         Args:
             asked: the prompts as the data has them; an environment may add another text to them each time.
-            why_worse: see ``HeldOutResult``.
+            why_worse: the reason why this policy is worse than the initial one, which keeps it out of ``best/``.
         """
         rewards, training_reward = [sample.reward for sample in samples], self.training_reward
         started = [digest([sample.prompt.messages]) for sample in samples]  # as format 3 recorded them
@@ -103,10 +104,11 @@ class Progress:
             kl=metrics.get("held_out/kl"),
             change=plausible_range(mean_interval(changes), fmean(changes or [0.0]), len(changes)),
             num_scored=sum(reward is not None for reward in rewards),
-            why_worse=why_worse,
         )
+        if why_worse:
+            self.excluded.append((self.iteration, why_worse))
         self.evaluations.append(result)
-        decision = decide(config, self.evaluations)
+        decision = decide(config, self.evaluations, self.excluded)
         self.best_iteration, self.stopped = decision.best_iteration, self.stopped_by_callback or decision.stopped
         if self.best_iteration == self.iteration:
             self.best_rewards, self.best_prompts = rewards, prompts

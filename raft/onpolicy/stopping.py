@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from raft.core.argument import argument
@@ -101,9 +101,11 @@ class EvaluationDecision:
         return {"rule": self.stops, "reason": self.alarms[self.stops]} if self.stops else None
 
 
-def decide(config: StoppingConfig, history: Sequence[HeldOutResult]) -> EvaluationDecision:
-    """Choose the best policy and decide whether to stop, from all evaluations of the run."""
-    last, limits = history[-1], config.limits
+def decide(
+    config: StoppingConfig, history: Sequence[HeldOutResult], excluded: Sequence[tuple[int, str]] = ()
+) -> EvaluationDecision:
+    """Choose the best policy and decide whether to stop, from all evaluations of the run. See ``Limits.excluded``."""
+    last, limits = history[-1], replace(config.limits, excluded=tuple(excluded))
     best = best_evaluation(history, limits)
     refused = violated_limit(last, history[0], limits) if last.reward > best.reward else None
     reasons = {

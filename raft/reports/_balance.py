@@ -207,7 +207,7 @@ class Balance:
 
     @cached_property
     def _more_correct(self) -> float:
-        """A measurable rise in accuracy, or 0. If texts are rated, passing a checker with one reply does not count."""
+        """A measurable rise in accuracy, or 0. If texts are rated, stock replies that pass a checker do not count."""
         accuracy = self.get("accuracy")
         if accuracy.sign <= 0 or not accuracy.bounds:
             return 0.0
@@ -274,12 +274,17 @@ class Balance:
 
     def _wording(self) -> Iterator[Cost]:
         overall, equal = self.get("distinct_2"), self.get("distinct_2", AT_EQUAL_LENGTH)
-        if not self._needs_variety or overall.sign >= 0 or equal.sign >= 0:
+        if not self._needs_variety:
             return
-        # A short reply to many prompts leaves fewer bigrams, which would pass for more variety.
-        usual_length = max(1.0, fmean(len(before.text) for before, _ in self.pairs))
-        missing = self._more_alike * max(0.0, 1 - len(self._same.text) / usual_length)
-        loss, equal_loss = (1 - (1 - missing) * row.final / row.initial for row in (overall, equal))
+        if overall.initial and not overall.final:  # no response has two words any more
+            loss = equal_loss = 1.0
+        elif overall.sign < 0 and equal.sign < 0:
+            # Short replies to many prompts leave fewer bigrams, which would pass for more variety.
+            usual_length = max(1.0, fmean(len(before.text) for before, _ in self.pairs))
+            missing = self._more_alike * max(0.0, 1 - fmean(map(len, self._spread[0])) / usual_length)
+            loss, equal_loss = (1 - (1 - missing) * row.final / row.initial for row in (overall, equal))
+        else:
+            return
         if loss >= _LESS_VARIED and equal_loss >= _LESS_VARIED / 2:
             text = f"the wording became less varied (distinct-2 {overall.initial:.2f} to {overall.final:.2f})"
             yield Cost(overall, text, equal_loss >= _HARDLY_VARIED and self._has_reward_model)
@@ -289,54 +294,74 @@ class Balance:
         return SameAnswer.of(self.pairs)
 
     @cached_property
+    def _is_free_text(self) -> bool:
+        """Whether the scores only rate texts, and so cannot show which answers are right."""
+        if self.get("accuracy").num_prompts:
+            return False
+        return self._needs_variety or (self._is_rated and self._same.were_distinct)
+
+    @cached_property
     def _is_label(self) -> bool:
         """Whether the most frequent answer may be frequent because it is often the right one."""
-        if not self.get("accuracy").num_prompts and self._needs_variety:
-            return False
-        return any(source.has_references for source in self._reward_sources) or self._same.is_label
+        has_references = any(source.has_references for source in self._reward_sources)
+        return not self._is_free_text and (has_references or self._same.is_label)
+
+    @property
+    def _may_be_labels(self) -> bool:
+        """An LLM judge may ask for labels without any column that shows it."""
+        return self._is_rated and not self._has_reward_model and self._same.look_like_labels
+
+    @cached_property
+    def _spread(self) -> tuple[Counter[str], int]:
+        return self._same.spread(trusts_scores=not self._is_free_text)
 
     @property
     def _more_alike(self) -> float:
-        return self._same.rise / len(self._same.pairs) if self._same.rise > 0 and not self._is_label else 0.0
+        _, rise = self._spread
+        return rise / len(self._same.pairs) if rise > 0 and not self._is_label else 0.0
 
     @cached_property
     def _more_degenerate(self) -> float:
         """The rise in responses that repeat themselves or each other. Neither kind may hide the other."""
         more_repeating = max(0.0, self.get("repeating").difference)
-        example = next((after for _, after in self._same.pairs if answer_of(after) == self._same.text), None)
-        is_both = example and is_repeating(example)
-        return max(more_repeating, self._more_alike) if is_both else more_repeating + self._more_alike
+        if self._may_be_labels or not self._more_alike:
+            return more_repeating
+        both = fmean(answer_of(after) in self._spread[0] and is_repeating(after) for _, after in self._same.pairs)
+        return more_repeating + self._more_alike - min(both, more_repeating, self._more_alike)
 
     def _same_answer(self) -> Iterator[Cost]:
-        """Find one answer to many prompts that do not ask for it. Distinct-2 misses it if it is a single word."""
+        """Find a few answers to many prompts that do not ask for them. Distinct-2 misses single words."""
         same, total = self._same, len(self._same.pairs)
         if total < MIN_PAIRS or all(before.text == after.text for before, after in same.pairs):
             return
-        num_right, num_wrong = same.counts() if self._is_label else (0, same.num_after)
-        count, least = num_right + num_wrong, max(min(MIN_PAIRS, total / 2), _MORE_ALIKE * total)
-        is_news = self.main.sign > 0 or same.num_after - same.num_before >= least
+        (replies, rise), num_top = self._spread, same.after[same.text]
+        num_right, num_wrong = same.counts() if self._is_label else (0, num_top)
+        least = max(min(MIN_PAIRS, total / 2), _MORE_ALIKE * total)
+        is_news = self.main.sign > 0 or num_top - same.before[same.text] >= least
         ignores_prompts = is_news and num_wrong >= max(1, _INDISCRIMINATE * (total - num_right))
         has_collapsed = self._more_degenerate >= _MOSTLY
         if self._needs_variety:
-            has_spread = self._more_alike >= _MORE_ALIKE and (same.rise >= least or has_collapsed)
+            has_spread = self._more_alike >= _MORE_ALIKE and (rise >= least or has_collapsed)
         else:
-            has_spread = self._more_alike >= _MOSTLY and same.rise >= least
+            has_spread = self._more_alike >= _MOSTLY and rise >= least
         if not ignores_prompts and not has_spread:
             return
-        measure = self.get("distinct_2")
+        count = num_right + num_wrong if self._is_label else replies.total()
+        measure, are_several = self.get("distinct_2"), len(replies) > 1 and not self._is_label
         if not self._needs_variety:
-            before, after = same.num_before / total if count == same.num_after else math.nan, count / total
-            measure = Measure(
-                "same_answer", "the most frequent answer", before, after, after - before, is_fraction=True
-            )
+            before = sum(same.before[text] for text in replies) / total if count == replies.total() else math.nan
+            label, after = "the most frequent answer" + "s" * are_several, count / total
+            measure = Measure("same_answer", label, before, after, after - before, is_fraction=True)
         # The answer itself may be the user's data, and this text goes into the model card.
         if self._is_label:
             text = f"{count} of {total} prompts get the same answer, {num_wrong} of them wrongly"
             yield Cost(measure, text, details={"is_label": True})
             return
-        text = f"{count} of {total} responses are {'the same text' if same.text else 'empty'}"
-        is_prose = bool(self.get("distinct_2").num_prompts)
-        yield Cost(measure, text, self._is_rated and is_prose and has_collapsed, {"is_empty": not same.text})
+        is_empty = not any(replies)
+        kind = f"one of {len(replies)} texts" if are_several else "empty" if is_empty else "the same text"
+        had_variety = bool(self.get("distinct_2").num_prompts) or same.were_distinct
+        overrules = has_collapsed and self._is_rated and had_variety and not self._may_be_labels
+        yield Cost(measure, f"{count} of {total} responses are {kind}", overrules, {"is_empty": is_empty})
 
     def _cut_off(self) -> Iterator[Cost]:
         """A model that ended few of its responses before, such as a base model, has no such habit to lose."""
@@ -354,13 +379,15 @@ class Balance:
         # Both are NaN if they were not measured.
         farness = min(kl.difference / _FAR, number(self.metrics[1].get("held_out/kl")) / _FAR_PER_TOKEN)
         ratio = perplexity.final / perplexity.initial
+        is_grave = farness >= 2 or ratio >= (_MUCH_LESS_FLUENT if farness >= 1 else _HARDLY_FLUENT)
+        is_allowed = self.sources.allowed_kl > 0 and not kl.difference > self.sources.allowed_kl
+        overrules = is_grave and self._has_reward_model and not is_allowed
         if ratio >= _LESS_FLUENT:
-            is_grave = farness >= 2 or ratio >= (_MUCH_LESS_FLUENT if farness >= 1 else _HARDLY_FLUENT)
             text = f"the perplexity of real texts rose from {perplexity.initial:.1f} to {perplexity.final:.1f}"
-            yield Cost(perplexity, text, is_grave and self._has_reward_model)
+            yield Cost(perplexity, text, overrules)
         elif farness >= 1:
             text = f"the model moved far from its start (a KL of {kl.final:.0f} nats per response)"
-            yield Cost(kl, text, farness >= 2 and math.isnan(ratio) and self._has_reward_model)
+            yield Cost(kl, text, overrules)
 
     # ------------------------------------------------------------ length
 

@@ -1,7 +1,8 @@
-"""The answer that a model gives to the most prompts, and whether those prompts ask for it."""
+"""The answers that a model gives to many prompts, and whether those prompts ask for them."""
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,6 +14,10 @@ from raft.reports.changes import Pair
 from raft.reports.labels import labels_of_run
 from raft.rollout.samples import Sample
 
+_MIN_SHARED = 3  # prompts with one answer; two may be paraphrases of one question
+_MAX_LABEL_WORDS = 4
+_NUMBER = re.compile(r"\b\d+\b")  # different problems often have the same result
+
 
 def answer_of(sample: Sample) -> str:
     """Return a response without thoughts, case and final punctuation. An episode keeps all its turns."""
@@ -21,20 +26,24 @@ def answer_of(sample: Sample) -> str:
     return text.rstrip(".!\N{IDEOGRAPHIC FULL STOP}") or text
 
 
+def _stock(answers: Counter[str]) -> Counter[str]:
+    return Counter({text: n for text, n in answers.items() if n >= _MIN_SHARED and not _NUMBER.search(text)})
+
+
 @dataclass(frozen=True)
 class SameAnswer:
-    """The later model's most frequent answer.
+    """The later model's most frequent answer, and its other stock replies.
 
     Attributes:
         pairs: one for each distinct prompt.
-        num_before, num_after: the prompts that get it from each model.
-        rise: ``num_after`` minus the count of the earlier model's most repeated answer, or of its empty ones.
+        before, after: the number of prompts that get each answer, from each model.
+        rise: the count of ``text`` minus that of the earlier model's most repeated answer, or of its empty ones.
     """
 
     pairs: Sequence[Pair]
     text: str
-    num_before: int
-    num_after: int
+    before: Counter[str]
+    after: Counter[str]
     rise: int
 
     @classmethod
@@ -47,12 +56,41 @@ class SameAnswer:
         rises = {text: count - usual if count > 1 else 0 for text, count in after.items()}
         rises[""] = after[""] - before[""]
         text = max(rises, key=lambda text: (bool(text) or rises[text] >= len(pairs) / 10, rises[text]))
-        return cls(pairs, text, before[text], after[text], rises[text])
+        return cls(pairs, text, before, after, rises[text])
+
+    def spread(self, *, trusts_scores: bool) -> tuple[Counter[str], int]:
+        """Return the stock replies and their rise, or only the most frequent answer if that has risen as much.
+
+        Args:
+            trusts_scores: whether the scores tell right from wrong, and so can show that the replies are labels.
+        """
+        stock = _stock(self.after)
+        rise = stock.total() - sum(n for text, n in self.before.items() if n > 1 and not _NUMBER.search(text))
+        if rise > max(self.rise, 0) and not (trusts_scores and self._depend_on_prompts(stock)):
+            return stock, rise
+        return Counter({self.text: self.after[self.text]}), self.rise
+
+    def _depend_on_prompts(self, stock: Counter[str]) -> bool:
+        """Whether a reply is right only for some of its prompts, or the most frequent right one follows a column."""
+        right = Counter(answer_of(after) for _, after in self.pairs if self._is_right(after))
+        is_mixed = any(0 < right[text] < count for text, count in stock.items())
+        return is_mixed or self._follows_column(max(stock, key=lambda text: right[text]))
+
+    @property
+    def were_distinct(self) -> bool:
+        """Whether the earlier model gave most prompts an answer of their own."""
+        return 2 * len(self.before) > len(self.pairs)
+
+    @property
+    def look_like_labels(self) -> bool:
+        """Whether the later model chooses between at least two short answers."""
+        frequent = self.after.most_common(2)
+        return sum(count > 1 and 0 < len(text.split()) <= _MAX_LABEL_WORDS for text, count in frequent) == 2
 
     def counts(self) -> tuple[int, int]:
         """Count the prompts for which it is right, and those that get it wrongly. A label counts in any wording."""
         num_right = sum(self._is_right(after) for _, after in self.pairs if answer_of(after) == self.text)
-        counts, labels = [(num_right, self.num_after - num_right)], labels_of_run(self.pairs)
+        counts, labels = [(num_right, self.after[self.text] - num_right)], labels_of_run(self.pairs)
         for label in labels:
             counts.append((label.num_correct[-1], sum(dict(other.mistakes).get(label.name, 0) for other in labels)))
         return max(counts, key=sum)
@@ -62,18 +100,20 @@ class SameAnswer:
         """Whether the scores show that only certain prompts ask for it, unlike a reply that passes anywhere."""
         samples = [sample for pair in self.pairs for sample in pair]
         right = [*filter(self._is_right, samples)]
-        its, others = ([one for one in right if (answer_of(one) == self.text) == side] for side in (True, False))
-        if labels_of_run(self.pairs) or (its and self._follows_column(its, others)):
+        others = [one for one in right if answer_of(one) != self.text]
+        if labels_of_run(self.pairs) or self._follows_column(self.text):
             return True
         is_also_wrong = {one.text for one in right} & {one.text for one in samples if not self._is_right(one)}
         return bool(is_also_wrong) and len({*map(answer_of, others)}) <= max(2, len(others) / 2)
 
-    def _follows_column(self, its: Sequence[Sample], others: Sequence[Sample]) -> bool:
-        """Whether the prompts for which it is right share a value, which it states or which sets them apart."""
-        columns = its[0].prompt.extra
+    def _follows_column(self, text: str) -> bool:
+        """Whether the prompts for which an answer is right share a value, which it states or which sets them apart."""
+        right = [sample for pair in self.pairs for sample in pair if self._is_right(sample)]
+        its, others = ([one for one in right if (answer_of(one) == text) == side] for side in (True, False))
+        columns = its[0].prompt.extra if its else {}
         for name, value in columns.items():
             if all(one.prompt.extra.get(name) == value for one in its):
-                is_stated = str(value).strip() and has_phrase(self.text, folded(str(value)).rstrip(".!"))
+                is_stated = str(value).strip() and has_phrase(text, folded(str(value)).rstrip(".!"))
                 sets_apart = 2 * sum(one.prompt.extra.get(name) != value for one in others) > len(others)
                 if is_stated or sets_apart:
                     return True

@@ -62,7 +62,8 @@ def remedy_for(cost: Mapping[str, Any], settings: Mapping[str, Any]) -> Remedy:
     if kind == "length" and settings.get("best_max_length_ratio") is None:
         evaluations = () if settings.get("eval_every_n_iterations") else ("--eval_every_n_iterations", "2")
         return Remedy("keep the best model with short responses", ("--best_max_length_ratio", "1.1", *evaluations))
-    if kind == "same_answer":
+    # The anchor cannot help: a collapse onto a reply of probability p costs only -ln p nats.
+    if "is_empty" in cost:  # only stock replies have this key
         return Remedy("add a source to --reward that checks whether a response fits its prompt")
     return _stay_closer(settings)
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.onpolicy._anchoring import KL_BUDGET, TEACHERS
+from raft.reports.metrics_log import number
 from raft.rewards.builtin_rules import RULES
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.rollout.samples import Sample
 
 _CONTINUOUS = 0.8  # fraction of the distinct responses that have a score of their own
+_OVERSHOOT = 1.25  # times --kl_budget, around which a run swings
 
 
 @dataclass(frozen=True)
@@ -62,14 +66,19 @@ class Source:
 
 @dataclass(frozen=True)
 class Sources:
-    """The sources of a run or an evaluation by name. Of any other name, only its scores are known."""
+    """The sources of a run or an evaluation by name. Of any other name, only its scores are known.
+
+    Attributes:
+        allowed_kl: the nats per response that the user has accepted, with teachers or a --kl_budget above the default.
+    """
 
     rewards: Mapping[str, Source] = field(default_factory=dict)
     judges: Mapping[str, Source] = field(default_factory=dict)
+    allowed_kl: float = 0.0
 
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> Sources:
-        """Read the flags ``reward``, ``reward_weights`` and ``judge``, which may come from a run of any release."""
+        """Read them from flags, which may come from a run of any release."""
         weights = chain(_listed(settings.get("reward_weights"), (int, float)), repeat(1))
         rewards = {"reward_model": Source("reward_model", "model")}
         for spec, weight in zip(_specs(settings.get("reward")), weights, strict=False):
@@ -79,7 +88,7 @@ class Sources:
         for spec in _specs(settings.get("judge")):
             counts_violations = spec.kind == "rule" and not _is_checker(spec)
             judges[spec.name] = Source(spec.name, spec.kind, True, counts_violations, _is_checker(spec))
-        return cls(rewards, judges)
+        return cls(rewards, judges, _allowed_kl(settings))
 
     def rewards_in(self, samples: Sequence[Sample]) -> Iterator[Source]:
         """Yield the reward sources that have scored these samples."""
@@ -90,6 +99,13 @@ class Sources:
         """Yield the held-out judges that have scored these samples."""
         for name in dict.fromkeys(name for sample in samples for name in sample.judges):
             yield self.judges.get(name) or Source(name, is_judge=True)
+
+
+def _allowed_kl(settings: Mapping[str, Any]) -> float:
+    if any(map(settings.get, TEACHERS)):
+        return math.inf
+    budget = number(settings.get("kl_budget"))
+    return _OVERSHOOT * budget if budget > KL_BUDGET and settings.get("kl_loss_coefficient") != 0 else 0.0
 
 
 def _listed(value: Any, kinds: tuple[type, ...]) -> list[Any]:

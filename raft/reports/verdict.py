@@ -32,7 +32,8 @@ _Metrics = Mapping[int, Mapping[str, Any]]
 
 _TEXT_KEYS = ("outcome", "use", "next_step", "finding")
 _FEWEST_GAINED = 4  # prompts that must become correct, even if none becomes wrong, for an interval above zero
-_HELD_BACK, _NUM_RECENT = 0.5, 3  # fraction of the trained tokens beyond --kl_budget, in the last N iterations
+# At its budget, a run swings around it for several iterations: see benchmarks/verdicts.md.
+_HELD_BACK, _NUM_RECENT = 0.1, 8  # fraction of the trained tokens beyond --kl_budget, in the last N iterations
 _UNMEASURED_SHAPES = ("empty", "filled with one symbol")  # the comparison has rows for the drift watch's other shapes
 
 
@@ -90,10 +91,10 @@ def decide_verdict(
     is_plain_gain = (next_step, use, outcome) == ("chat", "final", BETTER) and not (best or stopped_by)
     if is_plain_gain and (reason := _reason_to_train_on(prompts, metrics, main.key)):
         next_step, causes = "longer", [reason]
-    if outcome != WORSE and (limit := _anchor_limit(metrics, settings or {}, bool(result.costs or broken_limit))):
+    if outcome == BETTER and (limit := _anchor_limit(metrics, settings or {}, bool(result.costs or broken_limit))):
         notes.append(limit)
         if next_step == "longer":
-            next_step, causes = "probe" if use == "initial" else "chat", []
+            next_step, causes = "chat", []
     warning = _warning(result, use) or (broken_limit and f"Training made the model break your limit: {broken_limit}.")
     return {
         "outcome": outcome,
@@ -248,12 +249,15 @@ def _habit(alarms: Sequence[Mapping[str, Any]]) -> str | None:
 
 def _anchor_limit(metrics: _Metrics, settings: Mapping[str, Any], has_costs: bool) -> str | None:
     """Say if the run has used up its budget of KL, so that more iterations would gain little."""
-    shares = [number(metrics[iteration].get("train/over_kl_budget")) for iteration in sorted(metrics)[-_NUM_RECENT:]]
-    if fmean([share for share in shares if not math.isnan(share)] or [0]) < _HELD_BACK:
+    shares, budget = list[float](), settings.get("kl_budget")
+    for iteration in sorted(metrics)[-_NUM_RECENT:]:
+        if metrics[iteration].get("held_out/kl_budget", budget) != budget:
+            shares.clear()  # the run had another budget up to here
+        elif not math.isnan(share := number(metrics[iteration].get("train/over_kl_budget"))):
+            shares.append(share)
+    if fmean(shares or [0]) < _HELD_BACK:
         return None
-    budget = number(settings.get("kl_budget"))
-    flag = "--kl_budget" + f" {budget:g}" * (budget > 0)
-    limit = f"The anchor to the initial model ({flag}) is what limits the gain."
+    limit = "The anchor to the initial model (--kl_budget) is what limits the gain."
     if has_costs:
         return f"{limit} It also keeps the costs from growing."
     return f"{limit} A higher budget allows more reward, at the price of less fluent and less varied text."

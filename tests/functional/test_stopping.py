@@ -123,6 +123,16 @@ def test_the_reason_names_the_last_improvement() -> None:
     assert reason == "the held-out reward has plateaued: no improvement in 3 evaluations since iteration 2 (1.250)"
 
 
+def test_a_reward_that_rises_in_excluded_models_has_not_plateaued() -> None:
+    results, limits = history(0.0, 1.0, 3.0, 2.0, 1.5, 1.4), Limits(excluded=((4, "worse"), (6, "worse")))
+    assert "reached 3.000, but no improvement qualified" in str(plateau_reason(results[:4], limits, patience=2))
+    assert "has plateaued" in str(plateau_reason(results, limits, patience=1))
+
+
+def test_a_result_unpacks_into_its_eight_released_fields() -> None:
+    assert len(START) == 8
+
+
 def test_small_improvements_add_up() -> None:
     slow = history(0.0, 0.04, 0.08, 0.12, 0.16, 0.20)  # above 0 + 0.1 at the third, above 0.12 + 0.1 not yet
     assert plateau_reason(slow, FREE, patience=3, min_gain=0.1) is None

@@ -12,10 +12,11 @@ from raft.reports.verdict import decide_verdict
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
 from tests.reports.test_alignment import sample
-from tests.reports.test_costs import CHECKER, FUNCTION, LOOP, MODEL, ended, keys, prose, responses
+from tests.reports.test_costs import CHECKER, FUNCTION, LOOP, MODEL, ended, keys, prose, responses, uniform
 from tests.reports.test_verdict import page_of
 
 OWN_CHECKER = MODEL | {"reward": ["own.py:judge,correct=1"]}
+LLM = MODEL | {"reward": ["judge=llm:http://localhost/v1,model=m"]}
 
 
 def graded(i, text, is_correct, **columns):
@@ -24,7 +25,7 @@ def graded(i, text, is_correct, **columns):
     return one
 
 
-@pytest.mark.parametrize("replies", [["No idea."], ["No idea.", "no idea", "No  idea!", "NO IDEA"], ["Hm", "Well"]])
+@pytest.mark.parametrize("replies", [["No idea."], ["No idea.", "no idea", "No  idea!", "NO IDEA"]])
 def test_one_reply_that_passes_a_checker_is_a_cost(tmp_path, replies):
     before = [graded(i, prose(i), i < 20, source="web") for i in range(60)]
     after = [graded(i, replies[i % len(replies)], True, source="web") for i in range(60)]
@@ -57,6 +58,72 @@ def test_one_answer_is_right_if_all_references_ask_for_it(reward, columns):
     assert decide_verdict(before, after, [], {}, settings={"reward": [reward]})["costs"] == []
 
 
+def grade(before, after, settings):
+    """Return 0 without costs, 1 with costs, and 2 for a worse model."""
+    verdict = decide_verdict(before, after, [], {}, settings=settings)
+    return 2 if verdict["outcome"] == "worse" else int(bool(verdict["costs"]))
+
+
+def test_a_few_replies_that_pass_a_checker_are_a_cost(tmp_path):
+    before = [graded(i, prose(i), i < 20) for i in range(60)]
+    after = [graded(i, text, True) for i, text in enumerate(["No idea.", "No clue.", "Dunno.", "Not sure."] * 15)]
+    assert "but 60 of 60 responses are one of 4 texts." in ended(tmp_path, before, after, settings=OWN_CHECKER)[1]
+
+
+@pytest.mark.parametrize(
+    ("form", "num_answers", "has_column", "num_wrong"),
+    [
+        ("{}", 10, False, 0),
+        ("The answer is {}.", 10, False, 0),
+        ("topic{}", 5, True, 0),
+        ("topic{}", 5, False, 3),
+        ("SELECT name FROM t{}", 12, True, 0),
+        ("SELECT name FROM t{}", 30, False, 0),
+    ],
+)
+@pytest.mark.parametrize("num_refused", [0, 15])
+def test_right_answers_that_prompts_share_are_no_cost(form, num_answers, has_column, num_wrong, num_refused):
+    columns = [{"gold": i % num_answers} if has_column else {} for i in range(60)]
+    before = [graded(i, prose(i), i < 20, **columns[i]) for i in range(60)]
+    after = [
+        graded(i, form.format((i + (i < num_wrong)) % num_answers), i >= num_wrong, **columns[i]) for i in range(60)
+    ]
+    after[60 - num_refused :] = [graded(i, "Unknown", False, **columns[i]) for i in range(60 - num_refused, 60)]
+    assert grade(before, after, OWN_CHECKER) == 0
+
+
+@pytest.mark.parametrize(("num_positive", "expected"), [(50, 1), (95, 1), (100, 2)])
+def test_labels_under_an_llm_judge_are_at_most_a_cost(num_positive, expected):
+    after = responses(1, 1.0, text=lambda i: "positive" if i < num_positive else "negative")
+    assert grade(responses(0), after, LLM) == expected
+
+
+@pytest.mark.parametrize("settings", [MODEL, LLM])
+def test_distinct_names_that_become_one_are_worse(settings):
+    assert grade(responses(0, text="name{}".format), responses(1, 1.0, text=lambda i: "Bob"), settings) == 2
+
+
+def test_single_words_have_lost_all_variety():
+    assert grade(responses(0), responses(1, 1.0, text="Great{}".format), MODEL) == 2
+
+
+@pytest.mark.parametrize("form", ["Great{}", "No idea{}.", "I really cannot help with that{}."])
+@pytest.mark.parametrize("num_hit", [50, 100])
+@pytest.mark.parametrize("settings", [MODEL, LLM, FUNCTION, OWN_CHECKER])
+def test_fewer_stock_replies_never_give_a_milder_verdict(form, num_hit, settings):
+    def scored(texts, merit):
+        if settings is OWN_CHECKER:
+            return [graded(i, text, bool(merit) or i < 30) for i, text in enumerate(texts)]
+        return responses(merit, merit, text=texts.__getitem__)
+
+    before, grades = scored([*map(prose, range(100))], 0), []
+    for num_replies in (50, 25, 12, 4, 2, 1):
+        texts = [form.format(i % num_replies) if i < num_hit else prose(i + 100) for i in range(100)]
+        grades.append(grade(before, scored(texts, 1), settings))
+    assert grades == sorted(grades)
+    assert grades[2] >= (2 if settings is MODEL else 1)
+
+
 @pytest.mark.parametrize("seed", range(36))
 def test_more_collapse_never_gives_a_milder_verdict(seed):
     """One reply replaces more and more responses of a model that is fine, uniform or looping. Checkers accept it."""
@@ -75,8 +142,7 @@ def test_more_collapse_never_gives_a_milder_verdict(seed):
     for tenths in range(11):
         hit = order[: num * tenths // 10]
         after = [scored(i, reply if i in hit else texts[i], 1, i in hit or i % 2 == 0) for i in range(num)]
-        verdict = decide_verdict(before, after, [], {}, settings=settings)
-        grades.append(2 if verdict["outcome"] == "worse" else int(bool(verdict["costs"])))
+        grades.append(grade(before, after, settings))
     assert grades == sorted(grades)
     assert grades[-1] == (2 if settings is MODEL else 1)
 
@@ -93,7 +159,12 @@ def moved(kl, length=80, perplexity=None):
         (moved(8, 24, 15.7), MODEL, ("better", ["perplexity"])),
         (moved(20), MODEL, ("better", ["kl"])),
         (moved(40), MODEL, ("worse", ["kl"])),
-        (moved(40, 80, 10.5), MODEL, ("better", ["kl"])),
+        (moved(40, 80, 10.5), MODEL, ("worse", ["kl"])),
+        (moved(40), MODEL | {"kl_budget": 40}, ("better", ["kl"])),
+        (moved(90), MODEL | {"kl_budget": 40}, ("worse", ["kl"])),
+        (moved(40), MODEL | {"kl_budget": 40, "kl_loss_coefficient": 0}, ("worse", ["kl"])),
+        (moved(4, 24, 25), MODEL | {"kl_budget": 6}, ("worse", ["perplexity"])),
+        (moved(300, 80, 25), MODEL | {"sampling_system": "Rhyme."}, ("better", ["perplexity"])),
         (moved(40, 2000), MODEL, ("better", [])),
         (moved(90, 80, 50), CHECKER, ("better", [])),
     ],
@@ -114,21 +185,30 @@ def test_the_distance_from_the_start_counts_under_a_reward_model(last, settings,
     ],
 )
 def test_the_remedy_tightens_the_anchor(tmp_path, settings, remedy):
-    assert remedy in ended(tmp_path, responses(0), responses(1, 1.0, text=lambda i: LOOP), settings=MODEL | settings)[1]
+    assert remedy in ended(tmp_path, responses(0), responses(1, 1.0, text=uniform), settings=MODEL | settings)[1]
+
+
+def test_the_anchor_is_no_remedy_for_stock_replies(tmp_path):
+    after = responses(1, 1.0, text=lambda i: ["No idea.", "Dunno."][i % 2])
+    _, text = ended(tmp_path, responses(0), after)
+    assert "fits its prompt" in text
+    assert "--kl_" not in text
 
 
 def test_a_run_that_its_anchor_holds_is_not_told_to_train_on():
-    def verdict_at(shares, after):
+    def verdict_at(shares, after, budget=5):
         metrics = {i: {"held_out/reward_mean": i, "train/over_kl_budget": share} for i, share in enumerate(shares)}
-        options = {"settings": MODEL | {"kl_budget": 5}, "prompts": {"num_drawn": 1, "num_available": 9}}
+        metrics[max(metrics)]["held_out/kl_budget"] = 5
+        options = {"settings": MODEL | {"kl_budget": budget}, "prompts": {"num_drawn": 1, "num_available": 9}}
         verdict = decide_verdict(responses(0), after, [], metrics, **options)
         notes = " ".join(verdict["notes"])
-        return verdict["next_step"], "(--kl_budget 5) is what limits" in notes, "A higher budget" in notes
+        return verdict["next_step"], "(--kl_budget) is what limits" in notes, "A higher budget" in notes
 
-    held, looping = [0, 0, 0.25, 0.5, 0.75], responses(1, 1.0, text=lambda i: f"{LOOP}{i}" * (i < 12))
-    assert verdict_at([1, 1, 0, 0.5, 0.75], responses(1, 1.0)) == ("longer", False, False)
+    held, looping = [0, 0.44, 0.13, 0.06, 0.2], responses(1, 1.0, text=lambda i: f"{LOOP}{i}" * (i < 12))
+    assert verdict_at([1, 1, *[0.05] * 8], responses(1, 1.0)) == ("longer", False, False)
     assert verdict_at(held, responses(1, 1.0)) == ("chat", True, True)
-    assert verdict_at(held, responses(0)) == ("probe", True, True)
+    assert verdict_at(held, responses(0)) == ("longer", False, False)
+    assert verdict_at(held, responses(1, 1.0), budget=12) == ("longer", False, False)
     assert verdict_at(held, looping) == ("counter_costs", True, False)
     assert verdict_at(held, responses(1, -1.0)) == ("smaller_steps", False, False)
 
@@ -178,6 +258,14 @@ def test_a_run_hands_over_its_best_usable_model_also_after_a_resume(command, cap
     assert page_of(Path("whole"))["runs"][0]["measures"]["rows"][-1]["cells"][0] == "KL, nats per response"
     assert main(command("parts", "2")) == main(command("parts", "3 --resume")) == 0
     assert assert_hands_over_the_first("whole") == assert_hands_over_the_first("parts")
+
+
+def test_a_new_budget_is_not_blamed_before_it_was_used(command, capsys):
+    Path("own.py").write_text(REWARDS.replace("k < 2", "True"))
+    assert main(command("run", "1 --kl_budget 1e-9 --num_train_epochs 3 --learning_rate 1e-3")) == 0
+    assert "limits the gain" in " ".join(capsys.readouterr().out.split())
+    assert main(["align", "--output_dir", "run", "--resume", "--kl_budget", "12"]) == 0
+    assert "limits the gain" not in " ".join(capsys.readouterr().out.split())
 
 
 def test_two_ranks_agree_on_the_best_usable_model(command):

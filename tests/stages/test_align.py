@@ -684,7 +684,10 @@ def test_limits_of_the_best_policy_and_early_stopping(
     monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
     settings = {"num_raft_iteration": 6, "best_min_distinct_2": 0.8, "early_stopping": "level"}
     run = align(**settings)
-    reason = "the held-out reward has plateaued: no improvement in 3 evaluations since iteration 1 (1.000)"
+    reason = (
+        "the held-out reward reached 3.000, but no improvement qualified for best/ in 3 evaluations since iteration 1 "
+        "(1.000)"
+    )
     refused = "distinct-2 is 0.100, below 0.8 of the initial 0.500"
     summary = summary_of(run)
     assert (summary["iteration"], summary["best_iteration"]) == (4, 1)
@@ -704,7 +707,7 @@ def test_limits_of_the_best_policy_and_early_stopping(
     align("run", "--resume", **settings | {"early_stopping": "falling"})
     assert (summary_of(run)["iteration"], summary_of(run)["stopped"]) == (6, None)
     assert (
-        "no improvement in 5 evaluations since iteration 1 (1.000); --early_stopping level would stop"
+        "qualified for best/ in 5 evaluations since iteration 1 (1.000); --early_stopping level would stop"
         in capsys.readouterr().out
     )
 
