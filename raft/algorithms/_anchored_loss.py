@@ -22,7 +22,7 @@ from raft.data.tokens._sampled import PLAIN
 from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.losses import read_in_chunks
-from raft.engine.sums import LossFn, LossSums
+from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional._anchor import excess_penalty, logprob_and_kl, sketch
 from raft.functional._as_sampled import as_sampled
 from raft.functional.logprobs import token_logprobs
@@ -34,6 +34,7 @@ from raft.onpolicy.run import OnPolicyRun
 REFERENCE = "reference"  # the name of the sketches among a row's values
 _TOKENS_PER_PASS = 1024  # a longer row gets a pass of its own
 _LOGITS_PER_SLICE = 1 << 23
+_MOST_ROUNDING = 0.01  # nats per token; bf16 causes about 0.001
 
 
 def anchored_loss(coefficient: float, budget: float) -> LossFn:
@@ -98,4 +99,15 @@ def _predictions(model: Any, batching: Batching, rows: Sequence[TokenRow], part:
 
     batch = batching.collate([rows[i] for i in part]).to(next(model.parameters()).device)
     values = read(model, batch, partial(in_slices, reader, max_logits=_LOGITS_PER_SLICE))
-    return [np.array(of_row, np.float32).reshape(-1, values.shape[-1]) for of_row in batch.split_by_row(values)]
+    owners = batch.owners[:, batch.columns + 1].where(batch.targets >= 0, -1)
+    return [values[owners == row].cpu().numpy() for row in range(len(part))]
+
+
+def checked_for_noise(run: OnPolicyRun, metrics: Sums) -> Sums:
+    """Warn if the anchor sees a change before the run's first step. Return the step's metrics unchanged."""
+    if run.engine.num_steps == 1 and (kl := metrics.get("anchor_kl", 0.0)) > _MOST_ROUNDING:
+        run.say(
+            f"warning: the anchor measures {kl:.2g} nats per token before any training, expected about 0. That uses "
+            "up --kl_budget. Set dropout and router jitter to 0 in the model's config.json"
+        )
+    return metrics

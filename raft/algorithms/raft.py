@@ -19,13 +19,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 import torch
 
-from raft.algorithms._anchored_loss import anchored_loss, with_reference
+from raft.algorithms._anchored_loss import anchored_loss, checked_for_noise, with_reference
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.data.tokens._sampled import fitted_as_sampled
@@ -33,7 +34,6 @@ from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
-from raft.engine.sums import LossFn
 from raft.functional import selection
 from raft.functional.step_size import selection_kl
 from raft.models.dropout import disable_dropout
@@ -76,16 +76,16 @@ class Raft(Configured):
         rows = [sample.token_row() for sample in selected]
         if self.config.raft.loss_distribution == "sampling":
             rows = fitted_as_sampled(rows, [sample.sampled_with for sample in selected])
-        loss: LossFn = next_token_loss
-        if rows and self.config.is_anchored:
-            rows = with_reference(run, rows)
-            loss = anchored_loss(self.config.algorithm.kl_loss_coefficient, self.config.algorithm.kl_budget)
 
         resumes_training = run.progress.steps_taken > 0  # then the restart has already happened
         if self.initial and rows and not resumes_training:
             run.engine.restart(self.initial)
         evidence = _evidence(self.config.raft, samples, indices, rows)
-        return run.train(rows, loss, evidence=evidence) | pool_metrics
+        if not (rows and self.config.is_anchored):
+            return run.train(rows, next_token_loss, evidence=evidence) | pool_metrics
+        loss = anchored_loss(self.config.algorithm.kl_loss_coefficient, self.config.algorithm.kl_budget)
+        check = partial(checked_for_noise, run)
+        return run.train(with_reference(run, rows), loss, evidence=evidence, complete=check) | pool_metrics
 
     @property
     def num_rows(self) -> int:

@@ -127,7 +127,15 @@ def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> Given:
             warn_once(
                 f"{path}: {name} was edited, but a resumed run may ignore that. For a new run, pass it as --config"
             )
-    return _with_origins(schema, settings, "run")
+    return _with_stored_loss(schema, _with_origins(schema, settings, "run"), {})
+
+
+def _with_stored_loss(schema: Schema, settings: Given, flags: Mapping[str, Any]) -> Given:
+    """Let the config.yaml of a run from before RAFT's anchor keep its loss, unless the flags ask for a budget."""
+    is_of_run = settings.keys() >= {"adam_epsilon", "num_raft_iteration", "save_total_limit", "drift_ratio"}
+    if is_of_run and "kl_budget" in schema.flags and "kl_budget" not in settings and not flags.get("kl_budget"):
+        settings.add({"kl_loss_coefficient": settings.get("kl_loss_coefficient", 0.0)}, "run")
+    return settings
 
 
 def _with_origins(schema: Schema, settings: Mapping[str, Any], origin: Origin) -> Given:
@@ -171,7 +179,7 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
     and ``completed(files, flags)``, which adds those of a stored run to both before anything is read.
     """
     if flags.get(KEY):  # a run's config.yaml that a program has loaded, and perhaps edited
-        flags = _with_origins(schema, flags, "user")
+        flags = _with_stored_loss(schema, _with_origins(schema, flags, "user"), {})
     if hasattr(config_class, "completed"):
         files, completed = config_class.completed(files, flags)
         flags.rewrite(completed, "run")
@@ -189,7 +197,7 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         settings.rewrite({name: of_caller(schema.flags[name], value) for name, value in settings.items()})
         if formats.format_of(mapping) == 1:
             settings.rewrite(formats.with_first_prompts(settings))
-        values.add(settings)
+        values.add(_with_stored_loss(schema, settings, {**values, **flags}))
     values.add(flags)
     if hasattr(config_class, "implied_by"):
         values.rewrite(config_class.implied_by(mappings, values), "file")

@@ -216,6 +216,9 @@ def _add_lmflow_constants(translation: Translation) -> None:
     if translation.command != "align" or settings.get("algorithm", "raft") != "raft":
         return
     constants: dict[str, Any] = {"temperature": 0.85}
+    if not settings.keys() & {"kl_loss_coefficient", "kl_budget"}:
+        constants["kl_loss_coefficient"] = 0.0
+        translation.notes.append("LMFlow has no anchor. To keep a long run near its start, remove kl_loss_coefficient")
     if "prompt_max_length" not in settings:
         translation.notes.append("LMFlow drops long prompts. To do the same, set prompt_max_length: 256")
     if "collection_strategy" not in settings:

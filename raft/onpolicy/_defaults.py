@@ -113,7 +113,8 @@ def _finds_its_rate(flags: Flags) -> bool:
 
 def _is_anchored(flags: Flags) -> bool:
     has_own_task = bool(flags.maps[0].keys() & {*OF_A_TASK})  # raft:default has a function as its reward
-    return _algorithms(flags) == ["raft"] and has_own_task and has_learned_reward(flags) and not objection(flags)
+    is_wanted = any(map(flags.maps[0].get, ("kl_budget", "kl_loss_coefficient"))) or not objection(flags)
+    return _algorithms(flags) == ["raft"] and has_own_task and is_wanted and has_learned_reward(flags)
 
 
 def _has_generated_tasks(flags: Flags) -> bool:
@@ -136,6 +137,7 @@ LEARNED = Derived(
     _is_anchored,
 )
 ANCHOR = Derived("the anchor", "kl_loss_coefficient", lambda flags: flags.get("kl_loss_coefficient"))
+KEEPS_ONE = Derived("one kept response", "keep_per_prompt", lambda flags: flags.get("keep_per_prompt", "1") == "1")
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
 DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: _algorithms(flags)[0] == ONLINE_DPO)
@@ -255,7 +257,7 @@ ALIGN = (
     Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
     Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
     Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _ANCHORED),
-    Default("num_samples_per_prompt", (LEARNED, ANCHOR, _without("top_reward_percentage")), 4, _ANCHORED),
+    Default("num_samples_per_prompt", (LEARNED, ANCHOR, KEEPS_ONE, _without("top_reward_percentage")), 4, _ANCHORED),
     Default("num_train_epochs", (LEARNED, ANCHOR), 1, _ANCHORED),
     Default("per_device_train_batch_size", (LEARNED, ANCHOR, _without("gradient_accumulation_steps")), 4, _ANCHORED),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),

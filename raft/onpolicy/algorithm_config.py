@@ -41,7 +41,7 @@ class AlgorithmConfig:
     kl_loss_coefficient: float = argument(
         0.0,
         "Add this times the KL to the reference policy to the loss. It is RAFT's anchor, and 0 gives the paper's loss. "
-        "Policy gradients use the k3 estimator.",
+        "If you set it, it is constant unless you also set --kl_budget. Policy gradients use the k3 estimator.",
     )
     entropy_coefficient: float = argument(0.0, "Subtract this times the entropy of the policy from the loss.")
     switch_when: str | None = argument(

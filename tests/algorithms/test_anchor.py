@@ -5,7 +5,7 @@ from statistics import fmean
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli import main as cli
 from raft.cli.arguments import parse
@@ -131,6 +131,8 @@ def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, kind, tmp
         ("--reward rule:math", (0, 0, 4, 1)),
         ("--reward rule:math --kl_budget 3", (0.1, 3, 4, 1)),
         ("--reward rewards.py:letters", (0, 0, 8, 2)),
+        ("--reward raft:helpful --keep_per_prompt 4", (0.1, 6, 8, 1)),
+        ("--reward raft:helpful --kl_num_responses 0 --kl_budget 3", (0.1, 3, 4, 1)),
         ("", (0, 0, 4, 2)),
         ("--config {}/paper_hh_llama7b.yaml", (0, 0, 32, 2)),
         ("--config {}/hh_rlhf/raft.yaml --reward raft:helpful", (0, 0, 8, 4)),
@@ -140,6 +142,26 @@ def test_only_a_learned_reward_brings_the_anchor(command, flags, expected):
     config = parse(AlignConfig, [flag.format(RECIPES) for flag in flags.split()], prog="")
     anchor = config.algorithm
     assert (anchor.kl_loss_coefficient, anchor.kl_budget, config.raft.k, config.training.num_train_epochs) == expected
+
+
+@pytest.mark.parametrize("run", ["e3029c6/align_complete", "1642f5d5/align_defaults_stopped"])
+def test_the_config_of_an_earlier_run_gets_no_anchor_unasked(run):
+    flags = ["--config", str(Path(__file__).parents[1] / "releases" / run / "config.yaml"), "--use_lora"]
+    assert not parse(AlignConfig, flags, prog="").is_anchored
+    assert parse(AlignConfig, [*flags, "--kl_budget", "6"], prog="").is_anchored
+
+
+@pytest.mark.parametrize(("family", "is_noisy"), [("gpt2", False), ("falcon", True)])
+def test_dropout_is_turned_off_or_named(command, talkative_model, family, is_noisy, capsys):
+    tokenizer = AutoTokenizer.from_pretrained(talkative_model)
+    sizes = {"vocab_size": len(tokenizer), "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    sizes |= dict.fromkeys(("bos_token_id", "eos_token_id"), tokenizer.eos_token_id)
+    config = AutoConfig.for_model(family, **sizes, hidden_dropout=0.5, resid_pdrop=0.5, initializer_range=0.3)
+    for part in (tokenizer, AutoModelForCausalLM.from_config(config)):
+        part.save_pretrained("noisy")
+    assert cli.main(command("run", f"{TIGHT} --model_name_or_path noisy --num_raft_iteration 1")) == 0
+    assert (logged("run", "train/anchor_kl")[0] > 1e-6) == is_noisy
+    assert ("before any training" in capsys.readouterr().out) == is_noisy
 
 
 def test_other_algorithms_refuse_a_budget():
