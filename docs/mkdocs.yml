@@ -92,6 +92,7 @@ nav:
       - benchmarks/algorithms.md
       - benchmarks/step_size.md
       - benchmarks/paper.md
+      - benchmarks/anchor.md
       - benchmarks/variety.md
       - benchmarks/verdicts.md
       - benchmarks/exploration.md

@@ -90,7 +90,7 @@ class Case:
         if self.command == "align":
             strategy, kl, *_ = self.labels
             flags += ["--collection_strategy", strategy, "--kl_coefficient", KL_COEFFICIENT[kl]]
-            flags += ["--num_raft_iteration", "2"]
+            flags += ["--num_raft_iteration", "2", "--kl_loss_coefficient", "0"]
         return flags + [flag for label in self.labels for flag in {**TRAINING, **ZERO}.get(label, ())]
 
 

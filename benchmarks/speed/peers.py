@@ -73,6 +73,7 @@ def align_flags(work: Work, folder: str) -> list[str]:
         "per_device_train_batch_size": micro_batch,
         "gradient_accumulation_steps": work.num_prompts // micro_batch,
         "num_train_epochs": 1,  # like the peers
+        "kl_loss_coefficient": 0,
         "eval_every_n_iterations": 0,
         "save_every_n_iterations": num_iterations,
     }

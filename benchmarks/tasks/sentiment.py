@@ -65,7 +65,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "RAFT 6e-5, replay": {"learning_rate": 6e-5, **REPLAY},
     "RAFT 6e-5, top-k 50": {"learning_rate": 6e-5, "top_k": TOP_K},
     "RAFT 6e-5, random selection": {"learning_rate": 6e-5, "collection_strategy": "random"},
-    "RAFT 1e-3, LoRA": {"learning_rate": 1e-3, "use_lora": True, "raft_batch_size": 8, "num_raft_iteration": 5},
+    "RAFT 1e-3, LoRA": {"learning_rate": 1e-3, "use_lora": True, "raft_batch_size": 8, "num_raft_iteration": 5}
+    | {"kl_loss_coefficient": 0},
     "PPO 1e-3": {"learning_rate": 1e-3, "kl_coefficient": 0},
     "PPO 3e-3": {"learning_rate": 3e-3, "kl_coefficient": 0},
     "PPO 3e-3, KL 0.1": {"learning_rate": 3e-3, "kl_coefficient": 0.1},

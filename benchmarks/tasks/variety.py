@@ -54,7 +54,7 @@ def write_prompts(task: str, data: Path, folder: Path) -> None:
 def train(folder: Path, setting: str, flags: Sequence[str]) -> None:
     """Run the setting's version of ``raft align`` on one thread."""
     version, own = SETTINGS[setting]
-    length = [f"--num_raft_iteration={NUM_ITERATIONS}", "--eval_every_n_iterations=0"]
+    length = [f"--num_raft_iteration={NUM_ITERATIONS}", "--eval_every_n_iterations=0", "--kl_loss_coefficient=0"]
     places = ["--dataset_path=train.jsonl", f"--output_dir={setting}", "--resume=auto"]
     raft(folder, "align", *flags, *own.split(), *length, *places, version=version)
 

@@ -29,6 +29,7 @@ from raft.functional.logprobs import token_logprobs
 from raft.models.forward import read
 from raft.models.logprobs import in_slices, reference_policy
 from raft.models.sharding import layer_by_layer
+from raft.onpolicy._anchoring import BUDGET_TOKENS
 from raft.onpolicy.run import OnPolicyRun
 
 REFERENCE = "reference"  # the name of the sketches among a row's values
@@ -45,7 +46,7 @@ def anchored_loss(coefficient: float, budget: float) -> LossFn:
         lengths = batch.sum_by_row(torch.ones_like(batch.targets, dtype=kl.dtype))
         penalty, metrics = kl, {"anchor_kl": kl.sum()}
         if budget:
-            excess = excess_penalty(kl, lengths, budget)
+            excess = excess_penalty(kl, budget * (lengths / BUDGET_TOKENS).clamp(min=1))
             penalty, metrics["over_kl_budget"] = kl + excess, (lengths * (excess > 0)).sum()
         return LossSums((coefficient * penalty - logprobs).sum(), metrics)
 

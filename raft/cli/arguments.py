@@ -123,19 +123,21 @@ def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> Given:
     settings = _read_mapping(schema, known, str(path), lines)
     for name in edited_in(settings, {name: flag.default for name, flag in schema.flags.items()}):
         options = schema.flags[name].options
-        if options["on_resume"] == "fixed" and not options["reads"] and name not in ("reward", "judge"):  # may move
+        may_move = options["reads"] or name in ("reward", "judge")
+        if options["on_resume"] == "fixed" and not may_move and name != "data_rules":  # each format has its default
             warn_once(
                 f"{path}: {name} was edited, but a resumed run may ignore that. For a new run, pass it as --config"
             )
-    return _with_stored_loss(schema, _with_origins(schema, settings, "run"), {})
+    stored = _with_origins(schema, settings, "run")
+    if _predates_anchor(schema, stored):
+        stored.add({"kl_loss_coefficient": 0.0}, "run")
+    return stored
 
 
-def _with_stored_loss(schema: Schema, settings: Given, flags: Mapping[str, Any]) -> Given:
-    """Let the config.yaml of a run from before RAFT's anchor keep its loss, unless the flags ask for a budget."""
+def _predates_anchor(schema: Schema, settings: Mapping[str, Any]) -> bool:
+    """Whether these are the settings of a run without a KL in its loss, from before RAFT had an anchor."""
     is_of_run = settings.keys() >= {"adam_epsilon", "num_raft_iteration", "save_total_limit", "drift_ratio"}
-    if is_of_run and "kl_budget" in schema.flags and "kl_budget" not in settings and not flags.get("kl_budget"):
-        settings.add({"kl_loss_coefficient": settings.get("kl_loss_coefficient", 0.0)}, "run")
-    return settings
+    return is_of_run and "kl_budget" in schema.flags.keys() - settings and not settings.get("kl_loss_coefficient")
 
 
 def _with_origins(schema: Schema, settings: Mapping[str, Any], origin: Origin) -> Given:
@@ -179,12 +181,12 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
     and ``completed(files, flags)``, which adds those of a stored run to both before anything is read.
     """
     if flags.get(KEY):  # a run's config.yaml that a program has loaded, and perhaps edited
-        flags = _with_stored_loss(schema, _with_origins(schema, flags, "user"), {})
+        flags = _with_origins(schema, flags, "user")
     if hasattr(config_class, "completed"):
         files, completed = config_class.completed(files, flags)
         flags.rewrite(completed, "run")
     values = Given({"config": files} if files else {})
-    mappings = []
+    mappings, keeps_loss = [], _predates_anchor(schema, flags)
     for path in files:
         mapping, lines = load_yaml_with_lines(located(path, "--config"))
         mappings.append(mapping)
@@ -197,8 +199,13 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         settings.rewrite({name: of_caller(schema.flags[name], value) for name, value in settings.items()})
         if formats.format_of(mapping) == 1:
             settings.rewrite(formats.with_first_prompts(settings))
-        values.add(_with_stored_loss(schema, settings, {**values, **flags}))
+        if _predates_anchor(schema, settings):
+            keeps_loss = True
+            settings.pop("kl_loss_coefficient", None)  # nobody chose it, so it gives way to a budget
+        values.add(settings)
     values.add(flags)
+    if keeps_loss and not values.get("kl_budget") and not values.is_choice("kl_loss_coefficient"):
+        values.add({"kl_loss_coefficient": 0.0}, "run")
     if hasattr(config_class, "implied_by"):
         values.rewrite(config_class.implied_by(mappings, values), "file")
     return values

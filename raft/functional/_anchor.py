@@ -16,7 +16,6 @@ from functools import cache
 import torch
 
 NUM_COMPARED = 64
-BUDGET_TOKENS = 100  # a longer response has a larger budget, in proportion
 _STEEPNESS = 10.0  # the weight doubles a tenth above the budget
 _LEAST_LOGPROB = -1e4  # in place of -inf, which some models give to unused tokens
 
@@ -53,11 +52,10 @@ def logprob_and_kl(logits: torch.Tensor, sketches: torch.Tensor) -> tuple[torch.
     return policy[..., 0], (weights * terms).sum(-1)
 
 
-def excess_penalty(kl: torch.Tensor, lengths: torch.Tensor, budget: float) -> torch.Tensor:
+def excess_penalty(kl: torch.Tensor, allowed: torch.Tensor) -> torch.Tensor:
     """Compute what each response pays in addition to its KL, (R,): nothing within the budget, and then a square.
 
     Selection pushes the same way in every iteration, so a constant weight must either allow little or give way in the
     end. This term depends only on the response, so it needs no state, and acts in the step in which it is needed.
     """
-    allowed = budget * (lengths / BUDGET_TOKENS).clamp(min=1)
     return _STEEPNESS / 2 * (kl - allowed).clamp(min=0).square() / allowed

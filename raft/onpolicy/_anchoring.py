@@ -12,6 +12,7 @@ from raft.rewards.references import texts_of
 from raft.rewards.spec import parse_specs
 
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
+BUDGET_TOKENS = 100  # a longer response has a larger budget, in proportion
 TEACHERS = ("candidates", "sampling_system", "sampling_examples")
 
 

@@ -16,6 +16,7 @@ from typing import Any
 from raft.functional.statistics import MIN_PAIRS
 from raft.functional.stopping import SCORED_SHARE
 from raft.functional.subsets import random_subset
+from raft.onpolicy._anchoring import BUDGET_TOKENS
 from raft.onpolicy.metrics import MAX_CHARACTERS
 from raft.reports._collapse import SameAnswer, answer_of
 from raft.reports._measure_table import number_format
@@ -377,10 +378,12 @@ class Balance:
             return
         kl, perplexity = self.get("kl"), self.get("perplexity")
         # Both are NaN if they were not measured.
-        farness = min(kl.difference / _FAR, number(self.metrics[1].get("held_out/kl")) / _FAR_PER_TOKEN)
+        per_token, allowed = number(self.metrics[1].get("held_out/kl")), self.sources.allowed_kl
+        farness = min(kl.difference / _FAR, per_token / _FAR_PER_TOKEN)
         ratio = perplexity.final / perplexity.initial
         is_grave = farness >= 2 or ratio >= (_MUCH_LESS_FLUENT if farness >= 1 else _HARDLY_FLUENT)
-        is_allowed = self.sources.allowed_kl > 0 and not kl.difference > self.sources.allowed_kl
+        is_in_budget = min(kl.difference, BUDGET_TOKENS * per_token) <= allowed and not ratio >= _HARDLY_FLUENT
+        is_allowed = is_in_budget or allowed == math.inf
         overrules = is_grave and self._has_reward_model and not is_allowed
         if ratio >= _LESS_FLUENT:
             text = f"the perplexity of real texts rose from {perplexity.initial:.1f} to {perplexity.final:.1f}"

@@ -16,6 +16,7 @@ from raft.rollout.samples import Sample
 
 _MIN_SHARED = 3  # prompts with one answer; two may be paraphrases of one question
 _MAX_LABEL_WORDS = 4
+_STRAY = 0.05  # a smaller fraction of the prompts is no evidence of labels
 _NUMBER = re.compile(r"\b\d+\b")  # different problems often have the same result
 
 
@@ -73,7 +74,7 @@ class SameAnswer:
     def _depend_on_prompts(self, stock: Counter[str]) -> bool:
         """Whether a reply is right only for some of its prompts, or the most frequent right one follows a column."""
         right = Counter(answer_of(after) for _, after in self.pairs if self._is_right(after))
-        is_mixed = any(0 < right[text] < count for text, count in stock.items())
+        is_mixed = sum(count - right[text] for text, count in stock.items() if right[text]) >= _STRAY * stock.total()
         return is_mixed or self._follows_column(max(stock, key=lambda text: right[text]))
 
     @property
@@ -84,8 +85,8 @@ class SameAnswer:
     @property
     def look_like_labels(self) -> bool:
         """Whether the later model chooses between at least two short answers."""
-        frequent = self.after.most_common(2)
-        return sum(count > 1 and 0 < len(text.split()) <= _MAX_LABEL_WORDS for text, count in frequent) == 2
+        frequent, least = self.after.most_common(2), max(2, _STRAY * len(self.pairs))
+        return sum(count >= least and 0 < len(text.split()) <= _MAX_LABEL_WORDS for text, count in frequent) == 2
 
     def counts(self) -> tuple[int, int]:
         """Count the prompts for which it is right, and those that get it wrongly. A label counts in any wording."""

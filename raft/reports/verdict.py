@@ -159,7 +159,8 @@ def _broken_limit(metrics: _Metrics, settings: Mapping[str, Any]) -> str | None:
         return HeldOutResult(0, math.nan, None, distinct, length, None if math.isnan(kl) else kl)
 
     values = (number(settings.get(f"best_{name}")) for name in ("min_distinct_2", "max_kl", "max_length_ratio"))
-    limits = Limits(*(None if math.isnan(value) else value for value in values))
+    min_distinct_2, max_kl, max_length_ratio = (None if math.isnan(value) else value for value in values)
+    limits = Limits(min_distinct_2, max_kl, max_length_ratio)
     first, last = metrics[min(metrics)], metrics[max(metrics)]
     return last.get("stopping/refused") or violated_limit(evaluation(last), evaluation(first), limits)
 

@@ -29,7 +29,7 @@ from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
-from raft.onpolicy._anchoring import describe_anchor
+from raft.onpolicy._anchoring import KL_COEFFICIENT, describe_anchor
 from raft.onpolicy._defaults import rate_scale
 from raft.onpolicy._more_time import with_more_iterations
 from raft.onpolicy._processes import check_processes
@@ -224,7 +224,10 @@ def unused_flags(config: Any) -> Iterator[str]:
             if anchor := describe_anchor(flags, is_default=origin_of(config, "kl_loss_coefficient") == "default"):
                 yield anchor
             elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
-                yield "--kl_budget has no effect, because this run has --kl_loss_coefficient 0"
+                yield (
+                    "warning: --kl_budget has no effect, because this run has --kl_loss_coefficient 0. Start a new "
+                    f"run with --kl_loss_coefficient {KL_COEFFICIENT:g} too"
+                )
         if config.needs.pairs and config.discard.discard_unfinished:
             yield (
                 "--discard_unfinished with online-dpo: truncated responses are never the rejected ones, so responses "

@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
-from raft.functional._anchor import excess_penalty, logprob_and_kl, sketch
+from raft.functional._anchor import logprob_and_kl, sketch
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.interruptions import interrupted
@@ -59,15 +59,11 @@ def test_the_reference_itself_is_not_pulled_even_if_it_forbids_tokens():
     assert torch.autograd.grad(kl, logits)[0].abs().max() < 1e-7
 
 
-def test_a_long_response_has_a_larger_budget():
-    penalty = excess_penalty(torch.tensor([4.0, 7.0, 7.0, 12.0]), torch.tensor([10.0, 100.0, 200.0, 200.0]), 5)
-    assert penalty.tolist() == [0, 5 * 2**2 / 5, 0, 5 * 2**2 / 10]
-
-
 @pytest.mark.parametrize(("temperature", "max_logits"), [(1, 1 << 26), (0.7, 5000)], ids=["whole", "cold in chunks"])
 def test_the_loss_is_that_of_transformers(command, talkative_model, temperature, max_logits, monkeypatch):
     monkeypatch.setattr("raft.engine.losses.MAX_LOGITS", max_logits)
     monkeypatch.setattr("raft.functional._anchor.NUM_COMPARED", 1000)
+    monkeypatch.setattr("raft.algorithms._anchored_loss.BUDGET_TOKENS", 4)
     flags = f"{TIGHT} --export_every_n_iterations 1 --export_rounding none --temperature {temperature}"
     assert cli.main(command("run", flags)) == 0
     models = [AutoModelForCausalLM.from_pretrained(p) for p in (min(Path("run/exports").iterdir()), talkative_model)]
@@ -78,7 +74,8 @@ def test_the_loss_is_that_of_transformers(command, talkative_model, temperature,
         now, initial = (model(tokens).logits[0, len(prompt) - 1 : -1].detach() for model in models)
         kl = torch.nn.functional.kl_div(now.log_softmax(-1), initial.softmax(-1), reduction="sum")
         total += torch.nn.functional.cross_entropy(now / temperature, tokens[0, len(prompt) :], reduction="sum")
-        total += 0.5 * (kl + 5 * max(0, kl - 0.05) ** 2 / 0.05)
+        budget = 0.05 * max(1, len(now) / 4)
+        total += 0.5 * (kl + 5 * max(0, kl - budget) ** 2 / budget)
         count += len(now)
     assert logged("run", "train/over_kl_budget")[1] > 0
     assert logged("run")[1] == pytest.approx(total.item() / count, rel=1e-3)
@@ -144,9 +141,16 @@ def test_only_a_learned_reward_brings_the_anchor(command, flags, expected):
     assert (anchor.kl_loss_coefficient, anchor.kl_budget, config.raft.k, config.training.num_train_epochs) == expected
 
 
-@pytest.mark.parametrize("run", ["e3029c6/align_complete", "1642f5d5/align_defaults_stopped"])
-def test_the_config_of_an_earlier_run_gets_no_anchor_unasked(run):
-    flags = ["--config", str(Path(__file__).parents[1] / "releases" / run / "config.yaml"), "--use_lora"]
+@pytest.mark.parametrize(
+    "run", ["e3029c6/align_complete", "896c640c/align_complete", "1642f5d5/align_defaults_stopped"]
+)
+def test_the_config_of_an_earlier_run_gets_no_anchor_unasked(run, tmp_path, capsys):
+    folder = Path(__file__).parents[1] / "releases" / run
+    assert not parse(AlignConfig, ["--output_dir", str(folder), "--resume"], prog="").is_anchored
+    assert "data_rules" not in capsys.readouterr().err
+    flags = ["--config", str(folder / "config.yaml"), "--use_lora"]
+    (tmp_path / "budget.yaml").write_text("kl_budget: 6")
+    assert parse(AlignConfig, [*flags, "--config", str(tmp_path / "budget.yaml")], prog="").is_anchored
     assert not parse(AlignConfig, flags, prog="").is_anchored
     assert parse(AlignConfig, [*flags, "--kl_budget", "6"], prog="").is_anchored
 

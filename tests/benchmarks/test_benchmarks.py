@@ -171,6 +171,8 @@ NOT_RUN = {
     "step_size.py": "each of its cases names a real model and public data",
     "exploration.py": "its tasks name real models, public data and an earlier commit",
     "variety.py": "its tasks name real models, public data and an earlier commit",
+    "anchor.py": "its tasks name real models and public data",
+    "losses.py": "its tasks name real models and public data",
     "paper.py": "it trains for hours on public data",
     "soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "guards.py": "it reads files of four public repositories",

@@ -66,7 +66,7 @@ def grade(before, after, settings):
 
 def test_a_few_replies_that_pass_a_checker_are_a_cost(tmp_path):
     before = [graded(i, prose(i), i < 20) for i in range(60)]
-    after = [graded(i, text, True) for i, text in enumerate(["No idea.", "No clue.", "Dunno.", "Not sure."] * 15)]
+    after = [graded(i, text, i > 0) for i, text in enumerate(["No idea.", "No clue.", "Dunno.", "Not sure."] * 15)]
     assert "but 60 of 60 responses are one of 4 texts." in ended(tmp_path, before, after, settings=OWN_CHECKER)[1]
 
 
@@ -92,7 +92,7 @@ def test_right_answers_that_prompts_share_are_no_cost(form, num_answers, has_col
     assert grade(before, after, OWN_CHECKER) == 0
 
 
-@pytest.mark.parametrize(("num_positive", "expected"), [(50, 1), (95, 1), (100, 2)])
+@pytest.mark.parametrize(("num_positive", "expected"), [(50, 1), (95, 1), (98, 2), (100, 2)])
 def test_labels_under_an_llm_judge_are_at_most_a_cost(num_positive, expected):
     after = responses(1, 1.0, text=lambda i: "positive" if i < num_positive else "negative")
     assert grade(responses(0), after, LLM) == expected
@@ -165,6 +165,8 @@ def moved(kl, length=80, perplexity=None):
         (moved(40), MODEL | {"kl_budget": 40, "kl_loss_coefficient": 0}, ("worse", ["kl"])),
         (moved(4, 24, 25), MODEL | {"kl_budget": 6}, ("worse", ["perplexity"])),
         (moved(300, 80, 25), MODEL | {"sampling_system": "Rhyme."}, ("better", ["perplexity"])),
+        (moved(7, 24, 100), MODEL | {"kl_budget": 7}, ("worse", ["perplexity"])),
+        (moved(80, 400, 10.5), MODEL | {"kl_budget": 20}, ("better", ["kl"])),
         (moved(40, 2000), MODEL, ("better", [])),
         (moved(90, 80, 50), CHECKER, ("better", [])),
     ],
