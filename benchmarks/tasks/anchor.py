@@ -36,7 +36,6 @@ SETTINGS = {
     "default": "",
     "no-anchor": "--kl_loss_coefficient 0",
     "k8": "--num_samples_per_prompt 8",
-    "two-epochs": "--num_train_epochs 2",
     "top": "--collection_strategy top",
     "random": "--collection_strategy random",
 }

@@ -93,10 +93,11 @@ class Method:
     on_assistant: Mapping[str, Any] = field(default_factory=dict)
 
 
+NO_ANCHOR = {"kl_loss_coefficient": 0}  # like the other methods
 METHODS = {
-    "RAFT": Method({"collection_strategy": "local"}, "selected", 1e-5, discards=True),
-    "RAFT top": Method({"collection_strategy": "top"}, "selected", rate_of="RAFT", discards=True),
-    "random selection": Method({"collection_strategy": "random"}, "selected", rate_of="RAFT"),
+    "RAFT": Method({"collection_strategy": "local"} | NO_ANCHOR, "selected", 1e-5, discards=True),
+    "RAFT top": Method({"collection_strategy": "top"} | NO_ANCHOR, "selected", rate_of="RAFT", discards=True),
+    "random selection": Method({"collection_strategy": "random"} | NO_ANCHOR, "selected", rate_of="RAFT"),
     "RAFT++": Method({"algorithm": "raft++"}, "selected", discards=True),
     "GRPO": Method({"algorithm": "grpo"}, on_assistant=FINISHING),
     "RLOO": Method({"algorithm": "rloo"}, rate_of="GRPO", on_assistant=FINISHING),

@@ -2,7 +2,7 @@
 
     python benchmarks/tasks/losses.py --data DIRECTORY [--tasks svamp sql] [--seeds 0 1 2]
 
-benchmarks/exploration.md describes the method. The same command continues after an interruption.
+benchmarks/published.md lists the files of SVAMP. The same command continues after an interruption.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from raft.core.argument import argument
 from raft.core.config import LoraConfig, require
@@ -167,6 +168,11 @@ class PpoRunConfig(OnPolicyConfig):
         return {"critic": ("--critic_init_path", path)} if path and path != self.model.model_name_or_path else {}
 
     defaults: ClassVar[tuple[Default, ...]] = (*ON_POLICY, *PPO_RATES)
+
+    @staticmethod
+    def of_file(settings: Mapping[str, Any], flags: Mapping[str, Any]) -> dict[str, Any]:
+        """Accept a recipe that turns RAFT's anchor off, since PPO has none."""
+        return {name: value for name, value in settings.items() if (name, value) != ("kl_loss_coefficient", 0)}
 
     def with_learning_rates(self) -> PpoRunConfig:
         """Fill in the default learning rates of policy and critic."""

@@ -15,6 +15,5 @@ reward_normalization: [batch]
 judge: ["helpful_judge=raft:helpful_judge", "refusals=rule:refusal", "echoes=rule:echo"]
 discard_unfinished: true # train on complete responses only,
 discard_rule: ["echo,max=0.5"] # and not on those that mostly repeat the question, which the cross-encoder overrates
-kl_loss_coefficient: 0.0 # as in that benchmark; remove this line for a longer run of RAFT
 learning_rate: 1.0e-4
 eval_every_n_iterations: 3

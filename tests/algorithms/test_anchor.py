@@ -7,6 +7,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
+from raft.algorithms.ppo_config import PpoRunConfig
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
@@ -166,6 +167,10 @@ def test_dropout_is_turned_off_or_named(command, talkative_model, family, is_noi
     assert cli.main(command("run", f"{TIGHT} --model_name_or_path noisy --num_raft_iteration 1")) == 0
     assert (logged("run", "train/anchor_kl")[0] > 1e-6) == is_noisy
     assert ("before any training" in capsys.readouterr().out) == is_noisy
+
+
+def test_ppo_reads_a_recipe_that_turns_the_anchor_off():
+    assert parse(PpoRunConfig, ["--config", f"{RECIPES}/hh_rlhf/raft.yaml"], prog="").raft.raft_batch_size == 1024
 
 
 def test_other_algorithms_refuse_a_budget():

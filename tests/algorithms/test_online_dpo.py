@@ -161,9 +161,9 @@ def test_defaults_are_those_of_the_published_recipe() -> None:
             "--beta: got 0.04 with --algorithm grpo, expected --algorithm online-dpo. For other algorithms, it is",
         ),
         (
-            "--kl_loss_coefficient 0.1",
-            "--kl_loss_coefficient: got 0.1 with --algorithm raft, expected a policy gradient, such as raft++ or grpo. "
-            "The KL penalty on rewards is --kl_coefficient.",
+            "--algorithm online-dpo --kl_loss_coefficient 0.1",
+            "--kl_loss_coefficient: got 0.1 with --algorithm online-dpo, expected a policy gradient, such as raft++ or "
+            "grpo. The KL penalty on rewards is --kl_coefficient.",
         ),
         ("--algorithm online-dpo --clip_high 0.3", "--clip_high: got 0.3 with --algorithm online-dpo, expected a"),
         (

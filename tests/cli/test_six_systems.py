@@ -166,7 +166,8 @@ def test_hints(line, hint, capsys):
 def test_a_translation_names_what_the_file_does_not_say(capsys):
     printed = migrate("raft.sh", "python raft_align.py --raft_batch_size 8 --exp_id x --output_min_length 96", capsys)
     lengths = {"output_max_length_from": 96, "output_max_length": 128}
-    assert yaml.safe_load(printed) == {"raft_batch_size": 8, "temperature": 0.85, "stop": ["###Human"], **lengths}
+    constants = {"temperature": 0.85, "stop": ["###Human"], "kl_loss_coefficient": 0}
+    assert yaml.safe_load(printed) == {"raft_batch_size": 8, **constants, **lengths}
     assert "# first: set reward" in printed
     line = "python raft_align.py --raft_batch_size 8 --exp_id x --max_new_tokens 200 --output_min_length 96"
     assert yaml.safe_load(migrate("raft.sh", line, capsys))["output_max_length"] == 200

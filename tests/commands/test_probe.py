@@ -202,7 +202,7 @@ def test_a_reward_model_at_chance(tiny_reward_model):
     contract = load_reward_model("coin", base=None, dtype="fp32", batch_size=1).contract
     for accuracy, kind in ((0.52, "chance_reward"), (0.8, "helps")):
         type(contract)(**vars(contract) | {"accuracy": accuracy, "num_pairs": 100}).save(Path("coin"))
-        assert probe(reward="coin", raft_batch_size=2)["verdict"]["kind"] == kind
+        assert probe(reward="coin", raft_batch_size=2, num_samples_per_prompt=8)["verdict"]["kind"] == kind
 
 
 def test_the_recommended_command_runs_and_selects_what_was_predicted(capsys):

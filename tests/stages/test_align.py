@@ -577,7 +577,7 @@ def test_k_1_equals_sft_on_the_same_text_bit_for_bit(
 ) -> None:
     # 13 responses in steps of 2 or 4, so the last step is smaller. Some responses are only EOS.
     settings = {"num_raft_iteration": 1, "num_train_epochs": 2, "lr_scheduler_type": "linear", "warmup_ratio": 0.3}
-    run = align("run", *extra, raft_batch_size=13, num_samples_per_prompt=1, seed=0, **settings)
+    run = align("run", *extra, raft_batch_size=13, num_samples_per_prompt=1, kl_loss_coefficient=0, seed=0, **settings)
     rows = samples_of(run, 1)
     assert len(rows) == 13
     assert all(row["selected"] for row in rows)

@@ -20,9 +20,9 @@ import torch
 
 import raft
 from benchmarks.same_run import differences
+from raft.algorithms._anchored_loss import anchored_loss
 from raft.cli import main as cli
 from raft.engine.engine import Engine
-from raft.engine.losses import next_token_loss
 from raft.onpolicy.stopping import decide
 from raft.rewards.models import reward_model
 from raft.rollout.decoding import backend
@@ -360,9 +360,9 @@ def test_resuming_saves_the_best_policy_if_the_run_was_killed_before(
     assert sorted(path.name for path in (directory / "held_out").iterdir()) == ["0000.jsonl", "0001.jsonl"]
 
 
-def first_is_best(judge: Callable[..., Any], config: Any, evaluations: Any) -> Any:
+def first_is_best(judge: Callable[..., Any], config: Any, evaluations: Any, *excluded: Any) -> Any:
     """Make the first iteration's policy the best."""
-    return replace(judge(config, evaluations), best_iteration=min(1, evaluations[-1].iteration))
+    return replace(judge(config, evaluations, *excluded), best_iteration=min(1, evaluations[-1].iteration))
 
 
 def test_an_iteration_in_training_is_completed(run: Run, tmp_path: Path) -> None:
@@ -433,11 +433,11 @@ def poisoned(monkeypatch: pytest.MonkeyPatch, steps: Callable[[int], bool]) -> N
     """Make the loss NaN in some steps, numbered from 1."""
 
     def loss(model: Any, batch: Any) -> Any:
-        found = next_token_loss(model, batch)
+        found = anchored_loss(0.1, 6)(model, batch)
         factor = float("nan") if steps(getattr(model, "global_steps", -1) + 1) else 1.0
         return replace(found, loss=found.loss * factor)
 
-    monkeypatch.setattr("raft.algorithms.raft.next_token_loss", loss)
+    monkeypatch.setattr("raft.algorithms.raft.anchored_loss", lambda *settings: loss)
 
 
 def test_a_run_resumes_exactly_after_a_nan_loss(

@@ -105,7 +105,7 @@ def test_a_function_gets_the_rows_and_the_prompts(align: Align, settings: dict[s
 def test_several_weighted_and_normalised_sources(align: Align, tiny_reward_model: str) -> None:
     run = align(
         "--reward", f"liked={tiny_reward_model}", f"{HERE}:length", "rule:eos",
-        "--reward_weights", "2,1,0.5", "--reward_normalization", "batch", "none", "batch",
+        "--reward_weights", "2,1,0.5", "--reward_normalization", "batch", "none", "batch", "--no_discard_unfinished",
     )  # fmt: skip
 
     def rewards(rows: list[dict[str, Any]], yardstick: list[dict[str, Any]]) -> Any:
