@@ -16,7 +16,7 @@ from raft.rollout.samples import Sample
 
 _MIN_SHARED = 3  # prompts with one answer; two may be paraphrases of one question
 _MAX_LABEL_WORDS = 4
-_STRAY = 0.05  # a smaller fraction of the prompts is no evidence of labels
+_STRAY = 0.05  # a smaller fraction of the answers does not show that they are labels
 _NUMBER = re.compile(r"\b\d+\b")  # different problems often have the same result
 
 
@@ -85,7 +85,8 @@ class SameAnswer:
     @property
     def look_like_labels(self) -> bool:
         """Whether the later model chooses between at least two short answers."""
-        frequent, least = self.after.most_common(2), max(2, _STRAY * len(self.pairs))
+        frequent = self.after.most_common(2)
+        least = max(2, _STRAY * sum(count for _, count in frequent))
         return sum(count >= least and 0 < len(text.split()) <= _MAX_LABEL_WORDS for text, count in frequent) == 2
 
     def counts(self) -> tuple[int, int]:
@@ -104,8 +105,9 @@ class SameAnswer:
         others = [one for one in right if answer_of(one) != self.text]
         if labels_of_run(self.pairs) or self._follows_column(self.text):
             return True
-        is_also_wrong = {one.text for one in right} & {one.text for one in samples if not self._is_right(one)}
-        return bool(is_also_wrong) and len({*map(answer_of, others)}) <= max(2, len(others) / 2)
+        texts = {one.text for one in right}
+        num_also_wrong = sum(one.text in texts for one in samples) - len(right)
+        return num_also_wrong >= _STRAY * len(self.pairs) and len({*map(answer_of, others)}) <= max(2, len(others) / 2)
 
     def _follows_column(self, text: str) -> bool:
         """Whether the prompts for which an answer is right share a value, which it states or which sets them apart."""

@@ -163,7 +163,7 @@ def test_tensorboard_has_every_logged_number(align: Any, prompts: str) -> None:
     for record in read_jsonl(run / "metrics.jsonl"):
         place = record.get("step", record.get("iteration"))
         for key, value in record.items():
-            if "step" not in record and key == "train/loss":
+            if "step" not in record and key.startswith("train/"):
                 continue  # shown in the chart of the steps
             if "/" in key and isinstance(value, int | float):
                 expected[key, place] = value

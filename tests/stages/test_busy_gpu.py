@@ -129,9 +129,9 @@ def test_the_trial_gives_vllm_the_rows_that_a_run_gives_it():
 
 def test_falling_back_from_a_corrupt_checkpoint_restores_the_best_policy_of_that_time(monkeypatch):
     def bests_are(*iterations):
-        def deciding(config, evaluations):
+        def deciding(config, evaluations, excluded):
             best = max((i for i in iterations if i <= evaluations[-1].iteration), default=0)
-            return replace(decide(config, evaluations), best_iteration=best)
+            return replace(decide(config, evaluations, excluded), best_iteration=best)
 
         monkeypatch.setattr("raft.onpolicy.progress.decide", deciding)
 
@@ -148,8 +148,8 @@ def test_falling_back_from_a_corrupt_checkpoint_restores_the_best_policy_of_that
 
 
 def test_a_new_best_policy_needs_no_checkpoint_and_a_resumed_run_gets_the_old_one_back(monkeypatch, capsys):
-    def always_better(config, evaluations):
-        return replace(decide(config, evaluations), best_iteration=evaluations[-1].iteration)
+    def always_better(config, evaluations, excluded):
+        return replace(decide(config, evaluations, excluded), best_iteration=evaluations[-1].iteration)
 
     def dies_in_iteration_5(run):
         if run.progress.iteration == 5:
@@ -178,8 +178,8 @@ def test_a_new_best_policy_needs_no_checkpoint_and_a_resumed_run_gets_the_old_on
 
 def test_a_checkpoint_inside_an_iteration_keeps_the_best_policy_of_the_whole_one_and_its_clock(monkeypatch):
     def best_until(last):
-        def decided(config, evaluations):
-            return replace(decide(config, evaluations), best_iteration=min(last, evaluations[-1].iteration))
+        def decided(config, evaluations, excluded):
+            return replace(decide(config, evaluations, excluded), best_iteration=min(last, evaluations[-1].iteration))
 
         monkeypatch.setattr("raft.onpolicy.progress.decide", decided)
 
