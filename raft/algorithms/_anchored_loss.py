@@ -39,7 +39,7 @@ _MOST_ROUNDING = 0.01  # nats per token; bf16 causes about 0.001
 
 
 def anchored_loss(coefficient: float, budget: float) -> LossFn:
-    """Return the loss of SFT plus the anchor, for the rows of :func:`with_reference`. A budget of 0 is no budget."""
+    """Return the loss of SFT plus the anchor, for the rows of :func:`with_reference`. A budget of 0 is unlimited."""
 
     def loss(model: Any, batch: Batch) -> LossSums:
         logprobs, kl = map(batch.sum_by_row, read_in_chunks(model, batch, _logprob_and_kl).unbind(-1))

@@ -201,7 +201,7 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
             settings.rewrite(formats.with_first_prompts(settings))
         if _predates_anchor(schema, settings):
             keeps_loss = True
-            settings.pop("kl_loss_coefficient", None)  # nobody chose it, so it gives way to a budget
+            settings.pop("kl_loss_coefficient", None)  # RAFT took only 0, so it gives way to a budget
         values.add(settings)
     values.add(flags)
     if keeps_loss and not values.get("kl_budget") and not values.is_choice("kl_loss_coefficient"):

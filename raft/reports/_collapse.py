@@ -74,7 +74,8 @@ class SameAnswer:
     def _depend_on_prompts(self, stock: Counter[str]) -> bool:
         """Whether a reply is right only for some of its prompts, or the most frequent right one follows a column."""
         right = Counter(answer_of(after) for _, after in self.pairs if self._is_right(after))
-        is_mixed = sum(count - right[text] for text, count in stock.items() if right[text]) >= _STRAY * stock.total()
+        num_also_wrong = sum(count - right[text] for text, count in stock.items() if right[text])
+        is_mixed = num_also_wrong >= max(2, _STRAY * stock.total())
         return is_mixed or self._follows_column(max(stock, key=lambda text: right[text]))
 
     @property
@@ -107,7 +108,8 @@ class SameAnswer:
             return True
         texts = {one.text for one in right}
         num_also_wrong = sum(one.text in texts for one in samples) - len(right)
-        return num_also_wrong >= _STRAY * len(self.pairs) and len({*map(answer_of, others)}) <= max(2, len(others) / 2)
+        is_mixed = num_also_wrong >= max(2, _STRAY * len(self.pairs))
+        return is_mixed and len({*map(answer_of, others)}) <= max(2, len(others) / 2)
 
     def _follows_column(self, text: str) -> bool:
         """Whether the prompts for which an answer is right share a value, which it states or which sets them apart."""
