@@ -52,7 +52,12 @@ def test_the_first_screen_says_which_model_is_better_and_by_how_much(screen, pag
 @pytest.mark.parametrize(
     ("columns", "reward", "sentence"),
     [
-        (["good", "lazy"], "rule:exact", "lazy is worse than good: accuracy 60.0% against 95.0%."),
+        (
+            ["good", "lazy"],
+            "rule:exact",
+            "lazy is worse than good: accuracy 60.0% against 95.0%. "
+            "Meanwhile, 40 of 40 prompts get the same answer, 16 of them wrongly.",
+        ),
         (["good"], "rule:exact", "The accuracy of good is 95.0% on 40 prompts."),
         (["good", "lazy"], "own.py:length", "lazy is better than good: mean reward 4.000 against 3.650."),
     ],
