@@ -6,9 +6,11 @@ import re
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
+from raft.core._giving_way import drop_derived
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
+from raft.core.origins import is_given
 from raft.core.preference_config import PreferenceLossConfig
 from raft.onpolicy.needs import needs_of
 
@@ -70,6 +72,10 @@ class AlgorithmConfig:
     def __post_init__(self) -> None:
         check_at_least(1, self, "updates_per_iteration")
         check_at_least(0, self, "kl_loss_coefficient", "entropy_coefficient", "kl_budget")
+        if self.kl_budget and self.algorithm != "raft":
+            drop_derived(self, "kl_loss_coefficient", "kl_budget")
+        elif is_given(self, "kl_loss_coefficient"):
+            drop_derived(self, "kl_budget")
         require(
             self.algorithm == "raft" or not self.kl_budget,
             f"--kl_budget: got {self.kl_budget:g} with --algorithm {self.algorithm}, expected raft.",

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
+from raft.core._giving_way import drop_derived
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import (
     LoraConfig,
@@ -141,9 +142,10 @@ class RaftConfig:
         check_at_least(1, self, "num_raft_iteration", "raft_batch_size", "save_total_limit", "num_samples_per_prompt")
         check_at_least(0, self, "save_every_minutes")
         check_at_least(0, self, "save_steps", "kl_coefficient", "missing_eos_penalty", "save_every_n_iterations")
-        fraction, k = self.top_reward_percentage, self.num_samples_per_prompt
-        if fraction is None:
+        if self.top_reward_percentage is None:
             return
+        drop_derived(self, "num_samples_per_prompt")
+        fraction, k = self.top_reward_percentage, self.num_samples_per_prompt
         require(
             0 < fraction <= 1 and abs(1 / fraction - round(1 / fraction)) < 0.05,
             f"--top_reward_percentage: got {fraction}, expected 1/k for an integer k: 0.5, 0.25, 0.2, 0.125, ...",
