@@ -29,6 +29,7 @@ import torch
 from raft.algorithms._anchored_loss import anchored_loss, checked_for_noise, with_reference
 from raft.core import distributed
 from raft.core.config import TrainingConfig
+from raft.core.terminal import warn_once
 from raft.data.tokens._sampled import fitted_as_sampled
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
@@ -42,6 +43,7 @@ from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import max_samples
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.step_size import Evidence
+from raft.rollout._aborted import has_malformed_call
 from raft.rollout.samples import POLICY, Sample, read_samples, rewards_of
 
 
@@ -171,6 +173,9 @@ def _earlier_samples(run: OnPolicyRun, count: int) -> list[Sample]:
     for iteration in range(max(1, current - count), current):
         path = run.directory.path / run.directory.iteration(iteration) / "selected.jsonl"
         for sample in read_samples(path):
+            if sample.source != POLICY and has_malformed_call(sample):  # 1.1.0 could select such a candidate
+                warn_once(f"{path}: skipping the candidates with a malformed call")
+                continue
             prompt_tokens = run.template.encode_prompt(sample.prompt.messages)  # the file has only the messages
             sample.prompt = replace(sample.prompt, tokens=prompt_tokens)
             samples.append(sample)

@@ -19,6 +19,7 @@ from raft.environments.play import PATIENCE, Play
 from raft.environments.playing import Playing, as_record, from_record, replayed
 from raft.environments.sessions import StartAgain
 from raft.models.kv_cache import crosses_rope_switch
+from raft.rollout._aborted import warn_of_aborted
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.rollout import Chunk, in_order, own_share, plan_chunks, shared_chunks
 from raft.rollout.decoding.turn_slots import TurnSlots
@@ -74,6 +75,7 @@ class _Call:
             if record:
                 sample_id = self.draw.first_id + len(samples)
                 samples.append(from_record(record, sample_id, number // self.k, self.prompt(number)))
+        warn_of_aborted(samples)
         return samples
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any
@@ -13,6 +14,7 @@ from raft.data.chat.thoughts import split_thoughts
 from raft.data.chat.tool_calls import Call, Schema, schemas_of, split_calls
 from raft.data.dialogues import PREFILL, Message
 from raft.environments.sessions import Session
+from raft.rollout._aborted import REJECTED, UNREAD, because
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import AS_SENT
 from raft.rollout.samplers.turns import Asked
@@ -33,6 +35,7 @@ class Playing:
     turns: list[Turn] = field(default_factory=list)
     answers: dict[int, Sample] = field(default_factory=dict)  # of the sampler, by their index in the turns
     finish_reason: str = "eos"
+    aborted: str | None = None
 
     @property
     def last(self) -> Sample | None:
@@ -68,9 +71,8 @@ class Playing:
         episode = Episode(tuple(self.turns), self.mask, self.session.num_failed_calls, reward, thoughts=thoughts)
         source = self.last.source if self.last else POLICY
         whole = self.last.as_sampled if self.last and self.last.response == answer else None
-        return Sample(
-            0, 0, self.prompt, answer, self.tokens, self.finish_reason, source=source, episode=episode, as_sampled=whole
-        )
+        sample = Sample(0, 0, self.prompt, answer, self.tokens, self.finish_reason, source=source, episode=episode)
+        return replace(sample, as_sampled=whole, aborted=self.aborted)
 
     def asked(self, number: int) -> Asked:
         """Return the request for the next turn."""
@@ -80,15 +82,25 @@ class Playing:
 
     def take(self, answer: Sample, template: ConversationTemplate | None) -> None:
         """Add a turn of the sampler; the calls of one that was cut off are not run."""
-        if template:
-            said, calls = template.tool_turns.read(self.prompt.messages, answer.response_tokens, answer.prompt.tail)
-        else:
-            said, calls = _calls_in_text(answer.response, schemas_of(self.prompt.messages))
+        self.finish_reason, self.aborted = answer.finish_reason, answer.aborted
+        said, calls = "", list[Call]()
+        with self._aborting(UNREAD):
+            if template:
+                said, calls = template.tool_turns.read(self.prompt.messages, answer.response_tokens, answer.prompt.tail)
+            else:
+                said, calls = _calls_in_text(answer.response, schemas_of(self.prompt.messages))
         has_calls = calls and answer.finish_reason != "length"
         self.answers[len(self.turns)] = answer
         self.turns.append(Turn(said, tuple(calls)) if has_calls else Turn(answer.response))
         self.extend(answer.response_tokens, is_own=True)
-        self.finish_reason = answer.finish_reason
+
+    @contextmanager
+    def _aborting(self, cause: str) -> Iterator[None]:
+        """End only this episode on an error: parsers and templates raise anything for text that they do not expect."""
+        try:
+            yield
+        except Exception as error:
+            self.finish_reason, self.aborted = "length", because(cause, error)
 
     def continues(self, replies: Sequence[Turn], template: ConversationTemplate | None, max_turns: int) -> bool:
         """Append the replies; return whether there are any, and the limits leave room for another turn."""
@@ -96,9 +108,14 @@ class Playing:
             return False
         tokens, messages = list[int](), [turn.as_message() for turn in replies]
         if template and self.last:
-            tokens = template.tool_turns.between(self.messages, messages, self.last.response_tokens)
+            # A stray tag in the text of a turn must not hide its calls.
+            turns = [(Turn("", turn.calls) if turn.role == "assistant" else turn).as_message() for turn in self.turns]
+            with self._aborting(REJECTED):
+                tokens = template.tool_turns.between(
+                    [*self.prompt.messages, *turns], messages, self.last.response_tokens
+                )
         self.turns += replies
-        if len(self.answers) == max_turns or len(self.tokens) + len(tokens) >= self.budget:
+        if self.aborted or len(self.answers) == max_turns or len(self.tokens) + len(tokens) >= self.budget:
             self.finish_reason = "length"
             return False
         self.extend(tokens, is_own=False)
@@ -138,6 +155,7 @@ def as_record(sample: Sample, scores: dict[str, Any], *, with_prompt: bool) -> l
     )
     record |= {} if sample.as_sampled is None else {"as_sampled": sample.as_sampled}
     record |= {"thoughts": [*episode.thoughts.items()]} if episode.thoughts else {}
+    record |= {"aborted": sample.aborted} if sample.aborted else {}
     return [sample.response_tokens, sample.finish_reason, record]
 
 
@@ -149,4 +167,5 @@ def from_record(value: Sequence[Any], sample_id: int, prompt_index: int, prompt:
     turns, thoughts = turns_from_json(record["turns"]), dict(record.get("thoughts", ()))
     episode = Episode(turns, record["mask"], record["failed"], record["reward"], record["scores"], thoughts)
     further = {"source": record.get("source", POLICY), "episode": episode, "as_sampled": record.get("as_sampled")}
+    further["aborted"] = record.get("aborted")
     return Sample(sample_id, prompt_index, prompt, record["answer"], tokens, finish_reason, **further)

@@ -18,6 +18,7 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.workers import Late, Worker, completed, needs_main_thread, run_here, settle
+from raft.data.chat._malformed import NOT_AN_OBJECT
 from raft.data.chat.tool_calls import UNREADABLE, Call
 from raft.environments.config import Tools
 from raft.rewards.functions.registered import describe
@@ -152,7 +153,7 @@ class Sessions:
         if call.name not in session.tools:
             raise InvalidCall(f"LookupError (no tool {call.name}; available: {', '.join(session.tools)})")
         if not isinstance(call.arguments, dict):
-            raise InvalidCall("TypeError (the arguments are not a JSON object)")
+            raise InvalidCall(NOT_AN_OBJECT)
         return self.as_text(completed(session.tools[call.name](**deepcopy(call.arguments)), self.timeout))
 
     def _result(self, session: Session, future: Future[str]) -> str:

@@ -8,7 +8,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
 from raft.core.config import require
+from raft.core.errors import UserError
 from raft.core.origins import given_settings
+from raft.data.chat._malformed import MALFORMED
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, with_thoughts
 from raft.data.dialogues import PREFILL, Message
@@ -18,6 +20,7 @@ from raft.environments.episodes import acting
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rewards.config import RewardConfig
+from raft.rollout._aborted import REJECTED, because, has_malformed_call, warn_of_aborted
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.parameters import SamplingParams
@@ -64,13 +67,20 @@ class Candidates:
             if self.adapts_thoughts:
                 sample = _with_adapted_thoughts(sample, prompt)
             candidates.append(self._encoded(sample, prompt, params.max_tokens))
+        warn_of_aborted(candidates, f"{FLAG} {self.name}: ")
         return candidates
 
     def _encoded(self, sample: Sample, prompt: Prompt, max_tokens: int) -> Sample:
         """Give a sample the policy's prompt and tokens. A response with more than ``max_tokens`` is cut off."""
-        tokens, loss_mask = encode_turns(prompt.messages, sample.turns, self.template)
-        if len(tokens) > max_tokens:
-            sample = replace(sample, finish_reason="length")
+        tokens, loss_mask = list[int](), list[bool]()
+        aborted = MALFORMED if has_malformed_call(sample) else sample.aborted
+        try:
+            if not aborted:
+                tokens, loss_mask = encode_turns(prompt.messages, sample.turns, self.template)
+        except UserError as error:
+            aborted = because(REJECTED, str(error))
+        if aborted or len(tokens) > max_tokens:
+            sample = replace(sample, finish_reason="length", aborted=aborted)
         if sample.episode:
             sample = replace(sample, episode=replace(sample.episode, loss_mask=loss_mask[:max_tokens]))
         return replace(sample, prompt=prompt, response_tokens=tokens[:max_tokens], logprobs=None, source=self.name)

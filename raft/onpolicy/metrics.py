@@ -15,6 +15,7 @@ from raft.functional.diversity import diversity_report
 from raft.functional.statistics import describe_interval, describe_number
 from raft.functional.subsets import random_subset
 from raft.rewards.rewards import Rewards, count_failures
+from raft.rollout._aborted import count_causes
 from raft.rollout._evidence import accuracy_interval, reward_interval
 from raft.rollout.samples import POLICY, Sample, first_tries
 
@@ -79,6 +80,7 @@ def episode_metrics(samples: Sequence[Sample], prefix: str = "episodes/") -> dic
     unreadable = [sum(call.name == UNREADABLE for turn in one.turns for call in turn.calls) for one in episodes]
     return {
         **({f"{prefix}unreadable_calls": _mean(unreadable)} if any(unreadable) else {}),
+        **{f"{prefix}aborted/{cause}": count for cause, count in count_causes(samples).items()},
         f"{prefix}turns": _mean([count["assistant"] for count in roles]),
         f"{prefix}calls": calls,
         f"{prefix}failed_calls": failed,

@@ -24,6 +24,7 @@ from raft.rewards.early import EarlyScores
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale, Scored
 from raft.rewards.source import MIN_FAILED, NO_RIVAL, Candidate
+from raft.rollout._aborted import cause_of
 from raft.rollout.samples import POLICY, Sample
 from raft.runs.journal import map_units
 from raft.runs.run_directory import RunDirectory
@@ -218,7 +219,7 @@ def apply_discard_rules(
     """
     for sample in samples:
         if sample.source != POLICY and sample.finish_reason == "length":
-            sample.discarded, sample.reward = "candidate longer than --output_max_length", None
+            sample.discarded, sample.reward = cause_of(sample) or "candidate longer than --output_max_length", None
     # Dynamic sampling must see the wrong answers too, so it comes before the rules that may discard them.
     if config.rounds.sampling_strategy == "dynamic" and all(sample.source == POLICY for sample in samples):
         drop_prompts_without_signal(samples, _less_eos_penalty(samples, scored.rewards, config.raft))

@@ -46,7 +46,12 @@ class Turn:
 
 def turns_as_json(turns: Iterable[Turn]) -> list[dict[str, Any]]:
     """Convert turns to messages in the form of transformers, with ``tool_calls``."""
-    return structured([turn.as_message() for turn in turns])
+    turns = [*turns]  # a stray tag in a text could swallow the calls after it, so the two are converted separately
+    messages = structured([(Turn("", turn.calls) if turn.calls else turn).as_message() for turn in turns])
+    return [
+        message | {"content": turn.content.rstrip()} if turn.calls else message
+        for message, turn in zip(messages, turns, strict=True)
+    ]
 
 
 def turns_from_json(messages: Iterable[Row]) -> tuple[Turn, ...]:
@@ -107,6 +112,7 @@ class Sample:
         is_retry: whether it was sampled because earlier responses to its prompt failed: see :func:`first_tries`.
         sampled_with: the settings that changed the distribution of the model that sampled it. None if there are none,
             and for the candidates and held-out responses of a run.
+        aborted: why it could not be continued or encoded, as ``cause: details``. It then counts as cut off.
     """
 
     sample_id: int
@@ -132,6 +138,7 @@ class Sample:
     as_sent: str | None = None
     is_retry: bool = False
     sampled_with: _sampled.SampledWith | None = None
+    aborted: str | None = None
 
     @property
     def reading(self) -> Reading:
@@ -234,6 +241,8 @@ class Sample:
         row |= verdict_as_json(self.correct, self.failures)
         if self.judged:
             row["judged"] = self.judged
+        if self.aborted:
+            row["aborted"] = self.aborted
         if self.is_retry:
             row["retry"] = True
         if self.sampled_with:
@@ -287,6 +296,7 @@ class Sample:
             judged=stored.judged(),
             is_retry=get("retry", False),
             sampled_with=stored.sampled_with(),
+            aborted=get("aborted"),
         )
 
 

@@ -39,6 +39,7 @@ TYPES: dict[str, tuple[Any, str]] = {
     "failures": _OBJECT,
     "reward": _REWARD,
     "low_reward": _REWARD,
+    "aborted": _TEXT,
     "discarded": _TEXT,
     "selected": (bool, "true or false"),
     "retry": (bool, "true or false"),

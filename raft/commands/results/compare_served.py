@@ -88,7 +88,10 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         with evaluation.sampling() as sample_responses:
             answered = sample_responses()
         for sample in answered:  # rewards may count tokens
-            tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
+            try:
+                tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
+            except UserError:  # the template rejects the model's calls
+                tokens = template.texts.encode(sample.text)
             sample.response_tokens = tokens[: len(tokens) - (sample.finish_reason == "length")]
         if answered:
             evaluation.score(answered, with_judges=False)

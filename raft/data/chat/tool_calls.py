@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import reprlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -25,6 +26,7 @@ OPENER = re.compile(
     re.IGNORECASE,
 )
 """Markup that announces a call, in the form of any model."""
+_MAX_DEPTH = 90  # a stored sample adds a few levels, and raft.core.json_file reads 100
 _CALL = re.compile(r"(?<!\s)\s*<tool_call>\s*(\{.*?\})\s*</tool_call>", re.DOTALL)
 
 
@@ -34,6 +36,27 @@ class Call:
 
     name: str
     arguments: dict[str, Any] | str
+
+    def __post_init__(self) -> None:
+        # JSON can spell values that no file or tokenizer takes. Such arguments count as malformed.
+        object.__setattr__(self, "name", _escaped(self.name))
+        if isinstance(self.arguments, str):
+            object.__setattr__(self, "arguments", _escaped(self.arguments))
+        elif not _can_be_stored(self.arguments, _MAX_DEPTH):
+            object.__setattr__(self, "arguments", reprlib.repr(self.arguments))
+
+
+def _escaped(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _can_be_stored(value: Any, depth: int) -> bool:
+    """Whether a JSON value has at most ``depth`` levels, and no half of a surrogate pair."""
+    if isinstance(value, dict):
+        value = [*value, *value.values()]
+    if isinstance(value, list):
+        return depth > 0 and all(_can_be_stored(item, depth - 1) for item in value)
+    return not isinstance(value, str) or _escaped(value) == value
 
 
 def objects_in(value: Any) -> list[dict[str, Any]]:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 
+from raft.core.errors import UserError
 from raft.data.chat.call_reading import before_calls, fitted, read_calls
 from raft.data.chat.call_writing import SPOT
 from raft.data.chat.layouts import Layout
@@ -111,7 +112,10 @@ class ToolTurns:
 
     def following(self, messages: Sequence[Message], replies: Sequence[Message], turn: str) -> str:
         """Render the text of :meth:`between`; ``turn`` is the model's text, or its end."""
-        text = self._from_end_of_turn(messages, replies)
+        try:
+            text = self._from_end_of_turn(_outline(messages), replies)
+        except UserError:  # Llama's template allows one call in a turn, but any number of results
+            text = self._from_end_of_turn(_outline(messages, max_calls=1), replies)
         sampled_end = self._control_token_ending(turn)
         if not sampled_end:
             return text
@@ -152,6 +156,18 @@ class ToolTurns:
     def _control_token_ending(self, text: str) -> str:
         """Return the control token with which a text ends, or ""."""
         return next((token for token in self._layout.texts.control_tokens if text.endswith(token)), "")
+
+
+def _outline(messages: Sequence[Message], max_calls: int | None = None) -> list[Message]:
+    """Reduce each answer to the names of its calls, so that a template never sees the rest of what a model wrote."""
+    outline = []
+    for message in messages:
+        if message["role"] == "assistant":
+            calls = [Call(call.name, {KEYS[0]: "."}) for call in split_calls(message["content"])[1][:max_calls]]
+            outline.append(message | {"content": with_calls("", calls) or "."})
+        else:
+            outline.append(message)
+    return outline
 
 
 class OwnSyntaxTurns(ToolTurns):

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.data.chat._malformed import MALFORMED, records_malformed_call
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.dialogues import Message
+from raft.data.dialogues import Message, assistant
 from raft.data.loading import listed
 from raft.data.rows import Row
 from raft.data.tally import Tally
@@ -153,6 +154,9 @@ def encode_scored_pairs(
 
     def encode(row: Row, counts: Tally) -> PreferencePair | None:
         if is_rejected(row, template, counts):
+            return None
+        if any(records_malformed_call([*before, assistant(response)]) for before, response in row.sides()):
+            counts.add(f"dropped: {MALFORMED}", row.source)
             return None
         with row.named():
             sides = [encode_scored(template, *side) for side in row.sides()]

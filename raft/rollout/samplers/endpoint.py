@@ -26,6 +26,7 @@ from raft.rewards.batches import map_batches
 from raft.rewards.remote.protocol import token_of_environment
 from raft.rewards.source import MIN_FAILED
 from raft.rewards.spec import KEY_VARIABLE, parse_specs
+from raft.rollout._aborted import UNANSWERED, because
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, text_samples
@@ -128,7 +129,8 @@ class Endpoint(Sampler):
         with ThreadPoolExecutor(self.num_threads) as pool:
             replies = list(pool.map(self._send, requests))
         outcomes = [_outcome(request, reply) for request, reply in zip(requests, replies, strict=True)]
-        self._report_losses(outcomes, conversations, tasks=[])
+        if draw.turn == 0:  # a later turn may be left to the few episodes whose calls the server rejects
+            self._report_losses(outcomes, conversations, tasks=[])
 
         turns = []
         for outcome in outcomes:
@@ -139,6 +141,8 @@ class Endpoint(Sampler):
         samples = self._samples(turns, conversations, draw)
         for sample in samples:
             sample.as_sent = to_send_back(replies[sample.prompt_index])
+            if (outcome := outcomes[sample.prompt_index]).finish_reason == LOST:
+                sample.aborted = because(UNANSWERED, outcome.text)
         return samples
 
     def draw_for_candidates(self, draw: Draw, name: str) -> Draw:

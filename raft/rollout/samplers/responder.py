@@ -12,6 +12,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import Reading
 from raft.data.dialogues import Message
 from raft.models.loading import max_context_length
+from raft.rollout._aborted import has_malformed_call
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.compatibility import refuse_unknown_tokens
 from raft.rollout.decoding.backend import NativeBackend
@@ -100,6 +101,8 @@ class Responder:
         if rest := rest_of(sample.text, "".join(shown)):
             on_text(rest)
         turns = [turn.as_message() for turn in sample.turns] if sample.episode else ()
+        if sample.aborted or has_malformed_call(sample):  # the template might reject every later message
+            turns = [{"role": "assistant", "content": sample.response}]
         return Answer(sample.text, sample.response_tokens, sample.finish_reason, turns, sample.reading)
 
     def _prompt(self, messages: Sequence[Message], sampling: SamplingParams) -> Prompt:
