@@ -32,6 +32,7 @@ class Since(Enum):
     ANCHORED_ENCODING = 3, "a text that is encoded separately gets no space from SentencePiece"
     WHOLE_CHARACTERS = 3, "a response that is cut off inside a character loses that character"
     RAW_SPACE = 4, "the raw template separates prompt and response by a space"
+    COMPLETE_THOUGHTS = 8, "thoughts that another model's prompt has opened are trained with their opening"
     # Models
     WHOLE_MULTIMODAL = 3, "vision-language models keep their other modalities, and every classifier has a score head"
     LORA_LAYERS = 3, "LoRA reaches fused experts, and skips layers that are linear in name only"

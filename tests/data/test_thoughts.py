@@ -71,6 +71,26 @@ def test_thoughts_in_data_are_trained_in_the_models_markup(tiny_model, family, o
     assert trained(thinker(tiny_model, family, opens), row) == written(family, opens, "Hm", "8")
 
 
+@EVERY
+@pytest.mark.parametrize("closing", ["</think>", "</seed:think>", "[/THINK]"])
+def test_thoughts_that_a_teachers_prompt_opened_get_the_students_tags(tiny_model, family, opens, closing):
+    seen = trained(thinker(tiny_model, family, opens), {"prompt": "Q", "response": f"Hm\n{closing}\n\n8"})
+    assert "".join(seen.split()) == "".join(written(family, opens, "Hm", "8").split())
+
+
+@pytest.mark.parametrize("family", ["tags", "special tags"])
+@pytest.mark.parametrize("opens", [False, True])
+def test_sampled_tokens_do_not_fit_a_template_that_opens_thoughts_differently(tiny_model, family, opens):
+    sample = sampled(thinker(tiny_model, family, not opens), written(family, not opens, "Hm", "8"))
+    row = sample.as_json(standalone=True) | {"selected": True}
+    assert trained(thinker(tiny_model, family, opens), row) == written(family, opens, "Hm", "8")
+
+
+@pytest.mark.parametrize("text", ["End with </think> here.", "Use `a</think>b`.", "```\nsed s,.*</think>,,\n```"])
+def test_an_answer_about_a_closing_stays_as_it_is(tiny_model, text):
+    assert trained(thinker(tiny_model), {"prompt": "Q", "response": text}) == text + END
+
+
 def test_thoughts_that_cannot_be_trained_are_counted(tiny_model):
     raw = {"messages": [ASKED, {"role": "assistant", "reasoning_content": "Hm", "content": "8"}]}
     (row,) = parse_row(raw | {"chat_template_kwargs": {"enable_thinking": False}}, "row")

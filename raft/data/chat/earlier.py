@@ -22,6 +22,8 @@ class ChatOptions:
         raw_space: stands between the last word of a raw prompt and the first word of its response.
         drops_cut_characters: a response that is cut off inside a character loses that character.
         drops_cut_texts: a sample that was cut off is not trained on from its text, which would end with an EOS.
+        has_call_tokens: an answer's text keeps the tokens that mark calls, and a call's turn ends where sampling stops.
+        completes_thoughts: thoughts that another model's prompt has opened are trained with their opening.
     """
 
     has_leads: bool = True
@@ -31,6 +33,8 @@ class ChatOptions:
     raw_space: str = " "
     drops_cut_characters: bool = True
     drops_cut_texts: bool = True
+    has_call_tokens: bool = True
+    completes_thoughts: bool = True
 
 
 def chat_options() -> ChatOptions:
@@ -46,6 +50,8 @@ def _options_of(version: int) -> ChatOptions:
         reads_any_markup=Since.ONE_READING.applies(version),
         drops_cut_characters=Since.WHOLE_CHARACTERS.applies(version),
         drops_cut_texts=Since.CUT_OFF_TEXTS.applies(version),
+        has_call_tokens=Since.COMPLETE_THOUGHTS.applies(version),
+        completes_thoughts=Since.COMPLETE_THOUGHTS.applies(version),
     )
     if not Since.ANCHORED_ENCODING.applies(version):
         options = replace(options, anchors=())

@@ -6,6 +6,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 
+from raft.data.chat._unopened import with_opening
 from raft.data.chat.chat_renderer import num_before_user
 from raft.data.chat.markup import Markup
 from raft.data.chat.probes import AnswerTurn
@@ -61,8 +62,8 @@ class Layout(ABC):
         """The template's own syntax of calls; None: tools are written as plain tags."""
         return None
 
-    def protect(self, content: str) -> str:
-        """Make the control tokens that a content spells plain text."""
+    def protect(self, content: str, role: str = "user") -> str:
+        """Make the control tokens that a content spells plain text, except those that mark an assistant's calls."""
         return self.texts.protect(content)
 
     def readable(self, messages: Sequence[Message]) -> Sequence[Message]:
@@ -102,7 +103,7 @@ class Layout(ABC):
     def response_text(self, content: str, *, end: str) -> str:
         """Format a response as the model should write it, followed by ``end``."""
         space = "" if content.startswith((" ", "\n")) else self.answer.before
-        return space + self.protect(content) + end
+        return space + self.protect(content, "assistant") + end
 
     def _after_prompt(self, prompt: str, content: str) -> str:
         """Return the part of an answer that the model writes after ``prompt``."""
@@ -126,6 +127,11 @@ class Layout(ABC):
             answers = [i for i in answers if i not in no_loss][-1:]
         if not answers:
             return []
+        if self.markup.options.completes_thoughts:
+            messages = list(messages)
+            for i in answers:
+                if i not in no_loss:
+                    messages[i] = with_opening(messages[:i], messages[i], self.render_prompt)
         return self._split(messages, answers, no_loss)
 
     def _split(self, messages: Sequence[Message], answers: Sequence[int], no_loss: Collection[int]) -> list[Segment]:
@@ -164,7 +170,7 @@ class HumanAssistantLayout(Layout):
 class RawLayout(Layout):
     """The contents one after the other. They have their own markup, so a control token in them is that token."""
 
-    def protect(self, content: str) -> str:
+    def protect(self, content: str, role: str = "user") -> str:
         return content
 
     def _prompt(self, messages: Sequence[Message]) -> str:
@@ -205,6 +211,9 @@ class PlainChatLayout(Layout):
     @property
     def call_syntax(self) -> CallSyntax | None:
         return self.markup.call_syntax
+
+    def protect(self, content: str, role: str = "user") -> str:
+        return self.texts.protect(content, self.markup.renderer.call_tags if role == "assistant" else ())
 
     def render(self, messages: Sequence[Message], *, add_generation_prompt: bool = False) -> str:
         """Render messages with the chat template; raise UserError if it rejects them."""

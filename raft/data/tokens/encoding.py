@@ -7,13 +7,18 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Literal
 
 from raft.core.errors import UserError, brief
+from raft.data.chat._malformed import MALFORMED, is_malformed, records_malformed_call
+from raft.data.chat._unopened import with_opening
+from raft.data.chat.probes import PROBE
 from raft.data.chat.sampled_text import answer_text
 from raft.data.chat.templates import MERGED, ConversationTemplate, Segment, joined
-from raft.data.chat.tool_calls import calls_in, with_calls
+from raft.data.chat.thought_layout import opened_by
+from raft.data.chat.tool_calls import UNREADABLE, calls_in, with_calls
+from raft.data.dialogues import PREFILL, assistant
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
 from raft.data.tokens.compact import array_fields, compacted
@@ -24,6 +29,8 @@ TOO_LONG = "dropped: too long"
 TRUNCATED = "truncated"
 IDENTICAL = "dropped: chosen and rejected are identical within the length limit"
 CUT_OFF = "dropped: a sample that was cut off, which would be trained with an EOS"
+_MALFORMED = f"dropped: {MALFORMED}"
+_REJECTED = "dropped: the chat template rejects it"
 FOREIGN_TOKENS = "token IDs of another tokenizer, or an edited response: encoded the text instead"
 
 
@@ -135,10 +142,29 @@ def encode_conversation(
     A row that a run has sampled keeps its token IDs, if they are those of this tokenizer. Any other row is encoded
     from its text.
     """
-    if _is_episode(row) and not _has_own_episode_tokens(row, template):
-        if row.response_tokens:
-            counts.remark(FOREIGN_TOKENS, source=row.source)
-        row = _with_episode_as_messages(row)
+    if not _is_episode(row) or _has_own_episode_tokens(row, template):
+        return _encode_row(row, template, max_length, overlong, counts)
+    as_messages = _with_episode_as_messages(row)
+    if as_messages is None:
+        counts.add(_MALFORMED, row.source)
+        return None
+    if row.response_tokens:
+        counts.remark(FOREIGN_TOKENS, source=row.source)
+    try:
+        return _encode_row(as_messages, template, max_length, overlong, counts)
+    except UserError:
+        with row.named():  # a rejected prompt is the user's error, unlike the turns that a model wrote
+            template.render_prompt(row.messages[:-1])
+        counts.add(_REJECTED, row.source)
+        return None
+
+
+def _encode_row(
+    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally
+) -> TokenRow | None:
+    if records_malformed_call(row.messages) and not _episode_mask(row):
+        counts.add(_MALFORMED, row.source)
+        return None
     if is_rejected(row, template, counts):
         return None
 
@@ -199,7 +225,7 @@ def is_rejected(row: Row, template: ConversationTemplate, counts: Tally) -> bool
     try:
         template.render_prompt(prompt)
     except UserError:
-        counts.add("dropped: the chat template rejects it", row.source)
+        counts.add(_REJECTED, row.source)
         return True
     return False
 
@@ -220,11 +246,27 @@ def _has_own_tokens(row: Row, template: ConversationTemplate) -> bool:
         return False
     if _episode_mask(row):  # see _has_own_episode_tokens
         return True
+    if template.options.completes_thoughts and not _starts_as_sampled(row, template):
+        return False
     response = row.messages[-1]["content"].strip()
     whole = template.tokenizer.decode([*row.response_tokens], skip_special_tokens=True)
     answer = answer_text(template.tokenizer, row.response_tokens, is_cut=True)
     # The tokens may also have a stop string, which the response lacks.
     return whole.strip().startswith(response) or answer.strip().startswith(response)
+
+
+def _starts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
+    """Whether this template opens the thoughts if the sampler's did, and only then. They may share a tokenizer."""
+    before, tail = row.messages[:-1], row.extra.get("prompt_tail")
+    if not before or before[-1].get(PREFILL):
+        return True
+    opened = opened_by(template.render_prompt([*before[:-1], before[-1] | {"content": PROBE}]).rpartition(PROBE)[2])
+    if isinstance(tail, str) and tail:
+        return opened_by(tail) == opened
+    if opened or "sample_id" in row.extra:  # a sample records its tail if that opens thoughts, but a pair does not
+        return True
+    sampled = assistant(template.tokenizer.decode([*(row.response_tokens or ())]))
+    return with_opening(before, sampled, template.render_prompt) == sampled
 
 
 def _is_episode(row: Row) -> bool:
@@ -249,17 +291,21 @@ def _has_own_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
     with suppress(UserError):  # a template that rejects the prompt is reported later
         if not template.render_prompt(row.messages[:-1]).endswith(prompt_tail):
             return False
+    if UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):  # a candidate as 1.1.0 encoded it
+        return False
     start_of_answer = row.messages[-1]["content"][:8]
     return start_of_answer in template.tokenizer.decode([*tokens])
 
 
-def _with_episode_as_messages(row: Row) -> Row:
-    """Put the turns of an episode in place of its last answer; only they have a loss."""
+def _with_episode_as_messages(row: Row) -> Row | None:
+    """Put the turns of an episode in place of its last answer; only they have a loss. None if a call is malformed."""
     episode = row.extra["episode"]
     turns = []
     try:
         for turn in episode:
             calls = calls_in(turn.get("tool_calls") or [])
+            if is_malformed(turn["content"] or "", calls):
+                return None
             turns.append({"role": turn["role"], "content": with_calls(turn["content"] or "", calls)})
         last_answer = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")
     except (ValueError, LookupError, TypeError, AttributeError):
