@@ -131,6 +131,11 @@ def without_header(text: str) -> str:
     return text
 
 
+def with_escaped_marks(text: str) -> str:
+    """Write the first character of each opening and closing as an HTML entity, so that a quotation has no thoughts."""
+    return re.sub(f"(?={_OPENING.pattern}|{_CLOSING})\\W", lambda mark: f"&#{ord(mark[0])};", text)
+
+
 def names_markup(pattern: str) -> bool:
     """Whether a regular expression checks the format of a response, and so must see all of it."""
     return bool(re.search(r"</?think|think(ing)?\\?[>\]]|response>", pattern, re.IGNORECASE))

@@ -13,7 +13,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.text_file import decode
-from raft.data.chat.thoughts import read
+from raft.data.chat.thoughts import read, with_escaped_marks
 from raft.data.chat.tool_calls import calls_in
 from raft.endpoints.chat_endpoint import ChatEndpoint
 from raft.endpoints.http_client import HttpClient, RemoteSettings
@@ -110,7 +110,7 @@ def as_data(text: str, prompt: str) -> str:
     """Escape the tags of a judge's prompt, and control tokens, in a text that enters it."""
     tags = "|".join({*_OWN_TAGS, *map(re.escape, re.findall(r"</([\w-]+)>", prompt))})
     markup = rf"{_CONTROL}|(?i:<(?=[\s/]*(?:{tags})(?![\w-])))"
-    return re.sub(markup, lambda match: "&lt;" if match[0] == "<" else "&#91;", text)
+    return with_escaped_marks(re.sub(markup, lambda match: "&lt;" if match[0] == "<" else "&#91;", text))
 
 
 def filled(prompt: str, candidate: Candidate, **texts: str) -> str:
@@ -149,7 +149,7 @@ def labels_for(letter: str, num: int, texts: Iterable[str]) -> list[str]:
 
 def after_thoughts(reply: str) -> str:
     """Remove a judge's thoughts, whose drafts do not count."""
-    return reply if as_object(reply) else reply.rpartition("</think>")[2].partition("<think>")[0]
+    return reply if as_object(reply) else read(reply).answer or ""
 
 
 def as_object(reply: str) -> dict[str, Any]:

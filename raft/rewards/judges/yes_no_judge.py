@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from raft.core.errors import UserError
 from raft.core.terminal import note
+from raft.data.chat.thoughts import split_thoughts
 from raft.endpoints.chat_endpoint import ChatEndpoint
 from raft.endpoints.chat_replies import Reply
 from raft.endpoints.http_client import RemoteSettings
@@ -46,7 +47,7 @@ class YesNoJudge(Judge):
                 if not re.search(r"log.?prob", str(error), re.IGNORECASE):
                     raise
                 reply = Reply()
-            if reply.thoughts.strip() or "think>" in reply.text:  # its probabilities would fill megabytes
+            if _has_thoughts(reply):  # its probabilities would fill megabytes
                 break
             if any(token.alternatives for token in reply.tokens):
                 super().check()
@@ -68,6 +69,11 @@ class YesNoJudge(Judge):
         return self._chat.reply([{"role": "user", "content": question}], self._fields | self._wanted)
 
 
+def _has_thoughts(reply: Reply) -> bool:
+    """Whether a reply has thoughts, so that its first word is not the answer."""
+    return bool(reply.thoughts.strip() or split_thoughts(reply.text))
+
+
 def _score(reply: Reply) -> float | NoScore:
     if reply.lost:
         return NoScore("was refused by the endpoint", reply.lost)
@@ -79,8 +85,7 @@ def _score(reply: Reply) -> float | NoScore:
         )
         return NoScore("gave neither yes nor no", f"the reply is {reply.text[-100:]!r}; {remedy}")
     first_word = next((token for token in reply.tokens if re.search(r"\w", token.text)), None)
-    has_thoughts = reply.thoughts.strip() or "</think>" in reply.text  # then the first word is not the answer
-    if has_thoughts or first_word is None or _answer_in(first_word.text) != answer:
+    if _has_thoughts(reply) or first_word is None or _answer_in(first_word.text) != answer:
         return float(answer == "yes")
     listed = [(_answer_in(text), math.exp(logprob)) for text, logprob in first_word.alternatives]
     yes, no = (sum(p for word, p in listed if word == wanted) for wanted in ("yes", "no"))
