@@ -14,6 +14,7 @@ import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -65,13 +66,24 @@ def _weight_files(name: str) -> list[Path]:
     return [file for one in sorted(names) if (file := hub.file_in(name, one))]
 
 
+@dataclass(frozen=True)
+class _Stored:
+    """The source of a weight that is still as it was loaded."""
+
+    values: torch.Tensor
+    is_mapped: bool
+
+    def __call__(self) -> torch.Tensor:
+        return _read(self.values) if self.is_mapped else self.values.float()
+
+
 def widen_on_demand(model: nn.Module) -> None:
     """Make all weights of a model fp32 weights that take memory only while they are used."""
     mapped = _unchanged_mappings()
     for weight in model.parameters():
         if weight.is_floating_point() and not isinstance(weight, OnDemand):
             is_mapped = any(weight.data_ptr() in addresses for addresses in mapped)
-            set_source(weight, partial(_read, weight.data) if is_mapped else weight.data.float)
+            set_source(weight, _Stored(weight.data, is_mapped))
 
 
 def is_on_demand(model: nn.Module) -> bool:
@@ -111,9 +123,15 @@ def round_on_demand(model: nn.Module, dtype: torch.dtype) -> None:
 
 
 def into_memory(model: nn.Module, dtype: torch.dtype) -> None:
-    """Give a model ordinary weights in a dtype, one after another."""
+    """Give a model ordinary weights in a dtype, one after another. Those stored in it are not copied."""
+
+    def converted(source: Source) -> torch.Tensor:
+        if isinstance(source, _Stored) and source.values.dtype == dtype:
+            return source.values
+        return narrow(source(), dtype)
+
     weights = [weight for weight in model.parameters() if weight.is_floating_point()]
-    for weight, values in zip(weights, [narrow(source_of(one)(), dtype) for one in weights], strict=True):
+    for weight, values in zip(weights, [converted(source_of(one)) for one in weights], strict=True):
         set_values(weight, values)
 
 

@@ -38,6 +38,7 @@ class Model:
         shares_base: whether its base weights are another model's, so that only trained parameters take memory.
         is_sharded: whether ZeRO-3 divides a frozen model over the processes.
         is_offloaded: whether a frozen model is in host memory while it is not in use; not if it is sharded.
+        loads_narrow: whether a reward model goes from its files to bf16 one weight at a time; not if it is sharded.
         num_micro_batches: of a step in one process; None: by the flags.
     """
 
@@ -48,6 +49,7 @@ class Model:
     is_sharded: bool = False
     is_offloaded: bool = False
     num_micro_batches: int | None = None
+    loads_narrow: bool = False
 
     @property
     def num_trained(self) -> int:
@@ -66,7 +68,10 @@ class Model:
         """Bound the host memory that loading takes. Unless ``raft.planning.models`` says otherwise, it is in fp32."""
         if self.shares_base:
             return 4 * self.num_trained
-        return getattr(self.module, "raft_loading_bytes", None) or 4 * sum(map(numel, self.module.parameters()))
+        sizes = [*map(numel, self.module.parameters())]
+        if self.loads_narrow and not (self.is_sharded or self.zero_stage == 3):
+            return min(2 * sum(sizes) + 12 * max(sizes), 4 * sum(sizes))  # three copies of one weight in fp32
+        return getattr(self.module, "raft_loading_bytes", None) or 4 * sum(sizes)
 
     @property
     def width(self) -> int:

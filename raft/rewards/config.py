@@ -66,8 +66,8 @@ class RewardConfig:
     )
     reward_dtype: Dtype = argument(
         "auto",
-        "Compute dtype of the reward model; its score head is always fp32. auto: the policy's dtype in raft align, "
-        "elsewhere bf16 where the hardware supports it natively, else fp32.",
+        "Compute dtype of the reward model; its head is fp32, unless it has its own code. auto: the policy's dtype in "
+        "raft align, elsewhere bf16 where the hardware supports it natively, else fp32.",
         resolved_at_start=True,
     )
     reward_self_test: bool = argument(

@@ -41,6 +41,7 @@ from raft.engine.losses import next_token_loss
 from raft.engine.preferences import preference_loss
 from raft.functional._anchor import NUM_COMPARED
 from raft.functional.logprobs import kl_divergence
+from raft.models._body_dtype import loads_narrow
 from raft.models.adapter_settings import recorded_bits
 from raft.models.forward import read, target_logits
 from raft.models.loading import check_context_length
@@ -105,7 +106,9 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
 
 def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[Row] | None = None) -> RunParts:
     """A reward model, trained on the longest pairs."""
-    model = Model("reward model", score_model(config.model, config.lora), config.training)
+    module = score_model(config.model, config.lora)
+    is_narrow = loads_narrow(config.model, config.lora) and has_score_head(module.classifier)
+    model = Model("reward model", module, config.training, loads_narrow=is_narrow)
     reader = remembered("reader", lambda: pair_reader(config, needs_weights=False))
     data = _with_its_length(config, reader).data.within(context_length(model.module.classifier))
 
@@ -334,7 +337,8 @@ def _reward_models(config: OnPolicyConfig, policy: Model) -> list[Model]:
             on_base, is_sharded = shares_base and is_adapter(spec.target), policy.zero_stage == 3
             on_base = on_base and config.lora.bits in (0, recorded_bits(spec.target))
             is_offloaded = config.sharing.offload_reward_model and not on_base
-            models.append(Model(role, module, shares_base=on_base, is_sharded=is_sharded, is_offloaded=is_offloaded))
+            model = Model(role, module, shares_base=on_base, is_sharded=is_sharded, is_offloaded=is_offloaded)
+            models.append(replace(model, loads_narrow=model.width == 2 and has_score_head(module.classifier)))
     return models
 
 

@@ -17,6 +17,8 @@ from raft.data.earlier import format_to_read
 from raft.engine.build import loading_for
 from raft.engine.settings import deepspeed_config
 from raft.engine.sums import Sums
+from raft.models._body_dtype import cast_body, loads_narrow
+from raft.models._on_disk import is_on_demand
 from raft.models.auto import _warn_of_lost_head, has_saved_score_head, load_classifier
 from raft.models.loading import fingerprint
 from raft.models.lora import attach
@@ -65,7 +67,9 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     torch.manual_seed(config.run.seed)
     outputs: dict[str, Any] = {"num_labels": num_labels} if num_labels else {}
     with loading_for(config.training, config.model):
-        classifier: Any = load_classifier(config.model, **outputs)
+        classifier: Any = load_classifier(config.model, on_disk=loads_narrow(config.model, config.lora), **outputs)
+    if is_on_demand(classifier):
+        cast_body(classifier, torch.bfloat16)
     where = f"{MODEL_FLAG}: {config.model.model_name_or_path}"
     if has_score_head(classifier) == is_encoder(config.model) or output_layer(classifier)[1] is None:
         raise UserError(

@@ -23,11 +23,12 @@ from raft.data.tokens.batching import collate_packed, pad_left, pad_right
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.prefix_tree import PrefixBatch, plan_batches
 from raft.internals.of_torch import packed_weights
+from raft.models._body_dtype import cast_body
 from raft.models.adapter_settings import adapter_base, recorded_original
 from raft.models.auto import load_classifier
 from raft.models.classes import is_classifier
 from raft.models.forward import row_scores
-from raft.models.loading import DTYPES, Tokenizer, cast, fingerprint, moved_to
+from raft.models.loading import DTYPES, Tokenizer, fingerprint, moved_to
 from raft.models.lora import ADAPTER_WEIGHTS, load_adapter, merge, num_labels, refuse_headless_adapter
 from raft.models.pretrained import is_adapter, load_config
 from raft.models.scoring import (
@@ -230,13 +231,18 @@ def load_reward_model(
     fingerprint = contract.base_model_fingerprint if contract else None
     classifier: Any = load_on_shared_base(shared, path, base=base, dtype=dtype, fingerprint=fingerprint)
     tokenizer = tokenizer_of(config, contract, base=base, flag=flag)
+    is_bf16 = resolve_dtype(dtype) == "bf16"
+    loading: dict[str, Any] = {"flag": flag, "on_disk": is_bf16}
     if find_value_head(path, flag):
-        classifier = load_classifier(config, flag=flag, base=base)
+        classifier = load_classifier(config, base=base, **loading)
     elif is_adapter(path):
-        classifier = classifier or load_merged_adapter(config, adapter_base(path, base=base), contract, flag=flag)
+        classifier = classifier or load_merged_adapter(config, adapter_base(path, base=base), contract, **loading)
     else:
-        classifier = load_full_classifier(config, flag=flag)
+        classifier = load_full_classifier(config, **loading)
     where = flag if " " in flag else f"{flag}: {path}"  # "--reward PATH" already names the model
+    if has_own_forward(classifier):
+        ties = " It does so in bf16, so close scores tie; --reward_dtype fp32 avoids that." * is_bf16
+        warn_once(f"{where} computes its scores with its own code, one text at a time.{ties}")
     if contract and typed is not None:  # the other fields are assumed, as without the file
         tokenizer.chat_template = contract.chat_template or tokenizer.chat_template
         overrides, contract = {name: getattr(contract, name) for name in typed} | dict(overrides or {}), None
@@ -266,12 +272,14 @@ def _typed_fields(contract_file: str | None, model: str) -> list[str] | None:
     return None if "rendered_example" in fields else fields
 
 
-def load_merged_adapter(config: ModelConfig, base: str, contract: RewardContract | None, *, flag: str) -> Any:
+def load_merged_adapter(
+    config: ModelConfig, base: str, contract: RewardContract | None, *, flag: str, on_disk: bool = False
+) -> Any:
     """Merge a LoRA adapter into its base model in fp32; raise UserError without score head or for another base."""
     adapter = config.model_name_or_path
     refuse_headless_adapter(adapter, flag=flag)
     base_config = replace(config, model_name_or_path=base)
-    model = load_classifier(base_config, flag="--reward_base_model", num_labels=num_labels(adapter))
+    model = load_classifier(base_config, flag="--reward_base_model", num_labels=num_labels(adapter), on_disk=on_disk)
     expected = contract and contract.base_model_fingerprint
     if expected and not recorded_original(adapter) and (actual := fingerprint(model)) != expected:
         raise UserError(
@@ -281,7 +289,7 @@ def load_merged_adapter(config: ModelConfig, base: str, contract: RewardContract
     return merge(load_adapter(model, adapter), adapter)
 
 
-def load_full_classifier(config: ModelConfig, *, flag: str) -> Any:
+def load_full_classifier(config: ModelConfig, *, flag: str, on_disk: bool = False) -> Any:
     """Load a sequence classifier in fp32; raise UserError unless its file has all weights in the right shape."""
     name = config.model_name_or_path
     settings = load_config(name, flag=flag, trust_remote_code=config.trust_remote_code)
@@ -294,7 +302,7 @@ def load_full_classifier(config: ModelConfig, *, flag: str) -> Any:
         )
     refuse_other_task(settings, where=f"{flag}: {name}")
     refuse_untrusted_code(settings, config, flag)
-    loaded: Any = load_classifier(config, flag=flag, output_loading_info=True, ignore_mismatched_sizes=True)
+    loaded: Any = load_classifier(config, flag=flag, output_loading_info=True, on_disk=on_disk)
     classifier, report = loaded
     if missing := sorted(report["missing_keys"]):
         heads = [key for key in missing if "score" in key or "classifi" in key]
@@ -346,11 +354,7 @@ def prepare(classifier: Any, dtype: Dtype, contract: RewardContract, separator: 
     Encoders compute in fp32 throughout: their head is more than a linear layer on one token.
     """
     use_float32_head(classifier)
-    if has_score_head(classifier):
-        for part in classifier.children():
-            cast(part, torch.float32 if part is classifier.score else DTYPES[resolve_dtype(dtype)])
-    elif has_own_forward(classifier):
-        cast(classifier, DTYPES[resolve_dtype(dtype)])
+    cast_body(classifier, DTYPES[resolve_dtype(dtype)])
     assert isinstance(contract.label, int), "set by resolve_contract"
     classifier.eval().requires_grad_(False)
     model = ScoringModel(classifier, contract.label, contract.function_to_apply, separator, bias=contract.bias)
