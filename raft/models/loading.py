@@ -76,7 +76,7 @@ def load_full_model(
             config.model_name_or_path,
             flag,
             dtype=torch.float32 if narrows else dtype,
-            attn_implementation=attention_of(config),
+            attn_implementation=attention_of(config, settings),
             trust_remote_code=config.trust_remote_code,
             use_safetensors=True,
             output_loading_info=True,
@@ -133,9 +133,16 @@ def is_stored_in_fp32(config: ModelConfig, *, flag: str = MODEL_FLAG) -> bool:
     return load_config(name, trust_remote_code=config.trust_remote_code, flag=flag).dtype in (torch.float32, None)
 
 
-def attention_of(config: ModelConfig) -> str | None:
-    """The attention implementation to request; None: transformers chooses sdpa if the model has it, else eager."""
-    return None if config.attn_implementation == "auto" else config.attn_implementation
+def attention_of(config: ModelConfig, settings: Any = None) -> str | None:
+    """The attention implementation to request; None: transformers chooses sdpa if the model has it, else eager.
+
+    Args:
+        settings: the model's configuration. Older versions of transformers choose sdpa even if it ignores a cap.
+    """
+    if config.attn_implementation != "auto":
+        return config.attn_implementation
+    is_capped = settings is not None and getattr(settings.get_text_config(), "attn_logit_softcapping", None)
+    return "eager" if is_capped else None
 
 
 def _check_shapes(model: PreTrainedModel, mismatched: Collection[tuple[str, Any, Any]], where: str) -> None:

@@ -19,6 +19,7 @@ from raft.core.errors import UserError, reason_of
 from raft.core.folders import entries
 from raft.core.resources import named
 from raft.data.chat.template_settings import set_defaults
+from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models import earlier, tokenizer_files
 
@@ -115,7 +116,7 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
         _announce_code(name)
     try:
         with without_downloaded_kernels(options.get("attn_implementation")):
-            return auto_class.from_pretrained(name, **options)
+            return with_older_names(lambda: auto_class.from_pretrained(name, **options))
     except MemoryError:
         raise
     except Exception as error:  # libraries raise unrelated types for invalid files

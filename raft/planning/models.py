@@ -17,6 +17,7 @@ from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
 from raft.engine.build import narrow_dtype
+from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models.auto import has_saved_score_head
 from raft.models.classes import model_class, text_trainable
@@ -32,7 +33,7 @@ from raft.models.pretrained import (
     refuse_attention,
 )
 from raft.models.quantization import BYTES, quantizable_layers
-from raft.models.scoring import ScoringModel, head_modules
+from raft.models.scoring import ScoringModel, head_modules, output_layer
 from raft.models.value_heads import find_value_head
 from raft.planning.memo import remembered
 from raft.rewards.models.compatibility import refuse_other_task
@@ -92,6 +93,10 @@ def _score_model(config: ModelConfig, lora: LoraConfig | None, base: str | None,
     classifier = _build(AutoModelForSequenceClassification, config, base=base, flag=flag, **settings)
     if not has_new_head:
         refuse_other_task(classifier.config, where=f"{flag}: {config.model_name_or_path}")
+    has_own_code = type(classifier).__module__.startswith("transformers_modules")
+    if has_own_code and output_layer(classifier)[1] is None and classifier.base_model is not classifier:
+        # Its head may read the tokens, which a plan lacks. The body takes nearly all the memory.
+        classifier.score = torch.nn.Linear(classifier.config.get_text_config().hidden_size, 1, device="meta")
     return ScoringModel(_prepare(classifier, config, lora, task="SEQ_CLS", modules_to_save=head_modules(classifier)))
 
 
@@ -116,20 +121,22 @@ def write_llama(shape: Sequence[str], model: ModelConfig, directory: str) -> Non
 def _build(
     auto_class: Any, config: ModelConfig, *, base: str | None = None, flag: str = MODEL_FLAG, **settings: Any
 ) -> Any:
-    name, attention, trust = config.model_name_or_path, attention_of(config), config.trust_remote_code
+    name, trust = config.model_name_or_path, config.trust_remote_code
+    shape = load_merged_config(name, auto_class, base=base, flag=flag, trust_remote_code=trust)
+    attention = attention_of(config, shape)
     if attention == "flash_attention_2" and not is_flash_attn_2_available():  # on the machine that plans
         attention = "sdpa"
-    shape = load_merged_config(name, auto_class, base=base, flag=flag, trust_remote_code=trust)
     shape.update(settings)
     shape.get_text_config().output_router_logits = False
     options: dict[str, Any] = {"attn_implementation": attention, "trust_remote_code": trust}
     with torch.device("meta"), without_downloaded_kernels(attention):
         try:
-            return text_trainable(model_class(auto_class, shape).from_config(shape, dtype=torch.float32, **options))
+            build = model_class(auto_class, shape).from_config
+            return text_trainable(with_older_names(lambda: build(shape, dtype=torch.float32, **options)))
         except (ValueError, ImportError) as error:
             refuse_attention(error, attention, name)
             refuse_architecture(error, auto_class, name, flag)
-            raise
+            raise UserError(f"{flag}: could not load {name}: {error}") from error
 
 
 def _prepare(model: Any, config: ModelConfig, lora: LoraConfig | None, **options: Any) -> Any:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
 import peft
 import pytest
 import torch
+from tokenizers.processors import TemplateProcessing
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
 from raft.cli.main import main
@@ -122,6 +124,47 @@ def test_the_forward_pass_of_a_models_own_code_is_used(name, head, any_text, tmp
     assert scores("rm", DIALOGUES, "--trust_remote_code") == by_card(as_chat, trust_remote_code=True)
     assert main(run) == 2
     assert "--trust_remote_code" in capsys.readouterr().err.splitlines()[-1]
+
+
+def test_own_code_for_an_older_transformers_scores_and_is_planned(tiny_model, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
+    with_own_code("Older", "aspects", any_text=False)
+    expected, code = by_card(as_chat, trust_remote_code=True), Path("rm/aspects_5.py")
+    code.write_text(f"{code.read_text()}from transformers.models.llama.modeling_llama import LLAMA_INPUTS_DOCSTRING")
+    plan = f"align --model_name_or_path {tiny_model} --trust_remote_code --dataset_path raft:sums --dry_run --reward"
+    raft(f"{plan} rm")
+    assert scores("rm", DIALOGUES, "--trust_remote_code") == expected
+    scores("rm", DIALOGUES, "--trust_remote_code --reward_dtype bf16")
+    assert "in bf16, so close scores tie" in capsys.readouterr().err
+
+    code.write_text(f"{code.read_text()}, LlamaFlashAttention2")
+    shutil.copytree("rm", "oldest")
+    for command in (plan, "score --trust_remote_code --dataset_path asked.jsonl --reward"):
+        assert main([*command.split(), "oldest"]) == 2
+        assert "correct that import in a local copy" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("start", ["", "\n", "{{ bos_token }}"])
+def test_a_text_has_one_bos_if_the_tokenizer_adds_one(start, capsys):
+    tokenizer = AutoTokenizer.from_pretrained("rm", bos_token="<|endoftext|>")
+    tokenizer.backend_tokenizer.post_processor = TemplateProcessing("B $A", special_tokens=[("B", 0)])
+    tokenizer.chat_template, lacks_bos = start + CHAT_TEMPLATE, "bos" not in start
+    tokenizer.save_pretrained("rm")
+    expected = by_card(lambda *one: {"input_ids": torch.nn.functional.pad(as_chat(*one).input_ids, (+lacks_bos, 0))})
+    assert scores("rm", DIALOGUES) == expected
+    assert ("after BOS" in capsys.readouterr().err) == lacks_bos
+    Path("own.json").write_text('{"chat_template": null}')
+    assert scores("rm", DIALOGUES, "--reward_contract own.json") == by_card(as_chat)
+
+
+@pytest.mark.parametrize("template", ["chat", "human_assistant"])
+@pytest.mark.parametrize(("how", "lead"), [("dropped", ""), ("merged", "Briefly.\n\n")])
+def test_a_contract_drops_or_merges_the_system_message(template, how, lead):
+    Path("own.json").write_text(json.dumps({"system_message": how, "template": template}))
+    expected = scores(f"rm,template={template}", [(lead + prompt, response) for prompt, response in DIALOGUES])
+    system = {"role": "system", "content": "Briefly."}
+    dialogues = [([system, {"role": "user", "content": prompt}], response) for prompt, response in DIALOGUES]
+    assert scores("rm", dialogues, "--reward_contract own.json") == expected
 
 
 def test_own_code_without_a_classifier_is_refused_with_the_reason(capsys):

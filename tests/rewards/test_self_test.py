@@ -129,7 +129,6 @@ DROPPING = "{% set messages = messages | rejectattr('role', 'equalto', 'system')
 @pytest.mark.parametrize(
     ("chat_template", "recorded", "message"),
     [
-        (None, {"system_message": "dropped"}, "system_message is 'dropped' in its contract, but 'rendered' in"),
         (DROPPING, {"system_message": "rendered"}, "system_message is 'rendered' in its contract, but 'dropped' in"),
         (
             None,

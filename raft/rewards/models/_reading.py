@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.versions import following, rules
 from raft.data.chat.builtin_templates import automatic_template
+from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models.classes import is_classifier, model_class, needs_own_code
 from raft.models.lora import adapter_task, load_merged_config
@@ -25,6 +27,7 @@ from raft.models.scoring import skip_padding
 from raft.models.tokenizer_files import saved_pad_token_id
 from raft.models.value_heads import ValueHead, find_value_head
 from raft.models.weights import refuse_pickled
+from raft.rewards.models._bos import ADDED_BOS
 from raft.rewards.models.compatibility import check_contract, default_contract, resolve_label
 from raft.rewards.models.contract import RewardContract
 
@@ -67,6 +70,8 @@ def described(contract: RewardContract, tokenizer: Any) -> str:
     template = contract.template
     if template == "auto":
         template = "chat" if contract.chat_template else automatic_template(tokenizer)
+    if template == "chat" and (contract.chat_template or "").startswith(ADDED_BOS):
+        template += ' after BOS ("chat_template": null in a contract omits it)'
     return ", ".join([f"template {template}", *(f"{field} {getattr(contract, field)}" for field in SHOWN_FIELDS)])
 
 
@@ -121,7 +126,11 @@ class SavedRewardModel:
         refuse_untrusted_code(settings, self.model, MODEL_FLAG)
         settings.num_labels = num_labels or settings.num_labels
         with torch.device("meta"), without_downloaded_kernels(None):
-            classifier = model_class(kind, settings).from_config(settings, trust_remote_code=trust)
+            build = partial(model_class(kind, settings).from_config, settings, trust_remote_code=trust)
+            try:
+                classifier = with_older_names(build)
+            except ImportError as error:
+                raise UserError(f"{MODEL_FLAG}: could not load {self.model.model_name_or_path}: {error}") from error
         if self.value_head:
             classifier.raft_value_head = self.value_head.name
         return classifier

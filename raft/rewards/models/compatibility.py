@@ -12,8 +12,9 @@ from raft.models.classes import is_classifier, own_class_for
 from raft.models.loading import Tokenizer
 from raft.models.scoring import has_own_forward, has_score_head
 from raft.models.value_heads import DEEPSPEED_CHAT
+from raft.rewards.models._bos import template_with_bos
 from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import HELLO
+from raft.rewards.models.contract_tokenizer import HELLO, WHOLE
 
 MAX_DEFAULT_LENGTH = 2048
 """Maximum tokens without a contract: a model's full context may need far more memory."""
@@ -42,7 +43,9 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
         markup = None if tokenizer.chat_template else bos + HH_TEMPLATE
         return RewardContract(max_length=max_length, score_token=token, chat_template=markup)
     if has_score_head(classifier):
-        return RewardContract(max_length=max_length, score_token=_scored_token(classifier, tokenizer, template))
+        token = _scored_token(classifier, tokenizer, template)
+        markup = template_with_bos(tokenizer) if token in WHOLE else None
+        return RewardContract(max_length=max_length, score_token=token, chat_template=markup)
     is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_own_forward(classifier)
     if template == "auto" and tokenizer.chat_template:
         template = "chat"

@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
+from functools import cached_property
 from typing import Any
 
 from raft.core.errors import UserError
@@ -46,6 +47,23 @@ class ContractTokenizer:
         if self._adds_special_tokens:
             tokenizer.split_special_tokens = True  # a "[SEP]" written in a response is plain text
 
+    @cached_property
+    def system_messages(self) -> str:
+        """What happens to a system message. A contract can drop or merge one that its template would not."""
+        wanted = self.contract.system_message
+        return wanted if wanted in ("dropped", "merged") else self.template.system_messages
+
+    def _shown(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Drop or merge the system messages of a prompt, if the contract asks for it and the template does not."""
+        others = [message for message in messages if message["role"] != "system"]
+        if not 0 < len(others) < len(messages) or self.system_messages == self.template.system_messages:
+            return messages
+        if self.system_messages == "merged":
+            first = next((i for i, message in enumerate(others) if message["role"] == "user"), 0)
+            texts = [message["content"] for message in messages if message["role"] == "system" and message["content"]]
+            others[first] = others[first] | {"content": "\n\n".join([*texts, others[first]["content"]])}
+        return [messages[0] | others[0], *others[1:]]  # the first message has the tools and the template's settings
+
     def encode(self, messages: Sequence[Message], response: str) -> list[int]:
         """Encode a dialogue to at most ``max_length`` token IDs; see :meth:`truncate`."""
         return self.truncate(self.encode_full(messages, response), messages, response)
@@ -58,6 +76,7 @@ class ContractTokenizer:
         """Encode dialogues without truncation: each distinct prompt once, all texts in one tokenizer call."""
         if not dialogues:
             return []
+        dialogues = [(self._shown(messages), response) for messages, response in dialogues]
         score_token, template = self.contract.score_token, self.template
         if self.is_pair:
             return self.tokenizer([self._texts(*dialogue) for dialogue in dialogues]).input_ids
@@ -88,6 +107,7 @@ class ContractTokenizer:
         limit = self.contract.max_length
         if len(tokens) <= limit:
             return tokens
+        messages = self._shown(messages)
         if self.is_pair and self.contract.truncation_side == "longest":
             return self.tokenizer([self._texts(messages, response)], truncation=True, max_length=limit).input_ids[0]
         from_left = self.contract.truncation_side == "left"
@@ -112,6 +132,7 @@ class ContractTokenizer:
 
     def prompt_length(self, messages: Sequence[Message]) -> int:
         """Count the tokens of a prompt, and the special tokens that the tokenizer adds to every text."""
+        messages = self._shown(messages)
         if self.is_pair:
             special = self.tokenizer.num_special_tokens_to_add(pair=True)
             return special + len(self.tokenizer(_lines(messages), add_special_tokens=False).input_ids)
@@ -126,7 +147,7 @@ class ContractTokenizer:
 
     def text(self, messages: Sequence[Message], response: str) -> str:
         """Render the text to tokenise. Control tokens spelled in messages are escaped, except for encoders."""
-        template, score_token = self.template, self.contract.score_token
+        template, score_token, messages = self.template, self.contract.score_token, self._shown(messages)
         if self.is_pair:
             return f"{_lines(messages)}{self.tokenizer.sep_token or ''}{response}"
         if score_token in WHOLE or (score_token == "pooled" and template.template == "chat"):
@@ -157,7 +178,7 @@ def with_rendering(contract: RewardContract, tokenizer: Any) -> RewardContract:
         template="pair" if reader.is_pair else template.template,
         chat_template=text,
         time=(contract.time or run_time().isoformat()) if "strftime_now" in (text or "") else None,
-        system_message=template.system_messages,
+        system_message=reader.system_messages,
         default_system_prompt=template.default_system_prompt,
         rendered_example=reader.text(*HELLO),
     )

@@ -68,7 +68,9 @@ class PairReader:
 
     def _continued(self, saved: SavedRewardModel, model: ModelConfig) -> RewardContract:
         """Return the saved model's contract with the user's flags, and without what was measured of its weights."""
-        overrides: dict[str, str] = {} if model.template == "auto" else {"template": model.template}
+        overrides: dict[str, Any] = {} if model.template == "auto" else {"template": model.template}
+        if saved.stored and model.template not in ("auto", saved.stored.template):
+            overrides["system_message"] = None  # that of the old template
         if saved.stored and saved.stored.score_token in WHOLE and model.template in ("human_assistant", "raw"):
             overrides["score_token"] = "eos"  # these templates end there
         contract = saved.contract(self.tokenizer, self.num_labels, overrides)

@@ -91,7 +91,7 @@ def check_texts(model: Tested) -> None:
         )
     template = reader.template
     for field, actual in (
-        ("system_message", template.system_messages),
+        ("system_message", reader.system_messages),
         ("default_system_prompt", template.default_system_prompt),
     ):
         recorded = getattr(contract, field)
