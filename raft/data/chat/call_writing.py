@@ -24,22 +24,25 @@ class CallWriter:
         answer: the template's format of an answer.
         end: the text that ends an answer.
         end_may_close_thoughts: whether ``end`` can stand before the calls of a turn.
+        end_of_calls: the text that takes the place of ``end`` after calls; None: ``end`` itself.
     """
 
     renderer: ChatRenderer
     answer: AnswerTurn
     end: str
     end_may_close_thoughts: bool
+    end_of_calls: str | None = None
 
     def write(self, messages: Sequence[Message], content: str) -> str:
         """Render an answer with calls, from the generation prompt after ``messages`` to its end token."""
         text = self._after_prompt(messages, content).rstrip()
         end = self.end.strip()
+        ending = end if self.end_of_calls is None else self.end_of_calls
         if end in text and not self._has_calls_after_end(text, content):
-            return text[: text.rindex(end)] + end
+            return text[: text.rindex(end)] + ending
         if self.answer.end is not None and text.endswith(tuple(self.renderer.texts.control_tokens)):
             return text  # a turn with calls has an end token of its own
-        return text + end
+        return text + ending
 
     def _after_prompt(self, messages: Sequence[Message], content: str) -> str:
         """Render all that follows the generation prompt."""

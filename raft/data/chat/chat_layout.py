@@ -75,6 +75,8 @@ class ChatLayout(PlainChatLayout):
         without_lead = self._plain_answer(messages, prompt)
         without_thoughts = END_OF_THOUGHTS.split(turn)[-1].lstrip()
         forms = [turn, without_lead, without_thoughts]
+        if self.markup.options.has_call_tokens and _ends_with_calls(messages):  # the model must learn to stop there
+            return forms
         return forms + [form.removesuffix(self.end) for form in forms]
 
     def _as_episode(
@@ -93,7 +95,14 @@ class ChatLayout(PlainChatLayout):
     # ---------------------------------------------------------------- one turn
 
     def scored_text(self, messages: Sequence[Message], response: str, prompt: str, end: str) -> str:
-        return self._turn([*messages, assistant(response)], prompt).removesuffix(self.end) + end
+        conversation = [*messages, assistant(response)]
+        try:
+            turn = self._turn(conversation, prompt)
+        except UserError:  # the template rejects the calls that a model has written, so they stay text
+            return self.response_text(response, end=end)
+        if _ends_with_calls(conversation) and not turn.endswith(self.end):
+            turn = turn.removesuffix(self.markup.call_writer.end_of_calls or "")
+        return turn.removesuffix(self.end) + end
 
     def _start_of_answer(self, messages: Sequence[Message], start: str, prompt: str) -> str:
         messages = self.readable(messages)
@@ -101,7 +110,7 @@ class ChatLayout(PlainChatLayout):
         is_within_thoughts = start.lstrip().startswith(THINK) and THOUGHT not in start
         if is_within_thoughts and thoughts and thoughts.opening:
             lead, spot, _ = self._answer_text(messages, with_thoughts(SPOT, "."), prompt).partition(SPOT)
-            started = self.protect(start.lstrip().removeprefix(THINK).lstrip("\n"))
+            started = self.protect(start.lstrip().removeprefix(THINK).lstrip("\n"), "assistant")
             return lead + started if spot else started
 
         text = self._answer_text(messages, start, prompt)
@@ -115,10 +124,10 @@ class ChatLayout(PlainChatLayout):
         """Format the last message as the model writes it after ``prompt``, with its end token."""
         messages = self.readable(messages)
         before, content = messages[:-1], messages[-1]["content"]
-        if uses_tools(messages) and split_calls(content)[1]:
+        if _ends_with_calls(messages):
             return self._turn_with_calls(before, content, prompt)
         if before and before[-1].get(PREFILL):  # the prompt has the lead already
-            return self.protect(content) + self.end
+            return self.protect(content, "assistant") + self.end
         return self._answer_text(before, content, prompt) + self.end
 
     def _turn_with_calls(self, messages: Sequence[Message], content: str, prompt: str) -> str:
@@ -128,7 +137,7 @@ class ChatLayout(PlainChatLayout):
         if self.markup.thoughts is None:
             return text
         thoughts, _ = leading_thoughts(content)
-        return self.markup.thoughts.before_calls(self.protect(thoughts), prompt) + text
+        return self.markup.thoughts.before_calls(self.protect(thoughts, "assistant"), prompt) + text
 
     # ---------------------------------------------------------------- the lead and the thoughts of an answer
 
@@ -164,7 +173,7 @@ class ChatLayout(PlainChatLayout):
             return None
         plain_lead = lead_of(render, prompt)
         whole = render(assistant(content.removesuffix(answer) + PROBE))
-        lead = self.markup.thoughts.lead(self.protect(thoughts), prompt, whole, plain_lead)
+        lead = self.markup.thoughts.lead(self.protect(thoughts, "assistant"), prompt, whole, plain_lead)
         if lead is None:
             return None
         return lead + self._body(answer)
@@ -174,7 +183,7 @@ class ChatLayout(PlainChatLayout):
         closing = END_OF_THOUGHTS.search(content)
         if not closing:
             return None
-        thoughts = self.protect(content[: closing.start()]).replace(THINK, "").strip()
+        thoughts = self.protect(content[: closing.start()], "assistant").replace(THINK, "").strip()
         answer = content[closing.end() :].lstrip()
         before_answer = render(assistant(content.removesuffix(answer) + PROBE)).rpartition(PROBE)[0]
         if not before_answer.startswith(prompt):
@@ -204,4 +213,8 @@ class ChatLayout(PlainChatLayout):
 
     def _body(self, answer: str) -> str:
         """Format the text that follows a lead."""
-        return self.protect(self.answer.trimmed(answer))
+        return self.protect(self.answer.trimmed(answer), "assistant")
+
+
+def _ends_with_calls(messages: Sequence[Message]) -> bool:
+    return uses_tools(messages) and bool(split_calls(messages[-1]["content"])[1])

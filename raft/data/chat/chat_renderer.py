@@ -24,6 +24,7 @@ class ChatRenderer:
         thoughts: moves thoughts into the template's fields; None: they are ordinary text.
         merges_system: whether the system message joins the first user message.
         calls_as_text, time: see ``apply_template``.
+        call_tags: the control tokens that stay tokens in the text of an answer.
     """
 
     tokenizer: Any
@@ -32,6 +33,7 @@ class ChatRenderer:
     merges_system: bool
     calls_as_text: bool
     time: datetime | None
+    call_tags: frozenset[str] = frozenset()
 
     def render(self, messages: Sequence[Message], *, add_generation_prompt: bool = False) -> str:
         """Render messages; raise UserError if the template rejects them."""
@@ -64,7 +66,9 @@ class ChatRenderer:
             if self.thoughts and has_tools and message["role"] == "assistant":
                 content = self._protect_around_calls(message["content"])
             else:
-                content = self.texts.protect(message["content"])
+                content = self.texts.protect(
+                    message["content"], self.call_tags if message["role"] == "assistant" else ()
+                )
             protected = message | {"content": content}
             prepared.append(self.thoughts.in_fields(protected) if self.thoughts else protected)
         return prepared
@@ -73,7 +77,7 @@ class ChatRenderer:
         """Protect an answer's text and arguments, but not the tags around its calls, which are tokens of Qwen."""
         text, calls = split_calls(content)
         protected = [Call(self._protect_value(call.name), self._protect_value(call.arguments)) for call in calls]
-        return with_calls(self.texts.protect(text), protected)
+        return with_calls(self.texts.protect(text, self.call_tags), protected)
 
     def _protect_value(self, value: Any) -> Any:
         """Protect every string in a JSON value."""

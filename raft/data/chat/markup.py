@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sized
+from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, lru_cache
 from typing import Any, Literal
 
+from raft.core.errors import UserError
 from raft.data.chat import probes
+from raft.data.chat._call_tokens import find_call_tags, find_end_of_calls, find_result_header
 from raft.data.chat.call_writing import CallWriter
 from raft.data.chat.chat_renderer import ChatRenderer
 from raft.data.chat.earlier import ChatOptions, chat_options
 from raft.data.chat.probes import AnswerTurn
 from raft.data.chat.thought_layout import ThoughtLayout, find_thought_layout
 from raft.data.chat.tokenizing import TextEncoder
+from raft.data.chat.tool_calls import OPENER
 from raft.data.chat.tool_syntax import CallSyntax
 
 CALL_ENDS = ("<|eom_id|>", "<|observation|>")  # of Llama and GLM, whose templates write them only before some results
@@ -105,7 +110,15 @@ class Markup:
         if "tool_calls" in self._source:
             tokens.append(probes.find_call_end(self.tokenizer, self.answer.end))
         tokens += [self.tokenizer.get_added_vocab().get(text) for text in CALL_ENDS if text in self._source]
-        return tuple(token for token in tokens if token is not None)
+        if self.answer.end is None and self._has_call_tokens:
+            tokens.append(find_result_header(self._probing_writer))
+        return tuple(dict.fromkeys(token for token in tokens if token is not None))
+
+    @cached_property
+    def _stops(self) -> list[str]:
+        """The tokens at which sampling stops with any generation config."""
+        tokens = (self.tokenizer.eos_token_id, self.response_end, *self.call_ends)
+        return [self.tokenizer.decode([token]) for token in tokens if token is not None]
 
     # ---------------------------------------------------------------- messages
 
@@ -132,6 +145,17 @@ class Markup:
     @cached_property
     def renderer(self) -> ChatRenderer:
         """The template, with the changes that messages need for it."""
+        if not self.options.has_call_tokens:
+            return self._probing_renderer
+        # A template may leave the calls to the data, so tags with a known name count too.
+        tags = {token for token in self.texts.control_tokens if OPENER.fullmatch(token.replace("/", ""))}
+        if self._has_call_tokens:
+            with suppress(UserError):  # the template rejects a chat of several turns
+                tags |= find_call_tags(self._probing_writer)
+        return replace(self._probing_renderer, call_tags=frozenset(tag for tag in tags if tag not in self._stops))
+
+    @cached_property
+    def _probing_renderer(self) -> ChatRenderer:
         asks_for_tags = "<tool_call>" in self._source and "tool_calls" not in self._source  # as SmolLM3's does
         return ChatRenderer(
             self.tokenizer,
@@ -147,12 +171,24 @@ class Markup:
     @cached_property
     def call_writer(self) -> CallWriter:
         """The writer of turns with calls."""
-        return CallWriter(self.renderer, self.answer, self.end, end_may_close_thoughts=self.options.has_own_thoughts)
+        ending = find_end_of_calls(self._probing_writer, self._stops) if self._has_call_tokens else None
+        return replace(self._probing_writer, renderer=self.renderer, end_of_calls=ending)
+
+    @cached_property
+    def _probing_writer(self) -> CallWriter:
+        """The writer without the facts that it serves to find."""
+        return CallWriter(self._probing_renderer, self.answer, self.end, self.options.has_own_thoughts)
+
+    @cached_property
+    def _has_call_tokens(self) -> bool:
+        with suppress(Exception):  # a template that fails on tools in any way must still render plain chats
+            return self.options.has_call_tokens and "tool" in self._source and self.call_syntax is not None
+        return False
 
     @cached_property
     def call_syntax(self) -> CallSyntax | None:
         """The syntax of calls; None unless the template renders tools, calls and results."""
-        return self.call_writer.find_syntax()
+        return self._probing_writer.find_syntax()
 
     @cached_property
     def writes_several_calls(self) -> bool:

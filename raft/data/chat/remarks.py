@@ -38,7 +38,7 @@ def remarks_on(layout: Layout, messages: Sequence[Message], segments: Sequence[S
     if isinstance(layout, RawLayout):
         if any(layout.ends_with_eos(message["content"]) for message in messages):
             yield OWN_ENDS
-    elif any(layout.texts.spells_control_tokens(f"{text}{calls}") for text, calls in parts):
+    elif any(_spells_markup(layout, message["role"], *part) for message, part in zip(messages, parts, strict=True)):
         yield SPELLS_MARKUP
     questions = [message["content"] for message in messages if message["role"] == "user"]
     if len(questions) == 1 and not isinstance(layout, RawLayout) and _is_inline_dialogue(questions[0]):
@@ -56,6 +56,10 @@ def remarks_on(layout: Layout, messages: Sequence[Message], segments: Sequence[S
     after_open_thoughts = [after for before, after in pairwise(segments) if before.text.rstrip().endswith(THINK)]
     if any(THOUGHT not in segment.text for segment in after_open_thoughts):
         yield f"answer without {THOUGHT}, but the chat template's prompt ends with {THINK}"
+
+
+def _spells_markup(layout: Layout, role: str, text: str, calls: Sequence[Call]) -> bool:
+    return layout.protect(text, role) != text or layout.texts.spells_control_tokens(str(calls))
 
 
 def _is_inline_dialogue(text: str) -> bool:
@@ -78,7 +82,7 @@ def _on_tools(layout: Layout, parts: Sequence[TextAndCalls]) -> Iterator[str]:
 
 def _on_lost_parts(layout: Layout, parts: Sequence[TextAndCalls], rendered: str) -> Iterator[str]:
     """Yield warnings if the rendered text lacks the thoughts of these messages, or their words before a call."""
-    turns = [(*leading_thoughts(layout.protect(text)), calls) for text, calls in parts]
+    turns = [(*leading_thoughts(layout.protect(text, "assistant")), calls) for text, calls in parts]
     if any(thoughts.strip() not in rendered for thoughts, _, _ in turns):
         yield "thoughts not trained: the chat template drops them, or thinking is off (--chat_template_kwargs)"
     if any(calls and said.strip() not in rendered for _, said, calls in turns):
@@ -99,10 +103,10 @@ def _on_changed_messages(layout: PlainChatLayout, messages: Sequence[Message], p
 
     marks = [MARK + chr(WRITTEN + i) for i in range(len(messages))]
     marked = [message | {"content": message["content"] + marks[i]} for i, message in enumerate(messages)]
-    text = layout.render(marked, add_generation_prompt=True)
+    text = layout.render(marked, add_generation_prompt=True).replace(THINK, "")
     for i, message in enumerate(messages):
         role = message["role"]
-        reasoning, _, rest = layout.protect(message["content"]).replace(THINK, "").rpartition(THOUGHT)
+        reasoning, _, rest = layout.protect(message["content"], role).replace(THINK, "").rpartition(THOUGHT)
         if marks[i] not in text:
             is_greeting = role == "assistant" and i < first_user
             if is_greeting and not layout.markup.renders_greetings:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -56,13 +56,13 @@ class TextEncoder:
     def _pattern(self) -> re.Pattern[str]:
         return re.compile("|".join(map(re.escape, self.control_tokens)) or r"(?!)")
 
-    def protect(self, content: str) -> str:
-        """Replace each control token in ``content`` by a mark. Idempotent."""
-        return self._pattern.sub(lambda match: self._mark(match[0], SPELLED), content)
+    def protect(self, content: str, keep: Collection[str] = ()) -> str:
+        """Replace each control token in ``content`` by a mark, except those in ``keep``. Idempotent."""
+        return self._pattern.sub(lambda match: match[0] if match[0] in keep else self._mark(match[0], SPELLED), content)
 
     def restore(self, text: str) -> str:
         """Invert :meth:`protect`."""
-        return _marks(SPELLED).sub(lambda match: self.control_tokens[ord(match[1]) - SPELLED], text)
+        return self._marks(SPELLED).sub(lambda match: self.control_tokens[ord(match[1]) - SPELLED], text)
 
     def spells_control_tokens(self, content: str) -> bool:
         """Whether a content contains the text of a control token."""
@@ -70,6 +70,10 @@ class TextEncoder:
 
     def _mark(self, token: str, plane: int) -> str:
         return MARK + chr(plane + self.control_tokens.index(token))
+
+    def _marks(self, plane: int) -> re.Pattern[str]:
+        last = plane + len(self.control_tokens) - 1
+        return re.compile(f"{MARK}([{chr(plane)}-{chr(last)}])" if self.control_tokens else "(?!)")
 
     def encode(self, text: str) -> list[int]:
         """Encode rendered text; protected control tokens are encoded as text."""
@@ -86,6 +90,7 @@ class TextEncoder:
 
     def _encode_marked(self, text: str) -> list[int]:
         """Encode with swapped roles: the template's control tokens become marks, and protected ones become text."""
+        text = self._marks(WRITTEN).sub("\N{REPLACEMENT CHARACTER}", text)  # a content must not forge a mark
         text = self.restore(self._pattern.sub(lambda match: self._mark(match[0], WRITTEN), text))
         if self._renamed is None:
             return self._encode_pieces(text)
@@ -115,7 +120,7 @@ class TextEncoder:
     def _encode_pieces(self, text: str) -> list[int]:
         """Encode marks as control tokens, and the text between them separately."""
         tokens: list[int] = []
-        for i, piece in enumerate(_marks(WRITTEN).split(text)):
+        for i, piece in enumerate(self._marks(WRITTEN).split(text)):
             if i % 2:
                 tokens.append(self.tokenizer.convert_tokens_to_ids(self.control_tokens[ord(piece) - WRITTEN]))
             elif piece:
@@ -154,10 +159,6 @@ class TextEncoder:
     def _last_control_token(self, text: str) -> int:
         """Index of the last control token in rendered text; 0 if there is none."""
         return max((match.start() for match in self._pattern.finditer(text)), default=0)
-
-
-def _marks(plane: int) -> re.Pattern[str]:
-    return re.compile(f"{MARK}([{chr(plane)}-{chr(plane + 0xFFFD)}])")
 
 
 def vocabulary_size(tokenizer: Any) -> int:

@@ -151,6 +151,8 @@ class ToolTurns:
             before_end = text.partition(end)[0]
             if not any(reply["content"][:9] in before_end for reply in replies):
                 text = text.removeprefix(before_end)
+        elif has_calls and self._markup.options.has_call_tokens and self._markup.after_end and end == self._layout.eos:
+            text = end + text  # the model must write an EOS that the template lacks
         return text
 
     def _control_token_ending(self, text: str) -> str:
