@@ -33,6 +33,7 @@ class Since(Enum):
     WHOLE_CHARACTERS = 3, "a response that is cut off inside a character loses that character"
     RAW_SPACE = 4, "the raw template separates prompt and response by a space"
     COMPLETE_THOUGHTS = 8, "thoughts that another model's prompt has opened are trained with their opening"
+    CALL_TOKENS = 8, "answers keep the tokens that mark calls, and a turn with calls ends where sampling stops"
     # Models
     WHOLE_MULTIMODAL = 3, "vision-language models keep their other modalities, and every classifier has a score head"
     LORA_LAYERS = 3, "LoRA reaches fused experts, and skips layers that are linear in name only"

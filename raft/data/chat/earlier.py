@@ -50,7 +50,7 @@ def _options_of(version: int) -> ChatOptions:
         reads_any_markup=Since.ONE_READING.applies(version),
         drops_cut_characters=Since.WHOLE_CHARACTERS.applies(version),
         drops_cut_texts=Since.CUT_OFF_TEXTS.applies(version),
-        has_call_tokens=Since.COMPLETE_THOUGHTS.applies(version),
+        has_call_tokens=Since.CALL_TOKENS.applies(version),
         completes_thoughts=Since.COMPLETE_THOUGHTS.applies(version),
     )
     if not Since.ANCHORED_ENCODING.applies(version):
