@@ -35,11 +35,6 @@ def translate_kind(kind: Any) -> None:
         kind.own_code_may_pool = False
 
 
-def assumes_bos() -> bool:
-    """Whether a reward model without a contract gets the BOS that only its tokenizer adds."""
-    return Since.BOS_OF_TOKENIZER.applies()
-
-
 def translate_source(source: RewardSource) -> None:
     """Make a loaded source score every response, and only after the sampling, if the format did so."""
     if not Since.SCORED_ONCE.applies():

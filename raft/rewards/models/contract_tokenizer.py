@@ -49,7 +49,7 @@ class ContractTokenizer:
 
     @cached_property
     def system_messages(self) -> str:
-        """What happens to a system message. A contract can drop or merge one that its template would not."""
+        """Whether system messages are rendered, dropped or merged. The contract overrules the template."""
         wanted = self.contract.system_message
         return wanted if wanted in ("dropped", "merged") else self.template.system_messages
 
