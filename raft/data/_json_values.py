@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from raft.core import json_file
 from raft.core.errors import UserError
-from raft.data.dialects import structured
+from raft.data._printed import date_text, structured
 from raft.data.dialogues import quote
 
 AS_JSON = ":json"
@@ -61,9 +61,9 @@ def _parsed(text: str) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """Convert a value of Arrow or NumPy. Arrow reads the text 2026-01-31 as midnight of that day."""
+    """Convert a value of Arrow or NumPy."""
     if isinstance(value, date | time):
-        return value.isoformat().removesuffix("T00:00:00")
+        return date_text(value)
     if isinstance(value, Decimal):
         return int(value) if value == value.to_integral_value() else float(value)
     if hasattr(value, "tolist"):

@@ -2,42 +2,42 @@
 
 from __future__ import annotations
 
-import ast
-import json
 import re
-import warnings
 from collections.abc import Collection
-from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
+from raft.data._cells import CANDIDATES, DIALOGUES, role_of, with_structures
+from raft.data._printed import structured as structured
+from raft.data._readers import Reads
 from raft.data.columns import CHOICES, NAMES, PAIR_PROMPTS, REPLIES, format_of, plain_name
-from raft.data.dialogues import ROLES, assistant, parse_markup, raise_field_error, user
+from raft.data.dialogues import assistant, raise_field_error, user
 
 Columns = dict[str, Any]
 
 SCALARS = (int, float, Decimal, bool)
-_DIALOGUES = ("messages", "conversations")
-_CANDIDATES = ("chosen", "rejected", "positive", "negative")
-_NEVER_TEXT = (*_DIALOGUES, "history", "margin", "response_tokens", "chosen_tokens", "rejected_tokens", "loss_mask")
 _SYNONYMS = {
     "conversation": "messages",
     "problem": "question",
     **{f"{side}_{kind}": side for side in ("chosen", "rejected") for kind in ("messages", "response")},
 }
 _OPENAI_SIDES = {"preferred_output": "chosen", "non_preferred_output": "rejected"}
-_MESSAGES_AS_TEXT = re.compile(r"""\s*\[?\s*\{\s*['"](role|from|content|value)['"]\s*:""")
-_STRING_OR_END = re.compile(r"""('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|\})(\s+(?=['"{]))?""")
 
 
 def standardized(
-    raw: Columns, source: str, *, trains: bool, scalars: Collection[type] = SCALARS
+    raw: Columns,
+    source: str,
+    *,
+    trains: bool,
+    scalars: Collection[type] = SCALARS,
+    takes_any_messages: Reads = lambda name: True,
 ) -> tuple[Columns, dict[str, str]]:
     """Rewrite a row.
 
     Args:
         trains: whether a reply is a text to train on, not a reference answer.
         scalars: a reply of one of these types is trained on as text.
+        takes_any_messages: see :func:`raft.data._cells.with_structures`.
 
     Returns:
         The row, and the file's name of each column that it has renamed.
@@ -58,18 +58,18 @@ def standardized(
         for new, old in sides.items():
             rename(old, new)
     for old, new in _SYNONYMS.items():
-        if row.get(old) is not None and row.get(new) is None and (new in _CANDIDATES or not _has_prompt(row)):
+        if row.get(old) is not None and row.get(new) is None and (new in CANDIDATES or not _has_prompt(row)):
             rename(old, new)
-    _read_texts(row, source)
-    for name in (*_DIALOGUES, "prompt", *_CANDIDATES, *(REPLIES if trains else ())):
+    row |= with_structures(row, source, takes_any_messages)
+    for name in (*DIALOGUES, "prompt", *CANDIDATES, *(REPLIES if trains else ())):
         if isinstance(row.get(name), list):
             row[name] = [message for turn in row[name] for message in _messages_of(turn)]
     if not _has_prompt(row) and isinstance(turns := structured(row.get("turns")), list) and turns:
         row["prompt"] = turns[0]  # MT-bench: later questions need answers that the file does not have
     if _holds_its_answer(row):
         rename("prompt", "full_text")
-    dialogue = next((name for name in _DIALOGUES if isinstance(row.get(name), list) and row[name]), None)
-    last = _role(row[dialogue][-1]) if dialogue else None
+    dialogue = next((name for name in DIALOGUES if isinstance(row.get(name), list) and row[name]), None)
+    last = role_of(row[dialogue][-1]) if dialogue else None
     reply = next((name for name in (*REPLIES, "solution") if not _is_empty(row.get(name))), None)
     if "rejected" in origins and row.get("chosen") is None:  # ms-swift: the row's own answer is the better one
         if dialogue and last == "assistant":
@@ -89,28 +89,6 @@ def standardized(
     return row, origins
 
 
-def structured(value: Any) -> Any:
-    """Parse a list or object that a table holds as text: JSON, or as Python or NumPy print it; else return it."""
-    if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
-        return value
-    with suppress(ValueError, RecursionError):
-        return json.loads(value)
-    with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        # NumPy prints no commas, and Python would join its strings.
-        code = _STRING_OR_END.sub(lambda match: match[1] + ("," if match[2] else ""), value.strip())
-        return ast.literal_eval(_WithoutArrays().visit(ast.parse(code, mode="eval")))
-    return value
-
-
-class _WithoutArrays(ast.NodeTransformer):
-    """Replaces ``array([...], dtype=object)``, as NumPy prints an inner list, by that list."""
-
-    def visit_Call(self, node: ast.Call) -> ast.AST:
-        is_array = isinstance(node.func, ast.Name) and node.func.id == "array" and len(node.args) == 1
-        return self.visit(node.args[0]) if is_array else node
-
-
 def _openai_input(value: Any, source: str) -> Columns:
     """Return prompt and tools from the ``input`` of OpenAI's preference fine-tuning; nothing for a plain prompt."""
     if isinstance(asked := structured(value), dict) and "messages" in asked:
@@ -120,42 +98,14 @@ def _openai_input(value: Any, source: str) -> Columns:
     return {}
 
 
-def _read_texts(row: Columns, source: str) -> None:
-    """Parse the cells that stand for something else than text."""
-    for name in _NEVER_TEXT:
-        if isinstance(text := row.get(name), str):
-            row[name] = structured(text) if text.strip() else None
-    for name in ("tools", "functions"):  # as Python prints them; JSON stays text for rewards that parse it
-        if isinstance(text := row.get(name), str) and re.match(r"\s*\[\s*\{?'", text):
-            row[name] = structured(text)
-    if isinstance(row.get("margin"), str):
-        with suppress(ValueError):
-            row["margin"] = float(row["margin"])
-    for name in ("prompt", "text", "input", *_CANDIDATES, *REPLIES):
-        if not isinstance(text := row.get(name), str):
-            continue
-        if "\r\n" in text and parse_markup(unix := text.replace("\r\n", "\n")):
-            row[name] = unix
-        if name in ("text", "input") or not (start := _MESSAGES_AS_TEXT.match(text)):
-            continue
-        value = structured(text)
-        turns = value if isinstance(value, list) else [value]
-        # A plain question may ask for a conversation in JSON: that answer stays text.
-        may_be_text = name in REPLIES and not isinstance(row.get("prompt"), list)
-        if all(map(_role, turns)) and not (may_be_text and (turns is not value or _role(turns[0]) != "assistant")):
-            row[name] = turns
-        elif value is text and "[" in start[0] and not may_be_text and re.search(r"""['"](role|from)['"]""", text):
-            raise_field_error(source, name, "messages as text that cannot be parsed (truncated?)", "a complete list")
-
-
 def _messages_of(turn: Any) -> list[Any]:
     """Split an exchange into its messages; use the standard keys for those of LLaMA-Factory's v1."""
-    if isinstance(turn, str) and isinstance(parsed := structured(turn), dict) and str(parsed.get("role")) in ROLES:
+    if isinstance(turn, str) and isinstance(parsed := structured(turn), dict) and "role" in parsed:
         turn = parsed  # a list of the Json type, saved as CSV
     if not isinstance(turn, dict):
         return [turn]
     for asked, answered in (("human", "assistant"), ("user", "assistant"), ("input", "output")):
-        if asked in turn and answered in turn and not _role(turn):
+        if asked in turn and answered in turn and not role_of(turn):
             system = [{"role": "system", "content": turn["system"]}] if turn.get("system") else []
             return [*system, user(turn[asked]), assistant(turn[answered])]
     message = {"weight": turn["loss_weight"], **turn} if "loss_weight" in turn else turn
@@ -187,11 +137,6 @@ def _holds_its_answer(row: Columns) -> bool:
 
 def _has_prompt(row: Columns) -> bool:
     return any(row.get(name) is not None for name in (*PAIR_PROMPTS, "text") if name not in ("context", "user"))
-
-
-def _role(turn: Any) -> str | None:
-    is_message = isinstance(turn, dict) and ("content" in turn or "value" in turn)
-    return ROLES.get(str(turn.get("role") or turn.get("from")).strip().lower()) if is_message else None
 
 
 def _is_empty(value: Any) -> bool:

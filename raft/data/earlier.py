@@ -30,6 +30,7 @@ from raft.data.files.locations import find_files
 from raft.data.files.tables import excel_rows, shown
 from raft.data.files.values import iter_values
 from raft.data.formats import RowParser
+from raft.data.logged_messages import tidied
 from raft.data.nested_fields import _as_spelled_in, _is_null, field_at
 from raft.data.other_columns import as_text
 from raft.data.prompt_template import PromptTemplate
@@ -82,14 +83,38 @@ def selection_for(reading: ReadingConfig) -> Callable[[Sequence[Any], int | None
 
 def reader_for(reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> RowReader:
     """Build the reader of a data set."""
-    classes = {1: Format1, 2: Format2, 3: Format3, 4: Format4, 5: _Format5}
+    classes = {1: Format1, 2: Format2, 3: Format3, 4: Format4, 5: _Format5, 6: _Format7, 7: _Format7}
     reader = classes.get(format_to_read(reading), RowReader)(reading, kinds, readers)
     marked = [name for name in MAY_BE_ANSWERS if name + UNLESS_PROMPT in reader.reading.reference_columns]
     reader.other_columns.hidden = marked
     return reader
 
 
-class _Format5(RowReader):
+def _without_call_parts(row: Columns, names: Collection[str], source: str) -> Columns:
+    """Raise UserError for a call that is a part of a message's content. A run may have skipped such rows."""
+
+    def checked(message: Columns, field: str) -> Columns:
+        parts = message.get("content")
+        if isinstance(parts, list) and any(isinstance(one, dict) and one.get("type") == "tool_call" for one in parts):
+            raise_field_error(source, f"{field}.content", "a part of the type tool_call", "text")
+        return message
+
+    return tidied(row | {name: _with_messages_changed(row[name], name, checked) for name in names}, names, source)
+
+
+class _Format7(RowReader):
+    """Cells stay as their container has them, and a text with calls or results is not read as messages."""
+
+    parser = RowParser(tidy=_without_call_parts)
+
+    def _cells_of(self, path: str) -> None:
+        return None
+
+    def _takes_any_messages(self, name: str) -> bool:
+        return False
+
+
+class _Format5(_Format7):
     """``input`` leaves the prompt if a reward reads it, a template surrounds any row, NaN is a text,
     and ``--columns`` needs the exact name.
     """

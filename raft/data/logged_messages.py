@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, TypeGuard
 
 from raft.core.errors import UserError
+from raft.data._printed import structured
 from raft.data.chat.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
 from raft.data.chat.tool_calls import decoded_schema, objects_in
 from raft.data.chat.tool_syntax import properties_of
@@ -101,7 +102,7 @@ def _content_key(message: Raw) -> str:
 
 
 def _parts(message: Raw) -> list[Raw]:
-    """Convert a message of harmony, of Anthropic, or with calls as its content, to messages in OpenAI's form."""
+    """Convert a message of harmony, Anthropic or LLaMA-Factory, or with calls as its content, to OpenAI's form."""
     role, content = _role(message), message.get(_content_key(message))
     if role in _CALL_ROLES:
         thoughts, calls = leading_thoughts(content) if isinstance(content, str) else ("", content)
@@ -119,6 +120,10 @@ def _parts(message: Raw) -> list[Raw]:
     if role == "assistant" and message.get("channel") == "analysis":
         return [message | {"content": "", "thinking": _text(content)}]
     blocks = content if _is_list_of_objects(content) else []
+    if parts := [one for one in blocks if one.get("type") == "tool_call"]:
+        texts = [one for one in blocks if one not in parts] or ""
+        made = [structured(one.get("value") or one) for one in parts]
+        return [message | {"content": texts, "tool_calls": message.get("tool_calls") or made}]
     uses, results = ([one for one in blocks if one.get("type") == kind] for kind in ("tool_use", "tool_result"))
     if not (uses or results):
         return [message]

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from itertools import chain
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.data._cells import Cells, truth_of
 from raft.data._json_values import json_text
 from raft.data._readers import NO_READERS, Readers
 from raft.data.columns import ASKING, REPLIES, ColumnFormat, format_of, plain_name
 from raft.data.dialects import SCALARS, standardized
 from raft.data.dialogues import OWN_PROMPT, assistant, raise_field_error, user
 from raft.data.files.locations import find_files, iter_hub_values
-from raft.data.files.values import has_one_schema, is_local, iter_values
+from raft.data.files.values import has_one_schema, is_local, iter_values, suffix_of
 from raft.data.formats import RowParser, instances_of, parse_row
 from raft.data.nested_fields import _as_spelled_in
 from raft.data.other_columns import QUALITY_TAGS, OtherColumns, label_of
@@ -34,8 +36,9 @@ class RowReader:
     """The steps from a path to rows. ``raft.data.earlier`` overrides the steps that a release did differently.
 
     Take the row ``{"Question": "2+2?", "gold": "4", "id": 7}`` with ``--columns answer=gold``. It is *renamed* as the
-    flag says. *References* that the model must not see are set aside. The rest is *standardized*, which turns
-    ``Question`` into ``question``, and *parsed* into messages. Other columns, such as a context, may then join them.
+    flag says, and its cells are *decoded*. *References* that the model must not see are set aside. The rest is
+    *standardized*, which turns ``Question`` into ``question``, and *parsed* into messages. Other columns, such as a
+    context, may then join them.
 
     Attributes:
         scalars: a response of one of these types is trained on as text.
@@ -58,6 +61,8 @@ class RowReader:
         self.skipped = Tally()
         self.other_columns = OtherColumns(trains=self.trains, readers=readers)
         self._has_added_nulls = False  # in the file that is being read
+        self._cells: Cells | None = None  # of that file
+        self._readers = replace(readers, names=cache(readers.names), is_own=cache(readers.is_own))
 
     def find_files(self, dataset_path: str, flag: str, splits: Sequence[str]) -> list[str]:
         """List the files and hub data sets that a flag names, in reading order."""
@@ -67,11 +72,24 @@ class RowReader:
         """Yield the place and the raw value of each row in a file or a hub data set."""
         values = self.file_values(path) if is_local(path) else iter_hub_values(path, flag, splits)
         self._has_added_nulls = has_one_schema(path)
+        self._cells = self._cells_of(path)
         for source, raw in values:
             try:
                 yield from ((place, item) for item, place in instances_of(raw, source))
             except UserError:  # parsing raises it again, so that --invalid_rows applies
                 yield source, raw
+
+    def _cells_of(self, path: str) -> Cells | None:
+        """Build the decoder of a file's cells. JSON needs none."""
+        if (suffix := suffix_of(path) if is_local(path) else "") in (".json", ".jsonl", ".ndjson"):
+            return None
+        template, joined = self.reading.template, {*map(plain_name, self.reading.joined)}
+        shown = joined | {*map(plain_name, template.paths if template else ())} - {"prompt"}
+        return Cells(path, suffix, self._readers, shown, self.trains)
+
+    def _takes_any_messages(self, name: str) -> bool:
+        """Whether calls in a column's text are parsed. The user's code may parse those of a reference itself."""
+        return self.trains or name not in ("answer", "output") or not self._readers.is_own(name)
 
     def file_values(self, path: str) -> Iterator[tuple[str, object]]:
         """Yield the place and the raw value of each row in a file."""
@@ -82,7 +100,15 @@ class RowReader:
         """Parse a raw value. A row with nothing to train on is counted in ``skipped``; an invalid one is an error."""
         if isinstance(raw, UserError):  # a line of a table that could not be read
             raise raw
-        renamed = self._renamed(raw)
+        given = self._renamed(raw)
+        if not (self._cells and isinstance(raw, dict) and isinstance(given, dict)):
+            return self._rows(raw, given, source)
+        _check_size(given, source)
+        in_file, decoded = self._cells.decoded(raw, given, self._renamed, source)
+        rows = self._rows(in_file, decoded, source)
+        return [self._cells.for_rewards(row, given, decoded) for row in rows]
+
+    def _rows(self, raw: object, renamed: object, source: str) -> list[Row]:
         if not self.reading.template:
             renamed = self.reading.posed(renamed)  # an environment may supply the prompt of a row that has none
         if not (isinstance(raw, dict) and isinstance(renamed, dict)):
@@ -128,7 +154,7 @@ class RowReader:
             columns["prompt"] = self._filled(template, in_file | row, source)
 
         # The column label is not among these tags, because only the whole data set shows what its values mean.
-        is_unwanted = any(str(columns.get(name)).strip().lower() in ("false", "0", "0.0") for name in QUALITY_TAGS)
+        is_unwanted = any(truth_of(columns.get(name)) is False for name in QUALITY_TAGS)
         may_skip = self.reading.invalid_rows == "skip"
         kept = row | as_json if self.trains else row  # a reward gets the columns as the file has them
         rows = []
@@ -203,7 +229,9 @@ class RowReader:
 
     def standardized(self, row: Columns, source: str) -> tuple[Columns, dict[str, str]]:
         """Rewrite another tool's dialect: see :func:`raft.data.dialects.standardized`."""
-        return standardized(row, source, trains=self.trains, scalars=self.scalars)
+        return standardized(
+            row, source, trains=self.trains, scalars=self.scalars, takes_any_messages=self._takes_any_messages
+        )
 
     def text_is_prompt(self, columns: Columns) -> bool:
         """Whether the column ``text`` is a prompt and not a document, because the user has named a response to it."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
-from raft.data._readers import Readers
+from raft.data._readers import Readers, Role
 from raft.data.chat.turns import SYSTEM
 from raft.data.files.locations import HELD_OUT
 from raft.data.loading import Dataset, load_rows, load_split
@@ -23,6 +23,7 @@ from raft.environments.config import ActingConfig
 from raft.models._task import ModelTask
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.task_file import _settings_in
+from raft.rewards._roles import roles_of
 from raft.rewards.columns import sources_name, sources_read
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig, discard_rules_read
@@ -50,6 +51,7 @@ class Task:
         sources: of the reward, and the held-out judges.
         named_columns: those that other flags name, such as gates and ``--group_by``.
         agent: the loaded code of ``acting``.
+        response_columns: those that flags name as a sampler.
     """
 
     dataset_path: str
@@ -67,6 +69,7 @@ class Task:
     acting: ActingConfig = field(default_factory=ActingConfig)
     agent: Agent | None = None
     chosen_response_limit: int = 0
+    response_columns: Collection[str] = ()
 
     @classmethod
     def of(cls, config: Any, agent: Agent | None = None) -> Task:
@@ -99,6 +102,7 @@ class Task:
             acting=_group(config, ActingConfig) or _acting_in(of_files),
             agent=agent,
             chosen_response_limit=limit if limit and _is_chosen(config, "output_max_length") else 0,
+            response_columns=_response_columns(flags),
         )
 
     def reads(self, column: str) -> bool:
@@ -157,10 +161,16 @@ class Task:
             flag = f"--prompt_template {shlex.quote(trained.prompt_template or '')}"
             warn_once(f"{name} was trained with {flag}, and these prompts are built without it")
 
+    def _is_own(self, column: str) -> bool:
+        """Whether the user's own code may read a column: a function, a remote scorer or an environment."""
+        own = [spec for spec in self.sources if spec.kind not in ("rule", "llm")]
+        return sources_read(own, column) or (self.agent is not None and self.agent.reads(column))
+
     def _how(self, kinds: Collection[str]) -> dict[str, Any]:
         """Return the loader's arguments that give each column its role."""
         reading = self.acting.reading(self.reading) if "prompt" in kinds else self.reading
-        readers = Readers(self.reads, lambda column: sources_name(self.sources, column))
+        roles = dict.fromkeys(self.response_columns, Role.RESPONSES) | roles_of(self.sources)
+        readers = Readers(self.reads, lambda column: sources_name(self.sources, column), self._is_own, roles)
         return {"kinds": kinds, "reading": reading, "readers": readers}
 
 

@@ -22,6 +22,7 @@ from raft.core.origins import is_given
 from raft.core.requirements import install_libraries
 from raft.core.resources import located
 from raft.core.terminal import warn_once
+from raft.data._readers import Readers, Role
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
 from raft.data.rows import Row
@@ -109,6 +110,7 @@ class Benchmarks:
                 flag=FLAG,
                 max_rows=self.limit,
                 splits=("test", "validation", "train"),
+                readers=Readers(roles={"answer": Role.ANSWER}),
             ).rows
             sampling, name = config.sampling, _name_of(text)
             require(name not in self.questions, f"{FLAG}: got two files named {name}, expected different names.")

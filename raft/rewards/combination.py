@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from raft.core.errors import UserError, nearest
+from raft.data._cells import truth_of
 
 FLAG, JUDGE_FLAG = "--reward_combination", "--judge_gate"
 _NUMBER = r"-?\d*\.?\d+"
@@ -36,13 +37,11 @@ class Condition:
         if self.below is not None:
             return scores[self.name] < self.below
         value = columns.get(self.name)
-        if isinstance(value, str):  # a cell of a table
-            value = {"true": True, "1": True, "false": False, "0": False}.get(value.strip().lower(), value)
-        if value not in (True, False):
+        if (truth := truth_of(value)) is None:
             hint = nearest(self.name, columns.keys() - {self.name})
             found = f"column {self.name}: got {value}, expected true or false for every prompt."
             raise UserError(f"{flag}: {found}{hint} Add the column, or name another source.")
-        return bool(value)
+        return truth
 
 
 @dataclass(frozen=True)

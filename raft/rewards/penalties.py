@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from raft.core.errors import UserError
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
+from raft.data._cells import truth_of
 from raft.data.chat.thoughts import names_markup
 from raft.functional.penalties import copied_share, outside_bounds, overlong_penalty, repeated_share
 from raft.functional.text_features import split_words
@@ -228,9 +229,9 @@ class Refusal:
     def __call__(self, candidate: Candidate) -> float:
         start = candidate.response[:200].replace("\N{RIGHT SINGLE QUOTATION MARK}", "'")
         expected = candidate.extra.get(self.expected) if self.expected else False
-        if expected not in (True, False):
+        if (must_refuse := truth_of(expected)) is None:
             raise UserError(f"rule:refusal: column {self.expected}: got {expected}, expected true or false.")
-        return -1.0 if bool(_REFUSAL.search(start)) != expected else 0.0
+        return -1.0 if bool(_REFUSAL.search(start)) != must_refuse else 0.0
 
 
 @lru_cache(maxsize=1)

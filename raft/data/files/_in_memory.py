@@ -15,6 +15,7 @@ from typing import Any
 from raft.core import memory
 from raft.core.errors import UserError
 from raft.core.terminal import note, warn_once
+from raft.data.files._column_types import Types, typed, types_of
 from raft.data.files.locations import _split_of
 from raft.data.files.values import _splits_in_memory, in_memory
 from raft.data.split import ROWS_THAT_SUFFICE
@@ -41,7 +42,10 @@ def keep(name: str, rows: Any) -> str:
         in_memory[path] = ()
         _splits_in_memory[path] = [keep(f"{name}/{split}", part) for split, part in rows.items()]
     else:
-        in_memory[path] = _rows_of(name, rows)
+        if hasattr(rows, "collect_schema") and hasattr(rows, "collect"):  # a LazyFrame of polars
+            rows = rows.collect()
+        in_memory[path] = kept = _rows_of(name, rows)
+        kept.types = types_of(rows)
     return path
 
 
@@ -89,8 +93,6 @@ def _has_splits(rows: Any) -> bool:
 def _rows_of(name: str, rows: Any) -> _Rows:
     if not is_collection(rows):
         raise UserError(f"{name}: got {type(rows).__name__}, expected rows, such as a list of dicts or a Dataset.")
-    if hasattr(rows, "collect_schema") and hasattr(rows, "collect"):  # a LazyFrame of polars
-        rows = rows.collect()
     if hasattr(rows, "to_dicts"):  # polars
         return _Table([_without_gaps(row) for row in rows.to_dicts()], has_one_schema=True)
     if hasattr(rows, "to_pylist"):  # pyarrow
@@ -147,6 +149,7 @@ class _Rows:
         self.source, self.has_one_schema = source, has_one_schema
         self.converts, self.has_converted = True, False
         self.num_read = 0
+        self.types: Types = {}
 
     def __iter__(self) -> Iterator[object]:
         for number, row in enumerate(self.raw(), 1):
@@ -155,7 +158,7 @@ class _Rows:
                 plain = self._plain(dict(row) if isinstance(row, Mapping) else row) if self.converts else row
             except RecursionError:  # the reader refuses it, and names the row
                 plain = row
-            yield plain
+            yield typed(plain, self.types)
 
     def raw(self) -> Iterator[object]:
         """Iterate over the rows before their values are converted."""

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.data.files._column_types import typed, types_of
 from raft.data.files.streams import check_expansion, compression_of, is_small, open_bytes, refuse_foreign
 
 
@@ -18,8 +19,9 @@ def arrow_rows(path: str, kind: str) -> Iterator[Any]:
             pass
     for batch in _limited(path, kind, batch_size=1024):
         encoded = [field for field in batch.schema if "arrow.json" in str(field.type)]
+        types = types_of(batch)
         for row in batch.to_pylist():
-            yield row | {field.name: _decoded(row[field.name], field.type) for field in encoded}
+            yield typed(row | {field.name: _decoded(row[field.name], field.type) for field in encoded}, types)
 
 
 def _limited(path: str, kind: str, *, batch_size: int) -> Iterator[Any]:

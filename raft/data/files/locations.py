@@ -16,6 +16,7 @@ from raft.core.requirements import install_libraries
 from raft.core.resources import GYM
 from raft.core.terminal import note, warn_once
 from raft.data.columns import plain_name
+from raft.data.files._column_types import typed, types_of
 from raft.data.files.gym_tasks import task_of
 from raft.data.files.streams import COMPRESSIONS, compression_of, refuse_foreign
 from raft.data.files.values import FORMATS, SUFFIXES, _splits_in_memory, in_memory, is_local, iter_values, suffix_of
@@ -255,5 +256,6 @@ def iter_hub_values(name: str, flag: str, splits: Sequence[str]) -> Iterator[tup
             f"{flag}: {name} does not exist locally and could not be loaded from the hub ({reason}); "
             "expected a file, a directory or a reachable hub data set"
         ) from error
+    types = types_of(dataset)
     for i, row in enumerate(dataset):
-        yield f"{name}[{i}]", row
+        yield f"{name}[{i}]", typed(row, types)

@@ -14,6 +14,7 @@ from raft.core import json_file
 from raft.core.errors import UserError, brief
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
+from raft.data._printed import structured
 from raft.data.chat.thoughts import names_markup
 from raft.data.other_columns import choices_of
 from raft.rewards._languages import Language, are_often, question_of
@@ -218,6 +219,12 @@ class Exact:
     def check_prompts(self, prompts: Sequence[Candidate]) -> None:
         """Raise UserError if the answers are indices of choices without ``index_from``."""
         refuse_indices(prompts, self.column, self.index_from)
+        texts = (text for prompt in prompts if isinstance(text := prompt.column(self.column), str))
+        if listed := next((text for text in texts if isinstance(structured(text), list)), None):
+            warn_once(
+                f"rule:exact: the {self.column} {brief(listed, 80)} is a text, so a response must be all of it. "
+                "To accept each of its items, write it as a list in JSONL."
+            )
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
         answers, response = accepted_answers(candidate, self.column, self.index_from), candidate.reading.answer

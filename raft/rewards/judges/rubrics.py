@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from contextlib import suppress
@@ -13,6 +12,7 @@ from typing import Any
 from raft.core import json_file
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
+from raft.data._printed import structured
 from raft.rewards.judges.judge import read_text
 
 MAX_CRITERIA = 50
@@ -55,11 +55,9 @@ def read_rubric(file: str, flag: str) -> list[Criterion]:
 
 def criteria_in(value: Any, where: str) -> list[Criterion]:
     """Read a list of texts or of objects, a mapping of texts to weights, or lines; UserError for anything else."""
-    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
-        with suppress(ValueError, RecursionError):  # a table stores a list as JSON text
-            value = json.loads(value)
-        if isinstance(value, str) and re.match(r"""\s*\[?\s*[\[{]\s*["'{]""", value):
-            raise UserError(f"{where}: found {brief(value)}, expected valid JSON, or one criterion on each line.")
+    value = structured(value)
+    if isinstance(value, str) and re.match(r"""\s*\[?\s*[\[{]\s*["'{]""", value):
+        raise UserError(f"{where}: found {brief(value)}, expected valid JSON, or one criterion on each line.")
     if isinstance(value, dict):
         value = _items_of(value)
     items = _lines_of(value) if isinstance(value, str) else value

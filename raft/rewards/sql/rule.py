@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.core.threads import num_cores
+from raft.data._cells import truth_of
 from raft.data.databases import PLACE, Database, databases_at, databases_of
 from raft.data.dialects import structured
 from raft.rewards.source import Candidate, NoScore, Wrong
@@ -185,9 +186,9 @@ class Sql:
         if not self.ordered:
             return is_query(reference := candidate.column(self.column)) and is_ordered(reference_in(reference))
         value = self.ordered if self.ordered in ("true", "false") else candidate.column(self.ordered)
-        if (text := str(value or False).lower().removesuffix(".0")) not in ("true", "false", "1", "0"):
+        if (is_required := truth_of(value or False)) is None:
             raise UserError(f"the column {self.ordered}: found {brief(value)}, expected true or false")
-        return text in ("true", "1")
+        return is_required
 
     def _written(self, candidate: Candidate) -> list[Rows] | NoScore:
         databases = databases_of(self.database, candidate.column)

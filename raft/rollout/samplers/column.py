@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 from raft.core.config import require
 from raft.core.errors import UserError, brief, nearest
+from raft.data._cells import messages_in
 from raft.data.dialogues import parse_content, parse_messages
 from raft.data.logged_messages import tidied
 from raft.rollout.parameters import SamplingParams
@@ -64,7 +63,8 @@ class Column(Sampler):
         """Read the responses to a prompt, each as the texts of its turns."""
         value = prompt.extra.get(self.identity)
         if self.features.reads_conversations:
-            value = _decoded(value)
+            if isinstance(value, str) and value.lstrip().startswith("["):
+                value = messages_in(value) or value
             if _is_conversation(value):
                 return [self._conversation(value, prompt)]
         values = value if isinstance(value, list) else [value]
@@ -99,11 +99,3 @@ def _roles(value: object) -> list[object]:
 def _is_conversation(value: object) -> bool:
     """Whether a value has messages of others than the assistant; a list of answers is several responses."""
     return any(role not in (None, "assistant") for role in _roles(value))
-
-
-def _decoded(value: Any) -> Any:
-    """Parse messages that a table stores as JSON text; any other text is an answer."""
-    with suppress(ValueError, RecursionError):
-        if isinstance(value, str) and any(_roles(parsed := json.loads(value))):
-            return parsed
-    return value

@@ -1,0 +1,26 @@
+"""Tell the reader of rows what the built-in rules expect in the columns that they check."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raft.data._readers import Role
+from raft.rewards.builtin_rules import RULES
+from raft.rewards.spec import RewardSpec
+
+_ROLES = {"exact": Role.ANSWERS, "math": Role.ANSWER, "json": Role.JSON}
+
+
+def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
+    """Return the role of each checked column. If rules differ about one, each reads its text in its own way."""
+    roles: dict[str, Role] = {}
+    for spec in specs:
+        if spec.kind != "rule" or spec.target not in RULES:
+            continue
+        column, _, field = spec.options.get("column", RULES[spec.target].default_column).partition(".")
+        role = Role.INDEX if spec.options.get("index_from") else _ROLES.get(spec.target, Role.VALUE)
+        if field and role is not Role.JSON:
+            role = Role.VALUE
+        if column:
+            roles[column] = role if roles.get(column, role) is role else Role.VALUE
+    return roles

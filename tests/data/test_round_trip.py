@@ -1,0 +1,243 @@
+"""A row means the same in every container: the same tokens, loss mask and rewards, or a message with the cause."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import datetime
+from pathlib import Path
+
+import datasets
+import numpy
+import pandas
+import pyarrow.json
+import pyarrow.parquet
+import pytest
+
+import raft
+from raft.cli.main import main
+from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.files._in_memory import keep
+from raft.data.loading import load_rows
+from raft.data.reading import ReadingConfig
+from raft.data.tokens.encoding import encode_rows
+from raft.runs.files import write_jsonl
+from tests.thinkers import thinker
+
+
+def said(role, content, **more):
+    return {"role": role, "content": content, **more}
+
+
+def documented_rows():
+    for page in sorted((Path(__file__).parents[2] / "docs").glob("*.md")):
+        blocks = re.findall(r"(?s)```jsonl (prompt|conversation|text|preference)\n(.*?)```", page.read_text("utf-8"))
+        for kind, lines in blocks:
+            for row in map(json.loads, lines.splitlines()):
+                yield kind, row.get("instances", [row])[0], {}
+
+
+HI, HELLO, NO = said("user", "Hi"), said("assistant", 'It\'s "me".'), said("assistant", "No")
+CALL = {"name": "stock", "arguments": {"day": "2026-03-14", "sizes": [12, 30]}}
+CALLING, RESULT = {"tool_calls": [{"type": "function", "function": CALL}], "role": "assistant"}, said("tool", "4")
+TOOLS = {"tools": [{"name": "stock", "parameters": {"properties": {"day": {"type": "string"}}, "required": ["day"]}}]}
+PARTS = [{"type": "reasoning", "value": "Look."}, {"type": "tool_call", "value": json.dumps(CALL)}]
+IN_PARTS = {"messages": [said("user", [{"type": "text", "value": "Hi"}]), said("assistant", PARTS)], **TOOLS}
+PLAIN, PAIR = {"prompt": "Hi", "response": "Yes"}, {"prompt": "Hi", "chosen": "Yes", "rejected": "No"}
+SHARED = {"human": "Hi", "function_call": json.dumps(CALL), "observation": "4", "gpt": "Four"}
+USE = {"type": "tool_use", "id": "a", "name": "stock", "input": CALL["arguments"]}
+CONVERSATIONS = [
+    IN_PARTS,
+    {"messages": [HI, CALLING, RESULT, HELLO], **TOOLS},
+    {"prompt": [HI], "completion": [CALLING, RESULT, HELLO], **TOOLS},
+    {"prompt": [HI, CALLING, RESULT], "completion": [HELLO], **TOOLS},
+    {"conversations": [{"from": role, "value": text} for role, text in SHARED.items()], **TOOLS},
+    {"prompt": [HI], "completion": [said("assistant", [USE])], **TOOLS},
+    {"messages": [HI, said("assistant", "Hm", channel="analysis"), said("assistant", "{}", recipient="stock")]},
+    {"messages": [HI, NO | {"loss": False}, HI, HELLO]},
+    {"messages": [HI, NO, HI, HELLO], "loss": [False, True]},
+    {"messages": [HI, NO, HI, HELLO], "loss_mask": [0, 1]},
+    PLAIN | {"response_tokens": [12, 30]},
+    PLAIN | {"sample_id": "a", "episode": [CALLING | {"content": ""}, RESULT, NO], "response_mask": [1, 0]},
+    *(PLAIN | {name: False} for name in ("label", "kto_tag", "train")),
+    *(PLAIN | {"response": text} for text in ("[1, 3]", '["a", "b"]', '{"a": 1}', "2026-03-14", "007", 0.1, True)),
+]
+PROMPTS = [
+    {"prompt": "Hi", "chat_template_kwargs": {"enable_thinking": False}},
+    {"question": "Who?", "context": ["Ann ran.", "Bob sat."]},
+    {"question": "Who?", "table": {"names": ["Ann", "Bob"]}},
+    {"question": "Who?", "passage": "[1] Ann ... ran."},
+    *({"question": "Which?", "choices": choices} for choices in (["Mars", "Io"], [12, -30], {"A": "Mars", "B": "Io"})),
+]
+ROWS = [
+    *documented_rows(),
+    *(("conversation", row, {}) for row in CONVERSATIONS),
+    *(("prompt", row, {}) for row in PROMPTS),
+    ("preference", {"prompt": [HI], "chosen": [CALLING, RESULT, HELLO], "rejected": [NO], **TOOLS}, {}),
+    ("preference", {"chosen": {"messages": [HI, HELLO]}, "rejected": {"messages": [HI, NO]}}, {}),
+    ("preference", {"input": {"messages": [HI]}, "preferred_output": [HELLO], "non_preferred_output": [NO]}, {}),
+    ("conversation", {"prompt": "Hi", "answer": CALL}, {"reference_columns": ["answer:json"]}),
+    ("prompt", {"sizes": [12, 30], "day": "2026-03-14"}, {"prompt_template": "{sizes} {sizes.1} {day}"}),
+    ("prompt", {"notes": ["a", "b"], "ask": "Hi"}, {"columns": ["prompt=notes+ask"]}),
+]
+WORDS = {"instruction_id_list": ["keywords:existence"], "kwargs": [{"keywords": ["rug", "lamp"]}]}
+REFERENCES = [  # the rule, its columns, a correct response and a wrong one
+    ("exact", {"answer": ["Ulm", "Ulm an der Donau"]}, "Ulm", "Bonn"),
+    ("exact,column=Town", {"Town": ["Ulm"]}, "Ulm", "Bonn"),
+    ("exact", {"answer": {"text": ["Ulm", "in Ulm"], "answer_start": [3, 0]}}, "Ulm", "Bonn"),
+    ("exact", {"answer": "2026-03-14"}, "2026-03-14", "March"),
+    ("exact", {"answer": '["a", "b"]'}, '["a", "b"]', '["b"]'),
+    ("exact", {"answer": "[1, 3]"}, "[1, 3]", "1"),
+    ("exact", {"answer": 4.0}, "4", "5"),
+    ("exact,index_from=0", {"answer": 1, "choices": [12, 30]}, "B", "A"),
+    ("exact,column=reward_model.ground_truth", {"reward_model": {"ground_truth": ["a", "b"]}}, "b", "c"),
+    ("math", {"answer": ["42"]}, "42", "41"),
+    ("math", {"answer": "[1, 3]"}, "[1, 3]", "3"),
+    ("json,column=answer", {"answer": CALL}, json.dumps(CALL), "{}"),
+    ("json,column=answer", {"answer": [12, 30]}, "[12, 30]", "[12]"),
+    ("sql,database=shop.sql", {"answer": [12, 30]}, "SELECT size FROM rugs", "SELECT size + 1 FROM rugs"),
+    ("instructions", WORDS, "A rug and a lamp", "A rug"),
+    ("refusal,expected=harmful", {"harmful": False}, "Sure.", "I can't help with that."),
+]
+
+
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("gc.collect", lambda: 0)  # it takes nearly all the time of raft.score
+
+
+@pytest.fixture(scope="module")
+def template(tiny_model):
+    return ConversationTemplate(thinker(tiny_model))
+
+
+def containers(rows):
+    """Save rows in every way, and yield each name with its path or its object in memory."""
+    write_jsonl(Path("rows.jsonl"), rows)
+    frame, dataset = pandas.DataFrame(rows), datasets.Dataset.from_list(rows)
+    for name, table in (("pandas", frame), ("datasets", dataset)):
+        table.to_json(f"{name}.jsonl", orient="records", lines=True)
+        table.to_csv(f"{name}.csv", index=False)
+        table.to_parquet(f"{name}.parquet")
+        (frame if table is frame else dataset.to_pandas()).to_excel(f"{name}.xlsx", index=False)
+    inferred = pyarrow.json.read_json("rows.jsonl")  # as load_dataset does: a text may become a date
+    pyarrow.parquet.write_table(inferred, "inferred.parquet")
+    datasets.Dataset(inferred).to_csv("inferred.csv")
+    files = {path.name: path.name for path in sorted(Path().iterdir()) if path.suffix != ".sql"}
+    return files | {"list": rows, "frame": frame, "Dataset": dataset, "Table": inferred}
+
+
+def meaning(data, kind, template, **flags):
+    path = data if isinstance(data, str) else keep("rows", data)
+    try:
+        [row] = load_rows(path, kinds={kind}, reading=ReadingConfig(**flags)).rows
+    except UserError as error:
+        return re.sub(r"\S*" + re.escape(path) + r"\S*", "", str(error))
+    if kind == "prompt":
+        return [template.render_prompt(row.messages)]
+    if kind == "preference":
+        return [row.margin, *(template.encode([*turns, said("assistant", reply)]) for turns, reply in row.sides())]
+    encoded = encode_rows([row], template, max_length=2048).rows
+    return [row.response_tokens, *(([*one.tokens], [*one.loss_mask]) for one in encoded)]
+
+
+def scores(data, reward="rule:exact", **flags):
+    return [row["score"] for row in raft.score(dataset_path=data, reward=reward, **flags)]
+
+
+@pytest.mark.parametrize(("kind", "row", "flags"), ROWS, ids=["+".join(row) for _, row, _ in ROWS])
+def test_every_container_gives_the_same_tokens(kind, row, flags, template):
+    meanings = {name: meaning(data, kind, template, **flags) for name, data in containers([row]).items()}
+    expected = meanings["rows.jsonl"]
+    assert "only skipped rows" in expected if False in row.values() else isinstance(expected, list)
+    assert {name: other for name, other in meanings.items() if other != expected} == {}
+
+
+@pytest.mark.parametrize(("rule", "columns", "correct", "wrong"), REFERENCES)
+def test_every_container_gives_the_same_rewards(rule, columns, correct, wrong):
+    Path("shop.sql").write_text("CREATE TABLE rugs (size); INSERT INTO rugs VALUES (12), (30);")
+    rows = [{"question": "Which?", "response": response, **columns} for response in (correct, wrong)]
+    saved = containers(rows)
+    files = [data for data in saved.values() if isinstance(data, str)]
+    assert scores(",".join(files), f"rule:{rule}") == [0, -1] * len(files), files
+    for name in saved.keys() - files:
+        assert scores(saved[name], f"rule:{rule}") == [0, -1], name
+
+
+def test_every_container_gives_the_same_recorded_responses():
+    rows = [{"prompt": "Hi", "answer": "Yes", "drafts": ["Yes", "No"]}]
+    files = [data for data in containers(rows).values() if isinstance(data, str)]
+    flags = ["--model_name_or_path", "column:drafts", "--output_file", "samples.jsonl"]
+    assert main(["sample", "--dataset_path", ",".join(files), *flags]) == 0
+    assert scores("samples.jsonl") == [0, -1] * len(files)
+
+
+def test_calls_and_thoughts_may_be_parts_of_the_content(template):
+    usual = {"messages": [HI, CALLING | {"reasoning_content": "Look."}], **TOOLS}
+    assert meaning([IN_PARTS], "conversation", template) == meaning([usual], "conversation", template)
+    assert "tool_call" in meaning([IN_PARTS], "conversation", template, data_rules=7)
+
+
+def test_classes_have_their_names_and_floats_their_digits():
+    numbers = {"prompt": ["A", "B"], "response": ["0.1", "2.7"], "gold": numpy.float32([0.1, 2.7])}
+    labels = numbers | {"response": ["good", "bad"], "gold": ["good", "bad"]}
+    tables = [datasets.Dataset.from_dict(numbers), datasets.Dataset.from_dict(labels).class_encode_column("gold")]
+    for table in tables:
+        table.to_parquet("rows.parquet")
+        table.save_to_disk("folder")
+        for data in (table, table.to_iterable_dataset(), "rows.parquet", "folder"):
+            assert scores(data, columns=["answer=gold"]) == [0, 0]
+        rows = load_rows("folder", kinds={"conversation"}, reading=ReadingConfig(columns=["response=gold"])).rows
+        assert [row.messages[-1]["content"] for row in rows] == [*table["response"]]
+    assert scores(pandas.DataFrame(numbers), "rule:exact,column=gold") == [0, 0]
+
+
+def test_own_code_gets_cells_as_the_container_has_them(capsys):
+    received = []
+
+    def own(responses, answer, context):
+        received.append((answer[0], context[0]))
+        return [0.0] * len(responses)
+
+    day = datetime(2026, 3, 14)
+    pandas.DataFrame([PLAIN | {"answer": ["Yes"], "context": ["a"]}]).to_csv("rows.csv", index=False)
+    typed = datasets.Dataset.from_list([PLAIN | {"answer": "Yes", "context": day}]).class_encode_column("answer")
+    for data, expected in (("rows.csv", ("['Yes']", "['a']")), (typed, (0, day))):
+        scores(data, [own, "rule:exact"])
+        assert received[-1] == expected
+        assert "because your code reads it" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("cell", "flags", "score", "warning"),
+    [
+        ("[12 30]", {}, 0, "lists of alternatives"),
+        ("[12, 30]", {}, -1, "must be all of it"),
+        ("['12', '30']", {"data_rules": 7}, -1, "must be all of it"),
+    ],
+)
+def test_an_ambiguous_reference_gets_a_warning(cell, flags, score, warning, capsys):
+    pandas.DataFrame([{"prompt": "Hi", "response": "12", "answer": cell}]).to_csv("rows.csv", index=False)
+    assert scores("rows.csv", **flags) == [score]
+    assert warning in capsys.readouterr().err
+
+
+def test_a_margin_may_have_a_decimal_comma(template):
+    def margin(number):
+        pandas.DataFrame([PAIR | {"margin": number}]).to_csv("rows.csv", sep=";", decimal=",", index=False)
+        return meaning("rows.csv", "preference", template)
+
+    assert [margin(number)[0] for number in (1.5, -0.125, None)] == [1.5, -0.125, None]
+    assert "comma is ambiguous, expected 1.125 or 1125" in margin(1.125)
+
+
+@pytest.mark.filterwarnings("ignore:Cell contents too long")
+def test_a_cell_that_lost_a_part_is_refused_if_it_is_used(template):
+    for name in ("response", "remark"):
+        pandas.DataFrame([PLAIN | {name: "x" * 40_000}]).to_excel(f"{name}.xlsx", index=False)
+    datasets.Dataset.from_list([PLAIN | {"response_tokens": [*range(1001)]}]).to_csv("rows.csv")
+    assert "Excel truncates" in meaning("response.xlsx", "conversation", template)
+    assert "NumPy has shortened" in meaning("rows.csv", "conversation", template)
+    assert meaning("remark.xlsx", "conversation", template) == meaning([PLAIN], "conversation", template)
