@@ -86,9 +86,40 @@ def test_sampled_tokens_do_not_fit_a_template_that_opens_thoughts_differently(ti
     assert trained(thinker(tiny_model, family, opens), row) == written(family, opens, "Hm", "8")
 
 
-@pytest.mark.parametrize("text", ["End with </think> here.", "Use `a</think>b`.", "```\nsed s,.*</think>,,\n```"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "End with </think> here.",
+        "Use `a</think>b`.",
+        "```\n</think>\n```",
+        r's.split("</think>\n")',
+        "A tag (</think>).",
+    ],
+)
 def test_an_answer_about_a_closing_stays_as_it_is(tiny_model, text):
     assert trained(thinker(tiny_model), {"prompt": "Q", "response": text}) == text + END
+
+
+@pytest.mark.parametrize(
+    ("text", "remark"),
+    [
+        ("so 4 </think> <answer>4</answer>", "counts as thoughts"),
+        ("```\nHm.</think>4", "counts as thoughts"),
+        ("Hm\n</think>\n4\n</think>\n4", "trained as it is"),
+    ],
+)
+def test_a_closing_without_an_opening_is_counted(tiny_model, text, remark):
+    template = ConversationTemplate(thinker(tiny_model), "human_assistant")
+    messages = [ASKED, {"role": "assistant", "content": text}]
+    assert remark in next(template.remarks(messages, template.segments(messages)))
+
+
+def test_a_raw_prompt_may_open_and_start_the_thoughts(tiny_model):
+    messages = [
+        {"role": "user", "content": "Q\n<think>" + "\nSo," * 30},
+        {"role": "assistant", "content": " 2</think>2"},
+    ]
+    assert ConversationTemplate(thinker(tiny_model), "raw").segments(messages)[-1].text == " 2</think>2" + END
 
 
 def test_thoughts_that_cannot_be_trained_are_counted(tiny_model):

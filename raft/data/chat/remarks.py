@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
+from raft.data.chat._unopened import with_opening
 from raft.data.chat.chat_renderer import num_before_user
 from raft.data.chat.layouts import Layout, PlainChatLayout, RawLayout
 from raft.data.chat.segments import Segment
@@ -25,6 +26,16 @@ TextAndCalls = tuple[str, list[Call]]
 
 def remarks_on(layout: Layout, messages: Sequence[Message], segments: Sequence[Segment], prompt: str) -> Iterator[str]:
     """Yield the warnings about a conversation; see ``ConversationTemplate.remarks``."""
+    if segments and layout.markup.options.completes_thoughts:
+        completed = [
+            with_opening(messages[:i], one, layout.render_prompt) if one["role"] == "assistant" else one
+            for i, one in enumerate(messages)
+        ]
+        if completed != [*messages]:
+            yield "answer that closes thoughts without opening them: the text before the tag counts as thoughts"
+        elif THOUGHT in segments[-1].text and THINK not in _text_of(segments):
+            yield f"answer with {THOUGHT} but without {THINK}: trained as it is"
+        messages = completed
     has_tools = uses_tools(messages)
     parts: list[TextAndCalls]
     if has_tools:

@@ -19,6 +19,7 @@ from raft.endpoints.chat_endpoint import ChatEndpoint
 from raft.endpoints.http_client import HttpClient, RemoteSettings
 from raft.functional._unicode import composed
 from raft.rewards.batches import Scores, score_in_batches
+from raft.rewards.judges._drafts import without_drafts
 from raft.rewards.remote.protocol import token_of_environment
 from raft.rewards.source import Candidate, NoScore, RewardSource
 from raft.rewards.spec import KEY_VARIABLE, RewardSpec
@@ -149,7 +150,7 @@ def labels_for(letter: str, num: int, texts: Iterable[str]) -> list[str]:
 
 def after_thoughts(reply: str) -> str:
     """Remove a judge's thoughts, whose drafts do not count."""
-    return reply if as_object(reply) else read(reply).answer or ""
+    return reply if as_object(reply) else without_drafts(reply)
 
 
 def as_object(reply: str) -> dict[str, Any]:

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.data.chat.thoughts import split_thoughts
 from raft.endpoints.chat_endpoint import ChatEndpoint
 from raft.endpoints.chat_replies import Reply
 from raft.endpoints.http_client import RemoteSettings
@@ -71,7 +70,7 @@ class YesNoJudge(Judge):
 
 def _has_thoughts(reply: Reply) -> bool:
     """Whether a reply has thoughts, so that its first word is not the answer."""
-    return bool(reply.thoughts.strip() or split_thoughts(reply.text))
+    return bool(reply.thoughts.strip()) or after_thoughts(reply.text) != reply.text
 
 
 def _score(reply: Reply) -> float | NoScore:
