@@ -39,6 +39,7 @@ class Since(Enum):
     LORA_LAYERS = 3, "LoRA reaches fused experts, and skips layers that are linear in name only"
     ROUTER_LOSS = 3, "mixtures of experts train with their load-balancing loss"
     TRAINED_END_TOKEN = 4, "LoRA also trains an end token that the base never learned"
+    NARROW_REWARD_BASE = 8, "raft reward rounds the base to bf16 while it loads, and so before QLoRA quantises it"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"
     SCORES_OF_CARDS = 4, "reward models without a contract are read as their cards read them"

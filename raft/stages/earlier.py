@@ -8,3 +8,8 @@ from raft.core.versions import Since
 def chooses_memory() -> bool:
     """Whether a run chooses what fits. In earlier formats, ``deepspeed: null`` meant no ZeRO, and not a free choice."""
     return Since.CHOSEN_MEMORY.applies()
+
+
+def narrows_reward_base() -> bool:
+    """Whether ``raft reward`` may load its base in bf16. Earlier formats quantised it from fp32."""
+    return Since.NARROW_REWARD_BASE.applies()

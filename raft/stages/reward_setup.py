@@ -39,6 +39,7 @@ from raft.rewards.models.compatibility import check_tokenizer_matches_classifier
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.usage import score_place, scoring_example
+from raft.stages.earlier import narrows_reward_base
 from raft.stages.reward_config import RewardModelingConfig
 
 
@@ -66,8 +67,9 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     """
     torch.manual_seed(config.run.seed)
     outputs: dict[str, Any] = {"num_labels": num_labels} if num_labels else {}
+    is_narrow = narrows_reward_base() and loads_narrow(config.model, config.lora)
     with loading_for(config.training, config.model):
-        classifier: Any = load_classifier(config.model, on_disk=loads_narrow(config.model, config.lora), **outputs)
+        classifier: Any = load_classifier(config.model, on_disk=is_narrow, **outputs)
     if is_on_demand(classifier):
         cast_body(classifier, torch.bfloat16)
     where = f"{MODEL_FLAG}: {config.model.model_name_or_path}"

@@ -153,8 +153,9 @@ def test_a_text_has_one_bos_if_the_tokenizer_adds_one(start, capsys):
     expected = by_card(lambda *one: {"input_ids": torch.nn.functional.pad(as_chat(*one).input_ids, (+lacks_bos, 0))})
     assert scores("rm", DIALOGUES) == expected
     assert ("after BOS" in capsys.readouterr().err) == lacks_bos
-    Path("own.json").write_text('{"chat_template": null}')
-    assert scores("rm", DIALOGUES, "--reward_contract own.json") == by_card(as_chat)
+    for contract in ('{"chat_template": null}', '{"format": 7}'):
+        Path("own.json").write_text(contract)
+        assert scores("rm", DIALOGUES, "--reward_contract own.json") == by_card(as_chat)
 
 
 @pytest.mark.parametrize("template", ["chat", "human_assistant"])

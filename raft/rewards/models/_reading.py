@@ -30,6 +30,7 @@ from raft.models.weights import refuse_pickled
 from raft.rewards.models._bos import ADDED_BOS
 from raft.rewards.models.compatibility import check_contract, default_contract, resolve_label
 from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.earlier import assumes_bos
 
 SHOWN_FIELDS = ("score_token", "max_length", "truncation_side", "padding_side", "label", "function_to_apply", "sign")
 
@@ -55,6 +56,8 @@ def contract_of(
     if stored is None and is_adapter(name):  # trainers copy it into the base's settings, which are not saved
         skip_padding(classifier, saved_pad_token_id(tokenizer))
     contract = stored or assume_contract(classifier, tokenizer, overrides.get("template", "auto"))
+    if not (stored or assumes_bos(overrides.get("format"))) and (contract.chat_template or "").startswith(ADDED_BOS):
+        contract = replace(contract, chat_template=None)
     contract = replace(contract, **overrides)
     if label is None:
         index = resolve_label(contract.label, classifier.config, name=where, source="label of its contract")
