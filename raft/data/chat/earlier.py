@@ -22,6 +22,7 @@ class ChatOptions:
         raw_space: stands between the last word of a raw prompt and the first word of its response.
         drops_cut_characters: a response that is cut off inside a character loses that character.
         drops_cut_texts: a sample that was cut off is not trained on from its text, which would end with an EOS.
+        drops_malformed_calls: a row that records a malformed call is trained on only in its sampled tokens.
         has_call_tokens: an answer's text keeps the tokens that mark calls, and a call's turn ends where sampling stops.
         completes_thoughts: thoughts that another model's prompt has opened are trained with their opening.
     """
@@ -33,6 +34,7 @@ class ChatOptions:
     raw_space: str = " "
     drops_cut_characters: bool = True
     drops_cut_texts: bool = True
+    drops_malformed_calls: bool = True
     has_call_tokens: bool = True
     completes_thoughts: bool = True
 
@@ -50,6 +52,7 @@ def _options_of(version: int) -> ChatOptions:
         reads_any_markup=Since.ONE_READING.applies(version),
         drops_cut_characters=Since.WHOLE_CHARACTERS.applies(version),
         drops_cut_texts=Since.CUT_OFF_TEXTS.applies(version),
+        drops_malformed_calls=Since.MALFORMED_CALLS.applies(version),
         has_call_tokens=Since.CALL_TOKENS.applies(version),
         completes_thoughts=Since.COMPLETE_THOUGHTS.applies(version),
     )
