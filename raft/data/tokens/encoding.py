@@ -144,7 +144,7 @@ def encode_conversation(
     """
     if not _is_episode(row) or _has_own_episode_tokens(row, template):
         return _encode_row(row, template, max_length, overlong, counts)
-    as_messages = _with_episode_as_messages(row)
+    as_messages = _with_episode_as_messages(row, template.options.drops_malformed_calls)
     if as_messages is None:
         counts.add(_MALFORMED, row.source)
         return None
@@ -162,7 +162,7 @@ def encode_conversation(
 def _encode_row(
     row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally
 ) -> TokenRow | None:
-    if records_malformed_call(row.messages) and not _episode_mask(row):
+    if template.options.drops_malformed_calls and records_malformed_call(row.messages) and not _episode_mask(row):
         counts.add(_MALFORMED, row.source)
         return None
     if is_rejected(row, template, counts):
@@ -291,20 +291,20 @@ def _has_own_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
     with suppress(UserError):  # a template that rejects the prompt is reported later
         if not template.render_prompt(row.messages[:-1]).endswith(prompt_tail):
             return False
-    if UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):  # a candidate as 1.1.0 encoded it
-        return False
+    if template.options.drops_malformed_calls and UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):
+        return False  # a candidate as 1.1.0 encoded it
     start_of_answer = row.messages[-1]["content"][:8]
     return start_of_answer in template.tokenizer.decode([*tokens])
 
 
-def _with_episode_as_messages(row: Row) -> Row | None:
-    """Put the turns of an episode in place of its last answer; only they have a loss. None if a call is malformed."""
+def _with_episode_as_messages(row: Row, drops_malformed: bool) -> Row | None:
+    """Put the turns of an episode in place of its last answer; only they have a loss. None if it is dropped."""
     episode = row.extra["episode"]
     turns = []
     try:
         for turn in episode:
             calls = calls_in(turn.get("tool_calls") or [])
-            if is_malformed(turn["content"] or "", calls):
+            if drops_malformed and is_malformed(turn["content"] or "", calls):
                 return None
             turns.append({"role": turn["role"], "content": with_calls(turn["content"] or "", calls)})
         last_answer = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")

@@ -8,6 +8,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.data.chat._malformed import MALFORMED, records_malformed_call
+from raft.data.chat.earlier import chat_options
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message, assistant
 from raft.data.loading import listed
@@ -114,8 +115,16 @@ def kept_pairs(
     rows: Iterable[Row], encode: Callable[[Row, Tally], PreferencePair | None], max_length: int
 ) -> tuple[list[PreferencePair], Tally]:
     """Return the pairs that ``encode`` keeps, each with its row, and its counts; UserError if none is left."""
+    drops_malformed = chat_options().drops_malformed_calls  # a continued model's template may have an earlier format
+
+    def encode_well_formed(row: Row, counts: Tally) -> PreferencePair | None:
+        if drops_malformed and any(records_malformed_call([*before, assistant(text)]) for before, text in row.sides()):
+            counts.add(f"dropped: {MALFORMED}", row.source)
+            return None
+        return encode(row, counts)
+
     rows = [*rows]
-    found, counts = encode_each(rows, encode)
+    found, counts = encode_each(rows, encode_well_formed)
     pairs = [replace(pair, row=row) for pair, row in zip(found, rows, strict=True) if pair]
     if not pairs:
         raise UserError(
@@ -154,9 +163,6 @@ def encode_scored_pairs(
 
     def encode(row: Row, counts: Tally) -> PreferencePair | None:
         if is_rejected(row, template, counts):
-            return None
-        if any(records_malformed_call([*before, assistant(response)]) for before, response in row.sides()):
-            counts.add(f"dropped: {MALFORMED}", row.source)
             return None
         with row.named():
             sides = [encode_scored(template, *side) for side in row.sides()]
