@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raft.data.chat.thoughts import REASONING_KEYS
-from raft.data.chat.tool_calls import calls_in, with_calls
+from raft.data.chat.tool_calls import UNREADABLE, Call, calls_in, with_calls
 
 FINISHED = ("stop", "tool_calls", "function_call", "eos", "eos_token", "end_turn", "stop_sequence", "tool_use")
 FAILED = ("error", "abort", "insufficient_system_resource")
@@ -61,7 +61,7 @@ def read_reply(body: Any, max_tokens: int | None) -> Reply:
     reason: str = str(choice.get("finish_reason") or "").lower()
     if not message and reason in CUT_OFF:  # Azure's filter, and Gemini's reasoning that has used up the tokens
         return Reply(cut_off=reason)
-    calls = calls_in(message.get("tool_calls") or message.get("function_call") or [])
+    calls = _read_calls(message.get("tool_calls") or message.get("function_call") or [])
     thoughts = next((text for key in REASONING_KEYS if isinstance(text := message.get(key), str) and text), "")
     may_be_empty = any([calls, thoughts, reason in CUT_OFF, message.get("refusal")])
     content = message.get("content") if may_be_empty else message["content"]
@@ -76,6 +76,17 @@ def read_reply(body: Any, max_tokens: int | None) -> Reply:
     cut_off = None if reason in FINISHED else reason
     num_prompt_tokens, tokens = int(usage.get("prompt_tokens", 0)), _tokens_in(choice)
     return Reply(text, thoughts, cut_off, num_prompt_tokens=num_prompt_tokens, message=message, tokens=tokens)
+
+
+def _read_calls(sent: Any) -> list[Call]:
+    """Read the calls of a reply. A call without a name is the model's fault, so another request would not help."""
+    calls = []
+    for call in sent if isinstance(sent, list) else [sent]:
+        try:
+            calls += calls_in(call)
+        except ValueError:
+            calls.append(Call(UNREADABLE, {}))
+    return calls
 
 
 def _tokens_in(choice: Any) -> list[Token]:

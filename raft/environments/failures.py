@@ -12,7 +12,7 @@ from raft.core.terminal import visible
 from raft.environments.earlier import agent_features
 from raft.environments.sessions import ERROR
 from raft.rewards.source import MIN_FAILED
-from raft.rollout._aborted import count_causes, describe_aborted
+from raft.rollout._aborted import describe_aborted
 from raft.rollout.samplers.interface import Draw
 from raft.rollout.samples import Sample
 from raft.runs.journal import discard_units
@@ -32,7 +32,8 @@ def check_calls(samples: Sequence[Sample], *draws: Draw) -> None:
 
 
 def _are_aborted(samples: Sequence[Sample]) -> bool:
-    return count_causes(samples).total() >= max(MIN_FAILED, _NEARLY_ALL * len(samples))
+    num_aborted = sum(bool(sample.episode and sample.aborted) for sample in samples)
+    return num_aborted >= max(MIN_FAILED, _NEARLY_ALL * len(samples))
 
 
 def common_failure(samples: Sequence[Sample]) -> str | None:

@@ -58,7 +58,8 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         is_raw: whether the template is ``raw``, so that a response continues a text.
     """
     sampling, selected = config.sampling, [sample for sample in samples if sample.selected]
-    cut, all_cut = [*filter(is_cut_off, selected)], [*filter(is_cut_off, samples)]
+    all_cut = [sample for sample in samples if is_cut_off(sample) and not sample.aborted]  # no limit ended those
+    cut = [sample for sample in all_cut if sample.selected]
     of_all = len(all_cut) / len(samples)
     has_fixed_length = sampling.output_min_length >= (sampling.output_max_length_from or sampling.output_max_length)
     has_end = bool(sampling.stop) or any(sample.correct is not None for sample in samples)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from raft.core.terminal import visible, warn_once
 from raft.data.chat._malformed import is_malformed
+from raft.data.chat.tool_calls import split_calls, uses_tools
 from raft.rollout.samples import Sample
 
 UNREAD = "a turn that cannot be read"
@@ -46,4 +47,6 @@ def warn_of_aborted(samples: Sequence[Sample], prefix: str = "") -> None:
 
 def has_malformed_call(sample: Sample) -> bool:
     """Whether only a sample's own tokens say what its model wrote: see ``raft.data.chat._malformed``."""
+    if not sample.episode and uses_tools(sample.prompt.messages):  # calls that nothing runs stay in the text
+        return is_malformed(*split_calls(sample.response))
     return any(is_malformed(turn.content, turn.calls) for turn in sample.turns)

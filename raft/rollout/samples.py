@@ -191,13 +191,14 @@ class Sample:
         columns = prompt.extra
         if episode:
             columns = {"environment_reward": None} | columns | self.environment_columns()
+        has_tokens = self.response_tokens or (self.aborted and prompt.tokens)  # an aborted candidate has zero tokens
         candidate = Candidate(
             messages=prompt.messages,
             response=self.response,
             finish_reason=self.finish_reason or None,
             extra=columns,
             prompt_tail=prompt.tail,
-            response_tokens=self.response_tokens or None,
+            response_tokens=self.response_tokens if has_tokens else None,
             turns=turns_as_json(episode.turns) if episode else (),
             scores=episode.scores if episode else {},
             as_sampled=self.as_sampled,

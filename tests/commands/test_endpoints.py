@@ -150,6 +150,35 @@ def test_a_text_that_the_server_cannot_parse_costs_no_field(far):
     assert [body.keys() >= {"temperature", "min_p"} for _, body in far.seen] == [True] * 3
 
 
+@pytest.mark.parametrize("flags", [TOOLS, ""])
+def test_a_run_names_why_it_discards_a_teachers_calls(far, flags, capsys):
+    names = ("", None, "calc<arg_key>x</arg_key>")
+    replies = [reply(tool_calls=[CALL | {"function": {"name": name, "arguments": "{}"}}]) for name in names]
+    replies.append(refusal("Failed to parse tool call arguments as JSON", 500))
+    by_prompt = {f"Q{i}": answer for i, answer in enumerate(replies)}
+    far.answer = lambda body: by_prompt.get(body["messages"][-1]["content"], said("Fine"))
+    columns = {} if flags else {"tools": [{"name": "calc"}]}
+    write_jsonl(Path("rows.jsonl"), ({"prompt": prompt} | columns for prompt in by_prompt))
+    line = ALIGN.replace("own.py:six", "rule:length,max=9").replace("size 3", "size 4")
+    raft(f"{line} {flags} --candidates {far.llm} --output_max_length 4 --discard_unfinished")
+    causes = [row["discarded"] for row in read_jsonl(Path("run/iterations/0001/samples.jsonl")) if "source" in row]
+    assert sorted(causes) == ["a malformed call"] * 3 + ["a turn that cannot be read"]
+    printed = "".join(capsys.readouterr())
+    assert "was not given" not in printed
+    assert "Raise that limit" not in printed
+
+
+def test_a_rejected_turn_aborts_its_episode(far):
+    def answer(body):
+        last = body["messages"][-1]
+        return refusal("invalid history") if last["role"] == "tool" else only_for("Q1", reply(tool_calls=[CALL]))(body)
+
+    far.answer = answer
+    assert [reason for _, reason in sample(far, TOOLS)] == ["eos", "length", "eos"]
+    _, rejected, _ = read_samples(Path("out.jsonl"))
+    assert rejected.aborted.startswith("a turn that the server rejects: POST")
+
+
 def test_a_command_without_any_answer_asks_again(far):
     far.answer = lambda body: said("Hi") if "'Hi'" in str(body) else refusal("content_filter")
     sample(far, code=2)

@@ -26,7 +26,7 @@ from raft.rewards.batches import map_batches
 from raft.rewards.remote.protocol import token_of_environment
 from raft.rewards.source import MIN_FAILED
 from raft.rewards.spec import KEY_VARIABLE, parse_specs
-from raft.rollout._aborted import UNANSWERED, because
+from raft.rollout._aborted import UNANSWERED, UNREAD, because
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, text_samples
@@ -58,7 +58,7 @@ class Request:
 
 
 class Outcome(NamedTuple):
-    """The result of a request, in the order in which the journal stores it. Earlier journals have no thoughts.
+    """The result of a request, in the order in which the journal stores it. Earlier journals have fewer fields.
 
     If the finish reason is ``LOST``, the text says why there is no answer.
     """
@@ -67,6 +67,7 @@ class Outcome(NamedTuple):
     text: str
     finish_reason: str
     thoughts: str = ""
+    aborted: str | None = None
 
 
 class Endpoint(Sampler):
@@ -137,12 +138,10 @@ class Endpoint(Sampler):
             if outcome.finish_reason != LOST:
                 turns.append(outcome)
             elif draw.turn > 0:  # the episode has started, and must count as cut off, not as finished
-                turns.append(Outcome(outcome.prompt_index, "", "length"))
+                turns.append(Outcome(outcome.prompt_index, "", "length", aborted=because(UNANSWERED, outcome.text)))
         samples = self._samples(turns, conversations, draw)
         for sample in samples:
             sample.as_sent = to_send_back(replies[sample.prompt_index])
-            if (outcome := outcomes[sample.prompt_index]).finish_reason == LOST:
-                sample.aborted = because(UNANSWERED, outcome.text)
         return samples
 
     def draw_for_candidates(self, draw: Draw, name: str) -> Draw:
@@ -159,8 +158,7 @@ class Endpoint(Sampler):
             return
 
         def answer(batch: Sequence[Request]) -> list[Any]:
-            outcomes = [_outcome(request, self._send(request)) for request in batch]
-            return [[outcome.text, outcome.finish_reason, outcome.thoughts] for outcome in outcomes]
+            return [[*_outcome(request, self._send(request))[1:]] for request in batch]
 
         requests = self._requests(prompts, k, params, _random_keys(draw, len(prompts) * k))
         share = requests[distributed.rank() :: distributed.world_size()]
@@ -234,6 +232,7 @@ class Endpoint(Sampler):
         written = [(outcome.prompt_index, outcome.text, outcome.finish_reason) for outcome in outcomes]
         samples = text_samples(written, prompts, draw, self.identity)
         for sample, outcome in zip(samples, outcomes, strict=True):
+            sample.aborted = outcome.aborted
             if outcome.thoughts and self.features.keeps_thoughts:
                 sample.as_sampled = with_thoughts(outcome.thoughts, outcome.text)
         return samples
@@ -281,7 +280,7 @@ def _outcome(request: Request, reply: Reply) -> Outcome:
     """Read a reply. Its text ends at the first stop string, because some servers ignore them."""
     index = request.prompt_index
     if reply.lost and UNPARSED in reply.lost:  # the model has answered, but the server could not parse the answer
-        return Outcome(index, "", "length", reply.thoughts)
+        return Outcome(index, "", "length", reply.thoughts, because(UNREAD, reply.lost))
     if reply.lost:
         return Outcome(index, reply.lost, LOST, reply.thoughts)
 
