@@ -8,11 +8,13 @@ from itertools import compress
 from random import Random
 
 import pytest
-from transformers import AutoTokenizer
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 import raft
 from raft.commands.steps.pairs import as_row
+from raft.core.config import ModelConfig
 from raft.core.errors import UserError
+from raft.core.versions import following
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens
 from raft.data.formats import parse_row
@@ -27,6 +29,7 @@ from raft.examples.calculator import calc
 from raft.onpolicy.candidates import Candidates
 from raft.onpolicy.metrics import episode_metrics
 from raft.rewards.functions.registered import register
+from raft.rewards.models.pair_reader import PairReader
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler
@@ -153,6 +156,45 @@ def test_stored_samples_and_pairs_teach_no_invented_call(tiny_model):
     for encode in (encode_preferences, encode_scored_pairs):
         pairs, counts = encode(rows, template, max_length=9999)
         assert (len(pairs), dict(counts.left_out)) == (1, {"dropped: a malformed call": 1})
+
+
+def test_a_stored_run_keeps_its_rows_with_a_malformed_call(tiny_model):
+    with following(7):
+        template = template_of(tiny_model)
+        bad, plain = play(template, ["<tool_call>?"]), play(template, [])
+        assert "unreadable_call" in trained(template, bad.as_json() | {"response_tokens": None})
+        tokens = template.tokenizer.encode(text := "unreadable_call Six")
+        assert (
+            trained(template, bad.as_json() | {"response_tokens": tokens, "response_mask": [1] * len(tokens)}) == text
+        )
+        for encode in (encode_preferences, encode_scored_pairs):
+            assert encode([parse_row(as_row(bad, plain), "row")[0]], template, max_length=9999)[0]
+
+
+def test_a_continued_reward_model_drops_malformed_calls(tiny_model, tmp_path):
+    template = template_of(tiny_model)
+    AutoModelForSequenceClassification.from_pretrained(tiny_model, num_labels=1).save_pretrained(tmp_path)
+    AutoTokenizer.from_pretrained(tiny_model).save_pretrained(tmp_path)
+    texts = (WRITTEN, "<tool_call>?", WRITTEN.replace("calc", "calc<arg_key>"))
+    rows = [parse_row(as_row(play(template, [text]), play(template, [])), "row")[0] for text in texts]
+    reader = PairReader(ModelConfig(model_name_or_path=str(tmp_path)))
+    assert reader.saved
+    assert dict(reader.encode(rows, max_length=9999, overlong="drop")[1].left_out) == {"dropped: a malformed call": 2}
+
+
+@pytest.mark.parametrize("name", ["Get Weather", "a.b-c", "天气", "/users/{id}", "a->b"])
+def test_an_unusual_name_is_trained(tiny_model, name):
+    template = template_of(tiny_model)
+    sample = play(template, [WRITTEN.replace("calc", name)])
+    assert name in trained(template, sample.as_json() | {"response_tokens": None})
+
+
+@pytest.mark.parametrize("tag", ["<|END_ACTION|>", "<\uff5ctool\u2581sep\uff5c>"])
+def test_an_answer_keeps_the_known_tags_of_a_template_without_tools(tiny_model, tag):
+    tokenizer = template_of(tiny_model, "no tools").tokenizer
+    tokenizer.add_tokens([tag], special_tokens=True)
+    tokens, mask = ConversationTemplate(tokenizer).encode([{"role": x, "content": tag} for x in ("user", "assistant")])
+    assert mask[tokens.index(tokenizer.convert_tokens_to_ids(tag))]
 
 
 def test_a_run_discards_a_teachers_malformed_calls(tiny_model, tmp_path, no_reports):

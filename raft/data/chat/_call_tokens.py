@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from raft.data.chat.call_writing import SPOT, CallWriter
 from raft.data.chat.probes import PROBE, QUESTION_WITH_TOOLS
 from raft.data.chat.thoughts import with_thoughts
-from raft.data.chat.tool_calls import Call, with_calls
+from raft.data.chat.tool_calls import OPENER, Call, with_calls
 from raft.data.chat.tool_syntax import KEYS, NAME
 from raft.data.dialogues import assistant, user
 
 _CALL = with_calls("", [Call(NAME, {KEYS[0]: SPOT})])
+_OTHER_TAGS = ("<|END_ACTION|>", "<\uff5ctool\u2581sep\uff5c>")  # of Command R7B and DeepSeek
 
 
 def _after_argument(writer: CallWriter) -> tuple[str, str]:
@@ -48,6 +49,11 @@ def find_end_of_calls(writer: CallWriter, stops: Sequence[str]) -> str:
     eos: str = writer.renderer.tokenizer.eos_token or ""
     rest = writer.renderer.render([*QUESTION_WITH_TOOLS, assistant(_CALL)]).rpartition(end)[2]
     return end + rest.rstrip().removesuffix(eos) + eos
+
+
+def is_known_call_tag(token: str) -> bool:
+    """Whether a token's name says that it opens, divides or closes a call."""
+    return token in _OTHER_TAGS or bool(OPENER.fullmatch(token.replace("/", "")))
 
 
 def find_call_tags(writer: CallWriter) -> frozenset[str]:

@@ -12,14 +12,13 @@ from typing import Any, Literal
 
 from raft.core.errors import UserError
 from raft.data.chat import probes
-from raft.data.chat._call_tokens import find_call_tags, find_end_of_calls, find_result_header
+from raft.data.chat._call_tokens import find_call_tags, find_end_of_calls, find_result_header, is_known_call_tag
 from raft.data.chat.call_writing import CallWriter
 from raft.data.chat.chat_renderer import ChatRenderer
 from raft.data.chat.earlier import ChatOptions, chat_options
 from raft.data.chat.probes import AnswerTurn
 from raft.data.chat.thought_layout import ThoughtLayout, find_thought_layout
 from raft.data.chat.tokenizing import TextEncoder
-from raft.data.chat.tool_calls import OPENER
 from raft.data.chat.tool_syntax import CallSyntax
 
 CALL_ENDS = ("<|eom_id|>", "<|observation|>")  # of Llama and GLM, whose templates write them only before some results
@@ -148,7 +147,7 @@ class Markup:
         if not self.options.has_call_tokens:
             return self._probing_renderer
         # A template may leave the calls to the data, so tags with a known name count too.
-        tags = {token for token in self.texts.control_tokens if OPENER.fullmatch(token.replace("/", ""))}
+        tags = set(filter(is_known_call_tag, self.texts.control_tokens))
         if self._has_call_tokens:
             with suppress(UserError):  # the template rejects a chat of several turns
                 tags |= find_call_tags(self._probing_writer)
