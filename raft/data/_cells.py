@@ -11,16 +11,18 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from datetime import date, time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import redirect_stderr, suppress
+from dataclasses import dataclass, field, replace
+from datetime import date, datetime, time
+from functools import cached_property
+from io import StringIO
 from typing import Any
 
 from raft.core.terminal import warn_once
-from raft.data._printed import date_text, is_abridged, structured
+from raft.data._printed import date_text, is_abridged, is_printed, printed, respelled, structured
 from raft.data._readers import Readers, Reads, Role
-from raft.data.columns import NAMES, PASSAGES, REPLIES, plain_name
+from raft.data.columns import CHOICES, NAMES, PASSAGES, REPLIES, plain_name
 from raft.data.dialogues import FLAG_COLUMNS, ROLES, TOOL_ROLES, parse_markup, quote, raise_field_error
 from raft.data.rows import Row
 
@@ -30,7 +32,9 @@ EXCEL_LIMIT = 32_767  # characters in a cell
 DIALOGUES = ("messages", "conversations")
 CANDIDATES = ("chosen", "rejected", "positive", "negative")
 _NEVER_TEXT = (*DIALOGUES, "history", "margin", "response_tokens", "chosen_tokens", "rejected_tokens", "loss_mask")
+_SIDES = (*CANDIDATES, "preferred_output", "non_preferred_output")
 _BY_NAME = {
+    **dict.fromkeys((*_NEVER_TEXT, *CHOICES, "tools", "functions", "turns"), Role.STRUCTURE),
     **dict.fromkeys((*FLAG_COLUMNS, "chat_template_kwargs"), Role.SETTING),
     **dict.fromkeys((*PASSAGES, "context", "passage", "story"), Role.SHOWN),
     **dict.fromkeys((*REPLIES, "solution"), Role.RESPONSE),
@@ -41,6 +45,8 @@ _ANY_ROLE = {*ROLES, *TOOL_ROLES, "tool_call", "tool_response"}
 _BODIES = {"content", "value", "tool_calls", "function_call"}
 _MESSAGES_AS_TEXT = re.compile(r"""\s*\[?\s*\{\s*['"](role|from|content|value)['"]\s*:""")
 _SPEAKER = re.compile(r"""['"](role|from)\\?['"]""")
+_LISTS = ("blank", "empty", "strings", "numbers", "array", "abridged", "nested")  # the forms in a column of lists
+_WHOLE_FLOAT = re.compile(r"-?\d+\.0")
 _AS_JSONL = "the original data as JSONL"
 
 
@@ -52,6 +58,9 @@ class Cells:
         suffix: that of the file's format.
         shown: the plain names of the columns that a template or ``--columns`` puts into the prompt.
         trains: whether the caller trains on the responses.
+        named: the plain names of the standard columns, and of the columns and fields that flags name.
+        holds_json: whether flags declare a column to be JSON.
+        reread: yields all raw rows, because a whole column decides whether its texts are lists.
     """
 
     path: str
@@ -59,6 +68,22 @@ class Cells:
     readers: Readers
     shown: Collection[str]
     trains: bool
+    named: Collection[str]
+    holds_json: Reads
+    reread: Callable[[], Iterable[Columns]]
+    _forms: dict[str, set[str]] = field(default_factory=dict)
+
+    @property
+    def are_texts(self) -> bool:
+        """Whether the container makes a text of every value."""
+        return self.suffix in (".csv", ".tsv", ".xlsx")
+
+    def with_fields(self, raw: object) -> object:
+        """Make the fields that flags name, such as ``sizes.1``, reachable in a raw row."""
+        if not (self.are_texts and isinstance(raw, dict)):
+            return raw
+        names = (name for name in raw if plain_name(name) in self._parents and not is_abridged(raw[name]))
+        return raw | {name: respelled(raw[name]) for name in names}
 
     def decoded(
         self, raw: Columns, given: Columns, rename: Callable[[Columns], Any], source: str
@@ -68,20 +93,23 @@ class Cells:
         Returns:
             The row before and after renaming.
         """
-        if self.suffix in (".csv", ".tsv", ".xlsx"):
-            for name, text in raw.items():
-                is_used = self._role(name, raw) or plain_name(name) in (*NAMES, *_NEVER_TEXT, "tools", "functions")
-                if isinstance(text, str) and (is_used or name not in given or self.readers.names(name)):
-                    self._check_complete(name, text, source)
-            raw = raw | {name: self._shown(name, raw[name]) for name in raw if plain_name(name) in self.shown}
-            row = rename(raw)
-            texts = [name for name, value in row.items() if isinstance(value, str) and value in raw.values()]
-            row = row | {name: self._from_text(name, row, source) for name in texts}
-        else:
+        if not self.are_texts:
             types = getattr(raw, "types", {})
             raw = {name: self._from_type(str(name), value, types.get(name), rename) for name, value in raw.items()}
-            row = rename(raw)
-        return raw, row
+            return raw, rename(raw)
+        for name, text in raw.items():
+            if self._role(name, raw) or plain_name(name) in NAMES or name not in given or self.readers.names(name):
+                self._check_length(name, text, source)
+        shown = raw | {
+            name: self._shown(name, name, raw[name], source) for name in raw if plain_name(name) in self.shown
+        }
+        row = dict(rename(shown))
+        for name, column in rename({name: name for name in raw}).items():
+            if column in raw and row.get(name) is raw[column]:
+                row[name] = self._from_text(name, column, row, source)
+            if column in raw and plain_name(name) not in (*_NEVER_TEXT, *_SIDES, "prompt", "tools", "functions"):
+                self._warn_of_lists(name, column, raw[column])
+        return shown, row
 
     def for_rewards(self, row: Row, given: Columns, decoded: Columns) -> Row:
         """Put back the cells that no built-in reader needs decoded, and those that the user's own code reads."""
@@ -89,12 +117,35 @@ class Cells:
         for name, value in decoded.items():
             if name not in given or value is given[name] or _is_same(value, given[name]):
                 continue
-            is_needed = self._asked(str(name)) or self._role(str(name), given) is Role.STORED
+            role = self._role(str(name), given)
+            is_needed = self._asked(str(name)) or role is Role.STORED
+            is_respelled = self.are_texts and role in (Role.STRUCTURE, None)
             if is_needed and self._is_own(str(name)):
-                self._warn(name, f"is not decoded for rules, because your code reads it too. Save {_AS_JSONL}")
-            if not is_needed or self._is_own(str(name)):
+                self._warn_of_own_code(name)
+            if not (is_needed or is_respelled) or self._is_own(str(name)):
                 originals |= dict.fromkeys(row.extra.keys() & {name, plain_name(str(name))}, given[name])
         return replace(row, extra={**row.extra, **originals}) if originals else row
+
+    @cached_property
+    def _parents(self) -> set[str]:
+        return {match[1] for path in self.named if (match := re.match(r"(.+?)[.\[]", path))} - {*self.shown}
+
+    @cached_property
+    def _texts(self) -> dict[str, set[str]]:
+        """The distinct cells of each column. One placeholder stands for all that can only be text."""
+        texts: dict[str, set[str]] = {}
+        with redirect_stderr(StringIO()):  # the first pass has printed the notes on this file
+            for raw in self.reread():
+                for column, text in raw.items():
+                    may_be_value = text.startswith(("[", "{")) or not text.strip() or _WHOLE_FLOAT.fullmatch(text)
+                    texts.setdefault(column, set()).add(text if may_be_value else "text")
+        return texts
+
+    def _has_only(self, column: str, *forms: str) -> bool:
+        """Whether every cell in a column of the file has one of these forms: see :func:`_form_of`."""
+        if column not in self._forms:
+            self._forms[column] = {*map(_form_of, self._texts.pop(column, ()))}
+        return self._forms[column] <= {*forms}
 
     def _role(self, name: str, row: Mapping[str, Any]) -> Role | None:
         """Find a column's role: from flags and rewards, or else from its name."""
@@ -109,83 +160,148 @@ class Cells:
     def _is_own(self, name: str) -> bool:
         return self.readers.is_own(name) or self.readers.is_own(plain_name(name))
 
-    def _from_text(self, name: str, row: Columns, source: str) -> Any:
+    def _from_text(self, name: str, column: str, row: Columns, source: str) -> Any:
+        """Decode a text. ``column`` is its name in the file, and ``name`` that after ``--columns``."""
         text, role = row[name], self._role(name, row)
         if role is Role.NUMBER:
-            return _with_decimal_point(text, name, source)
+            is_pair = any(plain_name(other).startswith(_SIDES) for other in row)
+            return _with_decimal_point(text, name, source) if is_pair else text
+        if role is Role.SHOWN and not (plain_name(name) == "context" and "instruction" in row):  # Dolly's is a text
+            return self._shown(name, column, text, source)
+        if role in (Role.ANSWERS, Role.INDEX) and _WHOLE_FLOAT.fullmatch(text):
+            has_gaps = self._has_only(column, "whole", "blank") and not self._has_only(column, "whole")
+            if role is Role.INDEX or has_gaps:  # pandas writes integers in this way if some are missing
+                return text.removesuffix(".0")
+            self._warn(name, f"has texts such as 4.0, which 4 does not match. If they are numbers, save {_AS_JSONL}")
+        if role in (Role.ANSWER, Role.ANSWERS, Role.INDEX, Role.RESPONSES):
+            return self._answers(name, column, text, role, source)
+        if role in (Role.SETTING, Role.STORED, Role.STRUCTURE, Role.JSON) or self._has_objects(name, text):
+            _check_all_items(name, text, source)
+            text = respelled(text)
         if role is Role.SETTING and plain_name(name) not in _NEVER_TEXT:
             return False if text.strip().lower() == "false" else structured(text)
         if role is Role.STORED:
             return structured(text) if text.strip() else None
-        if role is Role.SHOWN and not (plain_name(name) == "context" and "instruction" in row):  # Dolly's is a text
-            return self._shown(name, text)
         if role is Role.RESPONSE and self.trains and _is_list_of(structured(text), str):
             self._warn(name, f"is trained on as text. If its cells are meant as lists, save {_AS_JSONL}")
-        if role in (Role.ANSWER, Role.ANSWERS, Role.INDEX, Role.RESPONSES):
-            return self._answers(name, text, role)
         return text
 
-    def _shown(self, name: str, text: Any) -> Any:
+    def _has_objects(self, name: str, text: str) -> bool:
+        """Whether a text has declared JSON, messages, or objects for a reward, such as a rubric."""
+        if not text.startswith(("[", "{")):
+            return False
+        if plain_name(name) in (*NAMES, *_SIDES):
+            return self.holds_json(name) or bool(_SPEAKER.search(text))
+        return text.startswith(("{", "[{")) and not self._asked(name) and self.readers.reads(name)
+
+    def _shown(self, name: str, column: str, text: str, source: str) -> Any:
         """Decode a part of a prompt. Only a list of texts or messages is shown as something other than its JSON."""
-        value = structured(text)
-        if value is text or not isinstance(value, list | dict):
+        if name == "context" and messages_in(value := printed(text)):
+            return value
+        if not (text.startswith(("[", "{")) and self._has_only(column, *_LISTS, "object")):
+            if plain_name(column) not in self.shown and _is_list_of(structured(text), str):
+                self._warn(name, f"is shown as text. If its cells are meant as lists, save {_AS_JSONL}")
             return text
-        if not (_is_list_of(value, str) or (name == "context" and messages_in(text))):
-            with suppress(ValueError):
-                json.loads(text)
-                return text
-            try:
-                value = json.dumps(value, ensure_ascii=False)
-            except TypeError:
-                return text
-        self._warn(name, f"is read as lists or objects. If its cells are texts, save {_AS_JSONL}")
+        _check_all_items(name, text, source)
+        if (value := printed(text)) != [] and not _is_list_of(value, str):
+            value = json.dumps(value, ensure_ascii=False)
+        if value != text:
+            self._warn(name, f"is shown as lists or objects. If its cells are texts, save {_AS_JSONL}")
         return value
 
-    def _answers(self, name: str, text: str, role: Role) -> Any:
-        """Decode a reference, or recorded responses. ``[1, 3]`` may be an interval, and stays text."""
-        value = structured(text)
-        if re.fullmatch(r"-?\d+\.0", text) and role in (Role.ANSWERS, Role.INDEX):  # pandas, if the column has gaps
-            if role is Role.INDEX:
-                return text.removesuffix(".0")
-            self._warn(name, f"has numbers such as 4.0, and accepts 4 too. If they are texts, save {_AS_JSONL}")
-            return [text.removesuffix(".0"), text]
-        is_array = _is_list_of(value, int, float) and len(value) > 1 and "," not in text
-        has_dialogues = role is Role.RESPONSES and _is_list_of(value, list) and all(map(messages_in, value))
-        if not (_is_list_of(value, str) or is_array or has_dialogues):
+    def _answers(self, name: str, column: str, text: str, role: Role, source: str) -> Any:
+        """Decode a reference, or recorded responses. ``[1, 3]`` may be an interval, and ``[1 2 3]`` a vector."""
+        if not isinstance(value := printed(text), list):
             return text
-        self._warn(name, f"is read as lists of alternatives. If a whole list is one answer, save {_AS_JSONL}")
-        return [*value, text] if role is Role.ANSWERS else value
+        if role is Role.RESPONSES and _is_list_of(value, list) and all(map(messages_in, value)):
+            return value
+        unclear = ("blank", "empty", "numbers")
+        clear = ("strings",) if role is Role.ANSWER else ("strings", "array", "abridged")
+        if self._has_only(column, *unclear) or not self._has_only(column, *unclear, *clear):
+            if role is not Role.ANSWERS and _is_list_of(value, str):  # rule:exact has its own warning
+                self._warn(name, f"is read as text. If its cells are meant as lists, save {_AS_JSONL}")
+            return text
+        _check_all_items(name, text, source)
+        if not self._is_own(name):
+            self._warn(name, f"is read as lists of alternatives. If a whole list is one answer, save {_AS_JSONL}")
+        return [*value, text] if value and role is Role.ANSWERS else value
 
     def _from_type(self, name: str, value: Any, kind: Any, rename: Callable[[Columns], Any]) -> Any:
         """Decode a typed cell. ``kind`` is its entry in ``raft.data.files._column_types.Types``."""
+        if isinstance(value, list | dict) and not self._is_used(name):  # such as embeddings, which take long
+            return value
+        if isinstance(value, datetime) and value.time() == time():
+            self._warn_of_samples(name, "dates with the time 00:00:00")
         if isinstance(kind, list):
             names = rename({name: value})
-            has_role = any(self._role(new, names) or self._asked(new) for new in names)
-            if not has_role or any(self._asked(new) is Role.INDEX or self._is_own(new) for new in names):
+            if any(self._asked(new) is Role.INDEX or self._is_own(new) for new in names):
                 if any(self._asked(new) in (Role.ANSWER, Role.ANSWERS) for new in names):
-                    self._warn(name, "keeps the numbers of its classes, also for rules, because your code reads it")
+                    self._warn_of_own_code(name)
+                return value
+            roles = {self._role(new, names) or self._asked(new) for new in names}
+            if roles <= {None} or (self._is_scored_later and roles <= {None, Role.RESPONSE}):
+                self._warn_of_samples(name, "the numbers of its classes")
                 return value
             self._warn(name, "is read as the names of its classes. For their numbers, cast it to int64")
         # A date in a call or an object is written as JSON usually has it, and any other as a table shows it.
-        is_json = isinstance(value, list | dict) and self._asked(name) is not Role.VALUE
+        is_json = isinstance(value, list | dict) and self._asked(name) not in (Role.VALUE, Role.STRUCTURE)
         try:
             return _untyped(value, kind, "T" if is_json else " ")
         except RecursionError:  # the parser refuses it, and names the row
             return value
 
-    def _check_complete(self, name: str, text: str, source: str) -> None:
-        if is_abridged(text):
-            raise_field_error(
-                source, name, 'a list that NumPy has shortened with "..."', f"all items. Save {_AS_JSONL}"
-            )
+    def _is_used(self, name: str) -> bool:
+        is_known = any(plain_name(name) in names for names in (self.named, _BY_NAME, _SIDES, _OF_SAMPLES))
+        return is_known or bool(self._asked(name))
+
+    def _check_length(self, name: str, text: str, source: str) -> None:
         if len(text) > EXCEL_LIMIT // 2 and EXCEL_LIMIT in (len(text), len(text.encode("utf-16-le", "replace")) // 2):
             found = f"{EXCEL_LIMIT:,} characters, at which Excel truncates a cell"
             if self.suffix == ".xlsx":
                 raise_field_error(source, name, found, f"the whole text. Save {_AS_JSONL}")
             self._warn(name, f"has a text of {found}. If the file comes from Excel, save {_AS_JSONL}")
 
+    @property
+    def _is_scored_later(self) -> bool:
+        return not (self.trains or self.readers.has_rewards)
+
+    def _warn_of_lists(self, name: str, column: str, text: str) -> None:
+        """Warn if the user's code, or a rule in a later command, gets a column of lists as text."""
+        if self.trains or not text.startswith("["):
+            return
+        if self._is_own(name) and self._has_only(column, *_LISTS):
+            self._warn_of_own_code(name)
+        elif self._is_scored_later and plain_name(name) == "answer" and self._has_only(column, *_LISTS):
+            self._warn_of_samples(name, "lists as text")
+
+    def _warn_of_own_code(self, name: str) -> None:
+        form = "stays text" if self.are_texts else "keeps its class numbers, timestamps or float32 values"
+        self._warn(name, f"{form} for all rewards, because your code reads it. For lists or names, write them in JSONL")
+
+    def _warn_of_samples(self, name: str, form: str) -> None:
+        if self._is_scored_later and not self._asked(name):
+            self._warn(name, f"keeps {form} in samples. For a rule that checks it later, write texts or lists in JSONL")
+
     def _warn(self, name: str, remark: str) -> None:
         warn_once(f"{self.path}: the column {name} {remark}.")
+
+
+def _form_of(text: str) -> str:
+    """Name the kind of value that a library has printed in a cell; "text" if none prints it in this way."""
+    if not text.strip():
+        return "blank"
+    if not is_printed(text):
+        return "whole" if _WHOLE_FLOAT.fullmatch(text) else "abridged" if is_abridged(text) else "text"
+    if isinstance(value := printed(text), dict):
+        return "object"
+    if _is_list_of(value, int, float):
+        return "numbers" if repr(value) == text else "array"
+    return "strings" if _is_list_of(value, str, type(None)) else "nested" if value else "empty"
+
+
+def _check_all_items(name: str, text: str, source: str) -> None:
+    if is_abridged(text):
+        raise_field_error(source, name, 'a list that NumPy has shortened with "..."', f"all items. Save {_AS_JSONL}")
 
 
 def _untyped(value: Any, kind: Any, separator: str) -> Any:
@@ -221,8 +337,6 @@ def _with_decimal_point(text: str, name: str, source: str) -> str:
         raise_field_error(source, name, f"{quote(text)}, whose comma is ambiguous", readings)
     with suppress(ValueError):
         return str(float(text.replace(",", ".").replace("\N{MINUS SIGN}", "-")))
-    if text.strip():
-        raise_field_error(source, name, quote(text), "a number such as 1.5")
     return text
 
 
@@ -280,11 +394,12 @@ def _text_or_messages(name: str, row: Columns, source: str, *, takes_any: bool) 
     start, value = _MESSAGES_AS_TEXT.match(text), structured(text)
     # A plain question may ask for a conversation in JSON: that answer stays text.
     may_be_text = name in REPLIES and not isinstance(row.get("prompt"), list)
-    if (turns := messages_in(value)) and (takes_any or (start and all(map(role_of, turns)))):
+    are_plain = start and all(map(role_of, value if isinstance(value, list) else [value]))
+    if (turns := messages_in(value)) and (takes_any or are_plain):
         is_reply = isinstance(value, list) and ROLES.get(_speaker(turns[0])) == "assistant"
         return turns if is_reply or not may_be_text else text
     if takes_any and name in CANDIDATES and isinstance(value, dict) and "prompt" not in row:  # a side of LMFlow
         return value if messages_in(value.get("messages")) else text
-    if value is text and start and "[" in start[0] and not may_be_text:
+    if value is text and start and "[" in start[0] and not may_be_text and re.search(r"""['"](role|from)['"]""", text):
         raise_field_error(source, name, "messages as text that cannot be parsed (truncated?)", "a complete list")
     return text

@@ -19,6 +19,7 @@ class Role(Enum):
     ANSWERS = "a correct text, or a list of accepted ones"
     INDEX = "the number of the correct choice"
     JSON = "a correct object"
+    STRUCTURE = "a list or an object, such as choices or tests"
     VALUE = "any other reference, whose rule also takes it as text"
     NUMBER = "a number"
     SETTING = "flags for the loss, or settings for the chat template"
@@ -34,12 +35,14 @@ class Readers:
         names: whether a reward asks for it by its name, perhaps as the answer.
         is_own: whether the user's own code reads it.
         roles: of the columns that built-in rules and samplers read.
+        has_rewards: False if only a later command can score the responses.
     """
 
     reads: Reads = lambda name: False
     names: Reads = lambda name: False
     is_own: Reads = lambda name: False
     roles: Mapping[str, Role] = field(default_factory=dict)
+    has_rewards: bool = True
 
 
 NO_READERS = Readers()

@@ -11,7 +11,7 @@ from raft.data._cells import CANDIDATES, DIALOGUES, role_of, with_structures
 from raft.data._printed import structured as structured
 from raft.data._readers import Reads
 from raft.data.columns import CHOICES, NAMES, PAIR_PROMPTS, REPLIES, format_of, plain_name
-from raft.data.dialogues import assistant, raise_field_error, user
+from raft.data.dialogues import ROLES, assistant, raise_field_error, user
 
 Columns = dict[str, Any]
 
@@ -63,7 +63,7 @@ def standardized(
     row |= with_structures(row, source, takes_any_messages)
     for name in (*DIALOGUES, "prompt", *CANDIDATES, *(REPLIES if trains else ())):
         if isinstance(row.get(name), list):
-            row[name] = [message for turn in row[name] for message in _messages_of(turn)]
+            row[name] = [message for turn in row[name] for message in _messages_of(turn, takes_any_messages(name))]
     if not _has_prompt(row) and isinstance(turns := structured(row.get("turns")), list) and turns:
         row["prompt"] = turns[0]  # MT-bench: later questions need answers that the file does not have
     if _holds_its_answer(row):
@@ -98,10 +98,10 @@ def _openai_input(value: Any, source: str) -> Columns:
     return {}
 
 
-def _messages_of(turn: Any) -> list[Any]:
+def _messages_of(turn: Any, takes_any: bool) -> list[Any]:
     """Split an exchange into its messages; use the standard keys for those of LLaMA-Factory's v1."""
     if isinstance(turn, str) and isinstance(parsed := structured(turn), dict) and "role" in parsed:
-        turn = parsed  # a list of the Json type, saved as CSV
+        turn = parsed if takes_any or str(parsed["role"]) in ROLES else turn  # a list of the Json type, saved as CSV
     if not isinstance(turn, dict):
         return [turn]
     for asked, answered in (("human", "assistant"), ("user", "assistant"), ("input", "output")):

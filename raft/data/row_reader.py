@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from itertools import chain
@@ -62,7 +63,9 @@ class RowReader:
         self.other_columns = OtherColumns(trains=self.trains, readers=readers)
         self._has_added_nulls = False  # in the file that is being read
         self._cells: Cells | None = None  # of that file
-        self._readers = replace(readers, names=cache(readers.names), is_own=cache(readers.is_own))
+        self._readers = replace(
+            readers, reads=cache(readers.reads), names=cache(readers.names), is_own=cache(readers.is_own)
+        )
 
     def find_files(self, dataset_path: str, flag: str, splits: Sequence[str]) -> list[str]:
         """List the files and hub data sets that a flag names, in reading order."""
@@ -73,7 +76,8 @@ class RowReader:
         values = self.file_values(path) if is_local(path) else iter_hub_values(path, flag, splits)
         self._has_added_nulls = has_one_schema(path)
         self._cells = self._cells_of(path)
-        for source, raw in values:
+        for source, value in values:
+            raw = self._cells.with_fields(value) if self._cells else value
             try:
                 yield from ((place, item) for item, place in instances_of(raw, source))
             except UserError:  # parsing raises it again, so that --invalid_rows applies
@@ -85,7 +89,23 @@ class RowReader:
             return None
         template, joined = self.reading.template, {*map(plain_name, self.reading.joined)}
         shown = joined | {*map(plain_name, template.paths if template else ())} - {"prompt"}
-        return Cells(path, suffix, self._readers, shown, self.trains)
+        return Cells(
+            path,
+            suffix,
+            self._readers,
+            shown,
+            self.trains,
+            named=self.reading.header_names,
+            holds_json=self.reading.holds_json,
+            reread=lambda: self._reread(path),
+        )
+
+    def _reread(self, path: str) -> Iterator[Columns]:
+        """Yield the valid raw rows of a table again. The first pass reports the errors."""
+        with suppress(UserError):
+            for _, raw in self.file_values(path):
+                if isinstance(raw, dict) and sum(map(len, raw.values())) <= MAX_ROW:
+                    yield raw
 
     def _takes_any_messages(self, name: str) -> bool:
         """Whether calls in a column's text are parsed. The user's code may parse those of a reference itself."""
@@ -103,7 +123,8 @@ class RowReader:
         given = self._renamed(raw)
         if not (self._cells and isinstance(raw, dict) and isinstance(given, dict)):
             return self._rows(raw, given, source)
-        _check_size(given, source)
+        if self._cells.are_texts:
+            _check_size(given, source)
         in_file, decoded = self._cells.decoded(raw, given, self._renamed, source)
         rows = self._rows(in_file, decoded, source)
         return [self._cells.for_rewards(row, given, decoded) for row in rows]

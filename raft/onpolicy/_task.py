@@ -170,7 +170,13 @@ class Task:
         """Return the loader's arguments that give each column its role."""
         reading = self.acting.reading(self.reading) if "prompt" in kinds else self.reading
         roles = dict.fromkeys(self.response_columns, Role.RESPONSES) | roles_of(self.sources)
-        readers = Readers(self.reads, lambda column: sources_name(self.sources, column), self._is_own, roles)
+        readers = Readers(
+            self.reads,
+            lambda column: sources_name(self.sources, column),
+            self._is_own,
+            roles,
+            has_rewards=bool(self.sources),
+        )
         return {"kinds": kinds, "reading": reading, "readers": readers}
 
 

@@ -8,7 +8,7 @@ from raft.data._readers import Role
 from raft.rewards.builtin_rules import RULES
 from raft.rewards.spec import RewardSpec
 
-_ROLES = {"exact": Role.ANSWERS, "math": Role.ANSWER, "json": Role.JSON}
+_ROLES = {"exact": Role.ANSWERS, "math": Role.ANSWER, "json": Role.JSON, "sql": Role.STRUCTURE, "code": Role.STRUCTURE}
 
 
 def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
@@ -20,7 +20,7 @@ def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
         column, _, field = spec.options.get("column", RULES[spec.target].default_column).partition(".")
         role = Role.INDEX if spec.options.get("index_from") else _ROLES.get(spec.target, Role.VALUE)
         if field and role is not Role.JSON:
-            role = Role.VALUE
+            role = Role.STRUCTURE
         if column:
             roles[column] = role if roles.get(column, role) is role else Role.VALUE
     return roles

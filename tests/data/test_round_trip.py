@@ -22,6 +22,7 @@ from raft.data.files._in_memory import keep
 from raft.data.loading import load_rows
 from raft.data.reading import ReadingConfig
 from raft.data.tokens.encoding import encode_rows
+from raft.rewards.judges.rubrics import criteria_in
 from raft.runs.files import write_jsonl
 from tests.thinkers import thinker
 
@@ -58,6 +59,8 @@ CONVERSATIONS = [
     {"messages": [HI, NO | {"loss": False}, HI, HELLO]},
     {"messages": [HI, NO, HI, HELLO], "loss": [False, True]},
     {"messages": [HI, NO, HI, HELLO], "loss_mask": [0, 1]},
+    *(PLAIN | {"Margin": text} for text in ("12%", "1,500")),
+    *(PLAIN | {"response": text} for text in ("[1, 2, 3 ... 100]", "[0 1 2 ... 7 8 9]")),
     PLAIN | {"response_tokens": [12, 30]},
     PLAIN | {"sample_id": "a", "episode": [CALLING | {"content": ""}, RESULT, NO], "response_mask": [1, 0]},
     *(PLAIN | {name: False} for name in ("label", "kto_tag", "train")),
@@ -66,6 +69,7 @@ CONVERSATIONS = [
 PROMPTS = [
     {"prompt": "Hi", "chat_template_kwargs": {"enable_thinking": False}},
     {"question": "Who?", "context": ["Ann ran.", "Bob sat."]},
+    {"question": "Who?", "context": []},
     {"question": "Who?", "table": {"names": ["Ann", "Bob"]}},
     {"question": "Who?", "passage": "[1] Ann ... ran."},
     *({"question": "Which?", "choices": choices} for choices in (["Mars", "Io"], [12, -30], {"A": "Mars", "B": "Io"})),
@@ -79,6 +83,11 @@ ROWS = [
     ("preference", {"input": {"messages": [HI]}, "preferred_output": [HELLO], "non_preferred_output": [NO]}, {}),
     ("conversation", {"prompt": "Hi", "answer": CALL}, {"reference_columns": ["answer:json"]}),
     ("prompt", {"sizes": [12, 30], "day": "2026-03-14"}, {"prompt_template": "{sizes} {sizes.1} {day}"}),
+    *(
+        ("prompt", {"code": code}, {"prompt_template": "f({code})"})
+        for code in ("{563: 555, 133: None}", "[(1, 'pos')]", "[0x10, 1_000]  # hex", "{'a':1}")
+    ),
+    ("prompt", {"sizes": [12, 30], "ask": "Hi"}, {"columns": ["prompt=ask+sizes.1"]}),
     ("prompt", {"notes": ["a", "b"], "ask": "Hi"}, {"columns": ["prompt=notes+ask"]}),
 ]
 WORDS = {"instruction_id_list": ["keywords:existence"], "kwargs": [{"keywords": ["rug", "lamp"]}]}
@@ -87,9 +96,11 @@ REFERENCES = [  # the rule, its columns, a correct response and a wrong one
     ("exact,column=Town", {"Town": ["Ulm"]}, "Ulm", "Bonn"),
     ("exact", {"answer": {"text": ["Ulm", "in Ulm"], "answer_start": [3, 0]}}, "Ulm", "Bonn"),
     ("exact", {"answer": "2026-03-14"}, "2026-03-14", "March"),
-    ("exact", {"answer": '["a", "b"]'}, '["a", "b"]', '["b"]'),
+    ("exact", {"answer": '["a", "b"]'}, '["a", "b"]', "a"),
     ("exact", {"answer": "[1, 3]"}, "[1, 3]", "1"),
-    ("exact", {"answer": 4.0}, "4", "5"),
+    ("exact", {"answer": "4.0"}, "4.0", "5"),
+    ("code", {"tests": ["assert f(1) == 2", "assert f(2) == 4"]}, "def f(x): return 2 * x", "def f(x): return 2"),
+    ("code", {"tests": {"fn_name": "f", "inputs": [[1, 2]], "outputs": [3]}}, "def f(x, y): return x + y", "f = max"),
     ("exact,index_from=0", {"answer": 1, "choices": [12, 30]}, "B", "A"),
     ("exact,column=reward_model.ground_truth", {"reward_model": {"ground_truth": ["a", "b"]}}, "b", "c"),
     ("math", {"answer": ["42"]}, "42", "41"),
@@ -241,3 +252,92 @@ def test_a_cell_that_lost_a_part_is_refused_if_it_is_used(template):
     assert "Excel truncates" in meaning("response.xlsx", "conversation", template)
     assert "NumPy has shortened" in meaning("rows.csv", "conversation", template)
     assert meaning("remark.xlsx", "conversation", template) == meaning([PLAIN], "conversation", template)
+
+
+def table(**columns):
+    pandas.DataFrame(columns).to_csv("rows.csv", index=False)
+    return "rows.csv"
+
+
+@pytest.mark.parametrize("rubric", [["Is kind", "Isn't long"], [{"criterion": "Is kind", "points": n} for n in (2, 3)]])
+def test_every_container_gives_the_same_rubric(rubric):
+    for name, data in containers([{"prompt": "Hi", "rubric": rubric}]).items():
+        [row] = load_rows(data if isinstance(data, str) else keep("rows", data), kinds={"prompt"}).rows
+        assert criteria_in(row.extra["rubric"], name) == criteria_in(rubric, name)
+
+
+@pytest.mark.parametrize("cell", ["[12 30]", "['a', nan]", "[np.int64(1)]", "[Timestamp('2026-03-14')]"])
+def test_earlier_formats_parse_no_more_than_they_did(cell, template):
+    path = table(question=["Which?"], choices=cell)
+    assert cell in meaning(path, "prompt", template, data_rules=7)[0]
+    assert "A. " in meaning(path, "prompt", template)[0]
+
+
+def test_earlier_formats_refuse_a_result_as_text(template):
+    rows = [{"messages": [*map(json.dumps, (HI, CALLING, RESULT, HELLO))], **TOOLS}]
+    assert isinstance(meaning(rows, "conversation", template), list)
+    assert "messages[2]" in meaning(rows, "conversation", template, data_rules=7)
+
+
+@pytest.mark.parametrize(
+    ("answers", "responses", "expected"),
+    [
+        (["['a', 'b']", "7"], ["a", "7"], [False, True]),
+        (["[12 30]", "[98]", "[]"], ["12", "98", "[]"], [True, True, False]),
+        (["4.0", "5.0", ""], ["4", "5", "6"], [True, True, False]),
+    ],
+)
+def test_the_whole_column_decides(answers, responses, expected, capsys):
+    path = table(prompt="Hi", answer=answers, response=responses)
+    assert [score == 0 for score in scores(path)] == expected
+    warnings = capsys.readouterr().err
+    assert not ("alternatives" in warnings and "must be all of it" in warnings)
+
+
+def test_rows_that_are_not_loaded_decide_too():
+    reading = ReadingConfig(prompt_template="{code}")
+    [row] = load_rows(table(code=["{'a': None}", "7"]), kinds={"prompt"}, reading=reading, max_rows=1).rows
+    assert row.messages[0]["content"] == "{'a': None}"
+
+
+def test_a_whole_float_stays_a_scalar(capsys):
+    path = table(prompt=["Hi"], response="4", answer="4.0")
+    assert raft.score(dataset_path=path, reward="rule:exact")[0]["answer"] == "4.0"
+    assert "which 4 does not match" in capsys.readouterr().err
+    assert scores(table(question="Hi", answer=["4.0", "4.5"])) == [0, 0]
+
+
+@pytest.mark.parametrize("rules", [[], ["rule:exact"]])
+def test_own_code_is_warned_once_of_lists_as_text(rules, capsys):
+    def own(responses, **kwargs):
+        return [float(text in answer) for text, answer in zip(responses, kwargs["answer"], strict=True)]
+
+    scores(table(prompt="Hi", response="U", answer=[["Ulm"], ["Bonn"]]), [own, *rules])
+    warnings = capsys.readouterr().err
+    assert warnings.count("stays text") == 1
+    assert "alternatives" not in warnings
+
+
+def test_sampling_names_the_references_that_stay_undecoded(capsys):
+    row = {"prompt": ["Hi"], "draft": ["Yes"], "answer": ["Yes"], "day": [datetime(2026, 3, 14)]}
+    datasets.Dataset.from_dict(row).class_encode_column("answer").to_parquet("rows.parquet")
+    paths = "rows.parquet," + table(**row | {"answer": [["Yes"]]})
+    assert (
+        main(["sample", "--dataset_path", paths, "--model_name_or_path", "column:draft", "--output_file", "out.jsonl"])
+        == 0
+    )
+    warnings = capsys.readouterr().err
+    assert all(cause in warnings for cause in ("numbers of its classes", "00:00:00", "lists as text"))
+    assert "names of its classes" not in warnings
+
+
+def test_unused_embeddings_are_not_decoded(monkeypatch):
+    decoded = []
+    monkeypatch.setattr("raft.data._cells._untyped", lambda value, *_: decoded.append(value) or value)
+    pandas.DataFrame([PLAIN | {"embedding": numpy.float32([0.1, 0.2])}]).to_parquet("rows.parquet")
+    load_rows("rows.parquet", kinds={"conversation"})
+    assert decoded == ["Hi", "Yes"]
+
+
+def test_a_vector_is_one_answer_in_mathematics():
+    assert scores(table(prompt=["Hi"], response="2", answer="[1 2 3]"), "rule:math") == [-1]
