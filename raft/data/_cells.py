@@ -216,7 +216,9 @@ class Cells:
         if role is Role.RESPONSES and _is_list_of(value, list) and all(map(messages_in, value)):
             return value
         unclear = ("blank", "empty", "numbers")
-        clear = ("strings",) if role is Role.ANSWER else ("strings", "array", "abridged")
+        clear = ["strings"] if role is Role.ANSWER else ["strings", "array", "abridged"]
+        if role in (Role.ANSWER, Role.ANSWERS):  # rule:json checks a whole list, and a response may be one
+            clear.append("strings in JSON")
         if self._has_only(column, *unclear) or not self._has_only(column, *unclear, *clear):
             if role is not Role.ANSWERS and _is_list_of(value, str):  # rule:exact has its own warning
                 self._warn(name, f"is read as text. If its cells are meant as lists, save {_AS_JSONL}")
@@ -291,12 +293,15 @@ def _form_of(text: str) -> str:
     if not text.strip():
         return "blank"
     if not is_printed(text):
+        with suppress(ValueError, RecursionError):
+            if _is_list_of(json.loads(text), str):
+                return "strings in JSON"
         return "whole" if _WHOLE_FLOAT.fullmatch(text) else "abridged" if is_abridged(text) else "text"
     if isinstance(value := printed(text), dict):
         return "object"
     if _is_list_of(value, int, float):
         return "numbers" if repr(value) == text else "array"
-    return "strings" if _is_list_of(value, str, type(None)) else "nested" if value else "empty"
+    return "strings" if _is_list_of(value, str, int, float, type(None)) else "nested" if value else "empty"
 
 
 def _check_all_items(name: str, text: str, source: str) -> None:

@@ -96,7 +96,7 @@ REFERENCES = [  # the rule, its columns, a correct response and a wrong one
     ("exact,column=Town", {"Town": ["Ulm"]}, "Ulm", "Bonn"),
     ("exact", {"answer": {"text": ["Ulm", "in Ulm"], "answer_start": [3, 0]}}, "Ulm", "Bonn"),
     ("exact", {"answer": "2026-03-14"}, "2026-03-14", "March"),
-    ("exact", {"answer": '["a", "b"]'}, '["a", "b"]', "a"),
+    ("json,column=answer", {"answer": '["a", "b"]'}, '["a", "b"]', "a"),
     ("exact", {"answer": "[1, 3]"}, "[1, 3]", "1"),
     ("exact", {"answer": "4.0"}, "4.0", "5"),
     ("code", {"tests": ["assert f(1) == 2", "assert f(2) == 4"]}, "def f(x): return 2 * x", "def f(x): return 2"),
@@ -292,6 +292,11 @@ def test_the_whole_column_decides(answers, responses, expected, capsys):
     assert [score == 0 for score in scores(path)] == expected
     warnings = capsys.readouterr().err
     assert not ("alternatives" in warnings and "must be all of it" in warnings)
+
+
+def test_a_column_of_json_lists_has_accepted_answers_and_says_so(capsys):
+    assert scores(table(prompt="Hi", answer='["a", "b"]', response=["a", '["a", "b"]', "c"])) == [0, 0, -1]
+    assert "If a whole list is one answer" in capsys.readouterr().err
 
 
 def test_rows_that_are_not_loaded_decide_too():
