@@ -104,6 +104,7 @@ def test_an_answer_about_a_closing_stays_as_it_is(tiny_model, text):
     ("text", "remark"),
     [
         ("so 4 </think> <answer>4</answer>", "counts as thoughts"),
+        ("So \\boxed{4}.</think>4", "counts as thoughts"),
         ("```\nHm.</think>4", "counts as thoughts"),
         ("Hm\n</think>\n4\n</think>\n4", "trained as it is"),
     ],
