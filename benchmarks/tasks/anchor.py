@@ -35,9 +35,10 @@ UNTRAINED, NUM_TEXTS = "untrained:0:0", 64
 SETTINGS = {
     "default": "",
     "no-anchor": "--kl_loss_coefficient 0",
-    "k8": "--num_samples_per_prompt 8",
-    "top": "--collection_strategy top",
-    "random": "--collection_strategy random",
+    "k4": "--num_samples_per_prompt 4",
+    "k4-two-epochs": "--num_samples_per_prompt 4 --num_train_epochs 2",
+    "k4-top": "--num_samples_per_prompt 4 --collection_strategy top",
+    "k4-random": "--num_samples_per_prompt 4 --collection_strategy random",
 }
 MODELS = {"reviews": "distilbert/distilgpt2", "dialogues": SMOL_135M}
 FLAGS = {"reviews": "--output_max_length 24 --template raw", "dialogues": "--output_max_length 80"}

@@ -26,11 +26,11 @@ BASELINE = "1.0.0"
 SKIPPING = "--sampling_strategy dynamic --num_samples_per_prompt {0} --max_samples_per_prompt {0}"
 SETTINGS = {
     BASELINE: ("896c640c", ""),
-    "default": (ROOT, ""),
+    "sampling": (ROOT, "--loss_distribution sampling"),
     "temperature-1": (ROOT, "--temperature 1"),
     "8-skipping": (ROOT, f"{SKIPPING.format(8)} --temperature 1"),
-    "default+default": (ROOT, ""),
-    "default+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2"),
+    "sampling+sampling": (ROOT, "--loss_distribution sampling"),
+    "sampling+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2 --loss_distribution sampling"),
 }
 """The version of each run, and its flags. ``A+B`` is a second run, which starts from the model of ``A``."""
 SIZES = {"svamp": (14, 400), "wikisql": (15, 300), "banking77": (4, 160)}

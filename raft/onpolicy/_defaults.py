@@ -137,7 +137,6 @@ LEARNED = Derived(
     _is_anchored,
 )
 ANCHOR = Derived("the anchor", "kl_loss_coefficient", lambda flags: flags.get("kl_loss_coefficient"))
-KEEPS_ONE = Derived("one kept response", "keep_per_prompt", lambda flags: flags.get("keep_per_prompt", "1") == "1")
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
 DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: _algorithms(flags)[0] == ONLINE_DPO)
@@ -248,6 +247,7 @@ ALIGN = (
     Default("num_samples_per_prompt", (), _EIGHT, "The smallest k of the paper"),
     Default("num_samples_per_prompt", (CHECKERS, _without("top_reward_percentage")), 4, _MEASURED),
     Default("temperature", (CHECKERS,), 0.85, "No higher one did better in benchmarks/exploration.md"),
+    Default("loss_distribution", (CHECKERS,), "model", "The paper's loss: see benchmarks/exploration.md"),
     Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
     Default("num_train_epochs", (CHECKERS,), 1, _MEASURED),
     Default("per_device_train_batch_size", (CHECKERS, _without("gradient_accumulation_steps")), 4, _MEASURED),
@@ -257,7 +257,6 @@ ALIGN = (
     Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
     Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
     Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _ANCHORED),
-    Default("num_samples_per_prompt", (LEARNED, ANCHOR, KEEPS_ONE, _without("top_reward_percentage")), 4, _ANCHORED),
     Default("num_train_epochs", (LEARNED, ANCHOR), 1, _ANCHORED),
     Default("per_device_train_batch_size", (LEARNED, ANCHOR, _without("gradient_accumulation_steps")), 4, _ANCHORED),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),

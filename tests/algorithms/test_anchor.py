@@ -116,22 +116,21 @@ def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, kind, tmp
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--reward raft:helpful", (0.1, 6, 4, 1)),
-        ("--dataset_path raft:prompts", (0.1, 6, 4, 1)),
-        ("--reward llm:http://127.0.0.1:1/v1,model=m --reward rule:math", (0.1, 6, 4, 1)),
-        ("--reward raft:helpful --kl_loss_coefficient 0.5", (0.5, 0, 4, 1)),
+        ("--reward raft:helpful", (0.1, 6, 8, 1)),
+        ("--dataset_path raft:prompts", (0.1, 6, 8, 1)),
+        ("--reward llm:http://127.0.0.1:1/v1,model=m --reward rule:math", (0.1, 6, 8, 1)),
+        ("--reward raft:helpful --kl_loss_coefficient 0.5", (0.5, 0, 8, 1)),
         ("--reward raft:helpful --kl_budget 0 --top_reward_percentage 0.5", (0.1, 0, 2, 1)),
         ("--reward raft:helpful --kl_loss_coefficient 0", (0, 0, 8, 2)),
         ("--reward raft:helpful --candidates column:gold", (0, 0, 8, 2)),
         ("--reward raft:helpful --kl_num_responses 0", (0, 0, 8, 2)),
-        ("--reward raft:helpful --kl_num_responses 0 --use_lora", (0.1, 6, 4, 1)),
+        ("--reward raft:helpful --kl_num_responses 0 --use_lora", (0.1, 6, 8, 1)),
         ("--reward raft:helpful --algorithm raft,grpo --switch_when 2", (0, 0, 8, 2)),
         ("--reward rewards.py:letters,correct=1", (0, 0, 4, 1)),
         ("--reward rule:math", (0, 0, 4, 1)),
         ("--reward rule:math --kl_budget 3", (0.1, 3, 4, 1)),
         ("--reward rewards.py:letters", (0, 0, 8, 2)),
-        ("--reward raft:helpful --keep_per_prompt 4", (0.1, 6, 8, 1)),
-        ("--reward raft:helpful --kl_num_responses 0 --kl_budget 3", (0.1, 3, 4, 1)),
+        ("--reward raft:helpful --kl_num_responses 0 --kl_budget 3", (0.1, 3, 8, 1)),
         ("", (0, 0, 4, 2)),
         ("--config {}/paper_hh_llama7b.yaml", (0, 0, 32, 2)),
         ("--config {}/hh_rlhf/raft.yaml --reward raft:helpful", (0, 0, 8, 4)),
@@ -179,7 +178,7 @@ def test_derived_values_give_way_to_a_later_choice_and_given_ones_do_not():
     for choice, weight in (({"algorithm": "grpo"}, 0), ({"kl_loss_coefficient": 0.3}, 0.3)):
         changed = replace(config.algorithm, **choice)
         assert (changed.kl_loss_coefficient, changed.kl_budget) == (weight, 0)
-    assert replace(config.raft, top_reward_percentage=0.5).k == 2
+    assert replace(parse(AlignConfig, ["--reward=rule:math"], prog="").raft, top_reward_percentage=0.5).k == 2
     assert replace(config.algorithm) == config.algorithm
 
     config = parse(AlignConfig, ["--reward=raft:helpful", "--kl_budget=6", "--num_samples_per_prompt=4"], prog="")

@@ -40,7 +40,7 @@ def _files(tmp_path, monkeypatch):
         ("--reward checked.py:right rule:json", CHECKED),
         ("--reward checked.py:graded,correct=1", CHECKED),
         ("--reward checked.py:graded", OTHER),
-        ("--reward raft:helpful rule:json", (16, 4, 1, 4)),
+        ("--reward raft:helpful rule:json", (16, 8, 1, 4)),
         ("--reward rule:math --algorithm grpo", OTHER),
         ("--reward rule:math --top_reward_percentage 0.5 --gradient_accumulation_steps 2", (32, 2, 1, 8)),
         ("--reward rule:math --raft_batch_size 5", (5, 4, 1, 4)),
