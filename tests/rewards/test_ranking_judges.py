@@ -177,6 +177,8 @@ def test_a_response_gains_nothing_from_a_judge_that_repeats_it(far, options):
         ("format=text", "x", "Score: 3. It has a stray `</think>` tag.", 3),
         ("format=text", "x", "<think>Score: 2</think><response>8</response>", 8),
         ("format=text", "x", "<|START_RESPONSE|>8<|END_RESPONSE|>", 8),
+        ("format=text", "x", "<|START_RESPONSE|>Score: 3. It has a </thinking> tag.", 3),
+        ("format=text", "x", "Score: 3. It has 2 </thinking> tags.", 3),
         ("format=text", "x", "[THINK]Score: 2", None),
         ("format=text", "x", "<|channel|>analysis<|message|>Score: 2<|end|><|channel|>final<|message|>8", 8),
         ("rubric=own", "x", "<thinking>\nC1: yes\n</thinking>\nC1: no", 0),

@@ -9,7 +9,7 @@ from raft.data.chat.thought_layout import opened_by
 from raft.data.chat.thoughts import THINK, THOUGHT, Split, open_thoughts, split_thoughts, with_thoughts
 from raft.data.dialogues import PREFILL, Message
 
-_END_OF_THOUGHTS = re.compile(r"(?:\A|\n|[A-Za-z}%]|\d ?|[\w)$\"}\]*%][.!?\u3002] ?)\Z")
+_END_OF_THOUGHTS = re.compile(r"(?:\A|\n|[A-Za-z0-9}%]|[\w)$\"}\]*%][.!?\u3002] ?)\Z")
 _START_OF_ANSWER = re.compile(r" ?(?:\r?\n|<\w)")
 
 

@@ -15,7 +15,8 @@ def without_drafts(reply: str) -> str:
     if thoughts := _OF_SERVERS.match(reply):
         reply = reply[thoughts.end() :]
     elif reply.lstrip().startswith("<|"):  # a header, such as a channel
-        reply = read(reply).answer or ""
+        answer = without_header(reply)
+        reply = answer if answer != reply else read(reply).answer or ""
     elif not reply.lstrip().startswith(THINK):
         split = split_thoughts(reply) if opens_thoughts(reply) else unopened_thoughts(reply)
         if split and (split.tags[0] or (split.rest or "").strip()):  # a last word is a mention
