@@ -6,17 +6,17 @@ The run then has an ordinary base model, so its reference policy, its exports an
 from __future__ import annotations
 
 import io
-import os
 from contextlib import redirect_stdout
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import torch
 
 from raft.commands.models.merge_lora import find_task, merge
 from raft.commands.models.merge_lora_config import AdapterOptions, MergeConfig, MergedOptions
 from raft.core import distributed
+from raft.core._identity import check_copy, warn_of_newer_adapter, write_copy
 from raft.core.config import StageConfig
 from raft.core.folders import entries
 from raft.core.origins import with_derived
@@ -44,6 +44,8 @@ def initial_model(config: StageConfig) -> str:
     """Return the directory or hub name to train from. All ranks call this, and wait while rank 0 merges."""
     model = model_in(config.model.model_name_or_path)
     if not needs_merged_copy(model, config.lora):
+        if config.run.resume != "true":
+            warn_of_newer_adapter(Path(model))
         return model
     if adapter_task(model) == "SEQ_CLS" and not isinstance(config, RewardModelingConfig):
         raise reward_model_error(MODEL_FLAG, model)
@@ -75,6 +77,7 @@ def _merged_copy(config: StageConfig, adapter: str) -> str:
     if warning := loss_warning(Path(adapter)):
         note(f"warning: {adapter}: {warning}")
     if folder.is_dir():
+        check_copy(adapter, dtype, folder)
         print(f"starting from {folder}, the merged copy of {adapter}")
         return str(folder)
 
@@ -83,15 +86,9 @@ def _merged_copy(config: StageConfig, adapter: str) -> str:
     options = AdapterOptions(adapter, trust_remote_code=config.model.trust_remote_code)
     settings = MergeConfig(options, MergedOptions(str(folder), dtype=dtype))
     contract = RewardContract.load(adapter) if is_reward else None
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    # The runs of a sweep may merge simultaneously, so each has its own temp folder, and the first rename wins.
-    with TemporaryDirectory(".part", f"{folder.name}.", folder.parent) as temporary, redirect_stdout(io.StringIO()):
-        merge(settings, base, is_reward=is_reward, contract=contract, output=Path(temporary, folder.name))
-        try:
-            os.rename(Path(temporary, folder.name), folder)
-        except OSError:
-            if not folder.is_dir():
-                raise
+    write = partial(merge, settings, base, is_reward=is_reward, contract=contract)
+    with redirect_stdout(io.StringIO()):
+        write_copy(adapter, dtype, folder, lambda output: write(output=output))
     return str(folder)
 
 

@@ -29,6 +29,7 @@ from raft.engine.precision import at_risk_in_bf16
 from raft.engine.state import host_copy
 from raft.functional.rounding import narrow
 from raft.internals.of_deepspeed import import_silently
+from raft.models._base import record_base
 from raft.models._task import ModelTask, shared_by
 from raft.models.lora import write_base_record
 from raft.models.modelfile import write_modelfile
@@ -233,6 +234,7 @@ def _write(
         model.save_pretrained(directory, selected_adapters=[trained], save_embedding_layers=False)
         original = getattr(model, "raft_original_fingerprint", None)
         write_base_record(directory, model.raft_base_fingerprint, model.raft_base_bits, original)
+        record_base(directory, base_model)
         if settings := getattr(model, "generation_config", None):
             decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
             write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})

@@ -17,13 +17,14 @@ from typing import Any
 from raft.core import hub, json_file
 from raft.core.errors import UserError
 from raft.core.versions import FORMAT, following
+from raft.models import _base
 from raft.models.weights import refuse_pickled, shapes
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 FINGERPRINT_KEY = "base_model_fingerprint"
 BITS_KEY = "base_model_bits"
 ORIGINAL_KEY = "unquantised_fingerprint"
-FINGERPRINT_FILE = "raft_adapter.json"
+FINGERPRINT_FILE = _base.FILE
 PREFIX = "base_model.model."  # of every tensor name in an adapter's file
 
 # Settings in which plain LoRA adapters of linear layers differ: W + scale * B A.
@@ -77,13 +78,12 @@ def read_settings(adapter: str) -> dict[str, Any]:
 def adapter_base(adapter: str, *, base: str | None = None) -> str:
     """Name or path of an adapter's base model: ``base`` if given, else the one in its settings.
 
-    A relative path there may start at the working directory of the training, one of the folders around the adapter.
+    A local base is found by its weights if it has moved, and a deleted merged copy is made again.
     """
     name = base or read_settings(adapter).get("base_model_name_or_path")
     if not name or not isinstance(name, str):
         raise UserError(f"{adapter}/adapter_config.json: base_model_name_or_path is not set. {_merge_remedy(adapter)}")
-    places = [Path(name), *(folder / name for folder in Path(adapter).absolute().parents)]
-    if local := next((str(place) for place in places if (place / "config.json").is_file()), None):
+    if local := (_base.by_path if base else _base.local_base)(Path(adapter), name):
         return local
     if not base and (revision := read_settings(adapter).get("revision")) not in (None, "main"):  # peft.PeftConfig
         return str(hub.download(name, revision=str(revision), ignored=["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]))

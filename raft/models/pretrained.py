@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raft.core import hub, json_file
+from raft.core._identity import is_output
 from raft.core._kernels import wants_hub_kernels
 from raft.core._once import once_per_command
 from raft.core.config import ModelConfig
@@ -135,6 +136,7 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
 def check_model_path(name: str, flag: str) -> None:
     """Raise UserError unless ``name`` is a model directory or a hub name; suggest the models of a run directory."""
     looks_local = Path(name).exists() or name.startswith((".", "/", "output_models/")) or name.count("/") != 1
+    looks_local = looks_local or (is_output(name) and not hub.file_of(name, "config.json"))  # such as rm/final
     if looks_local and not Path(name).is_dir():
         hint = "" if "/" in name else _HUB_HINT
         hint += " `raft prepare` writes it." if name.endswith(PREPARED) else ""

@@ -17,6 +17,7 @@ from typing import Any
 import xxhash
 
 from raft.core import hub, json_file
+from raft.core._identity import PIECE, digest_of_weights
 from raft.core.folders import entries
 from raft.core.resources import located
 from raft.data import _seen
@@ -46,7 +47,6 @@ MODEL_FILES = (
 """The files that loading a model reads. Cards, logs and the state of an optimizer may be on one node only."""
 NOT_CACHED = "not in the hub's cache"
 PATH_KEYS = ("base_model_name_or_path", "_name_or_path", "name_or_path", "nvme_path")  # in JSON files
-PIECE = 4096  # bytes that are read at the start, the middle and the end of each tensor
 MAX_FULL_BYTES = 1 << 30  # of one data set, or one flag's databases; every rank reads them before the command starts
 NUM_PIECES = 16  # of each file, above that size
 NUM_STREAMED_ROWS = 100  # a stream may never end
@@ -134,25 +134,7 @@ def _missing_offline(cached: Path) -> Parts:
 def _of_model_file(file: Path) -> str:
     if file.name.endswith("config.json"):
         return digest([of_file(str(file), "")])
-    return _of_weights(file) if file.suffix == ".safetensors" else digest_of_file(file)
-
-
-def _of_weights(path: Path) -> str:
-    """Digest pieces of every tensor, because each rank would take minutes to read a large model twice."""
-    result = xxhash.xxh3_64()
-    with path.open("rb") as file:
-        start = 8 + int.from_bytes(file.read(8), "little")
-        try:
-            header = json.loads(file.read(start - 8) if start <= path.stat().st_size else b"")
-            for name in sorted(header.keys() - {"__metadata__"}):
-                first, end = header[name]["data_offsets"]
-                result.update(f"{name} {header[name]['dtype']} {header[name]['shape']}".encode())
-                size = min(PIECE, end - first)
-                for offset in (first, (first + end - size) // 2, end - size):
-                    result.update(os.pread(file.fileno(), size, start + offset))
-        except (ValueError, LookupError, TypeError, AttributeError):
-            return "a corrupt file"  # loading says what is wrong
-    return result.hexdigest()
+    return (digest_of_weights(file) or "a corrupt file") if file.suffix == ".safetensors" else digest_of_file(file)
 
 
 def of_code(text: str, flag: str) -> Parts:

@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import urljoin
 
 from raft.core import hub, json_file
+from raft.core._identity import is_output
 from raft.core.precision import EXACT
 from raft.core.shared_files import flattened
 from raft.models._task import ModelTask
@@ -19,7 +20,7 @@ from raft.models.usage import answering_example, public
 from raft.reports.alignment import describe, summarize
 from raft.reports.verdict import verdict_of_run
 from raft.reports.verdict_text import card_verdict
-from raft.runs._settings import as_written, settings_of
+from raft.runs._settings import as_written, initial_model_of, settings_of
 from raft.runs.files import write_text
 from raft.runs.run_directory import ENVIRONMENT
 
@@ -75,7 +76,8 @@ def model_card(run: Path, name: str, *, published_as: str, figure: str | None = 
     verdict, settings = verdict_of_run(run, summary), flattened(config)
     command = textwrap.indent(f"raft {command_line(arguments)}", "    ")  # a template may have several lines
     sections = [
-        front_matter(base, tags=[tag], datasets=data.split(","), is_adapter=is_adapter) + f"# {run.name}",
+        front_matter(initial_model_of(run), tags=[tag], datasets=data.split(","), is_adapter=is_adapter)
+        + f"# {run.name}",
         about,
         *([card_verdict(verdict, name)] if verdict else []),
         "## Results",
@@ -188,7 +190,7 @@ def published_base(model: str) -> dict[str, str]:
 
 def is_hub_name(name: str) -> bool:
     """Whether ``name`` is ``owner/name`` and not a local path, whose directory exists."""
-    return bool(_HUB_NAME.fullmatch(name)) and not Path(name).parent.is_dir()
+    return bool(_HUB_NAME.fullmatch(name)) and not is_output(name) and not Path(name).parent.is_dir()
 
 
 def public_settings(settings: Mapping[str, Mapping[str, Any]]) -> str:

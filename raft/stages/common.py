@@ -36,7 +36,7 @@ from raft.onpolicy._processes import check_processes
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
 from raft.rewards.spec import RewardSpec, parse_specs
-from raft.runs import formats, provenance, resume_policy
+from raft.runs import _moved, formats, provenance, resume_policy
 from raft.runs._settings import as_written
 from raft.runs.nodes import other_input, refuse_difference
 from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
@@ -347,7 +347,7 @@ def finish_run(run: RunDirectory, engine: Engine, summary: dict[str, Any], *, ha
 
 
 def follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
-    """Let a run resume after its models have moved, by putting their new paths into its recorded settings.
+    """Let a run resume after its inputs have moved, by putting their new paths into its recorded settings.
 
     A new path then does not count as a changed setting. :func:`claim_run_directory` still compares the digests of the
     weights, so it notices if the path has another model.
@@ -360,7 +360,7 @@ def follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[
     new_keys: dict[str, str] = {}
     for group, flags in to_dict(config).items():
         for name, value in flags.items():
-            if name not in MODEL_FLAGS and name not in SOURCE_FLAGS:
+            if not _moved.INPUTS.fullmatch(name):
                 continue
             old_value = recorded.get(group, {}).get(name)
             if not value or value == old_value:
@@ -369,10 +369,16 @@ def follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[
             adds_base_model = name == "reward_base_model" and group in recorded
             if not old_value and not adds_base_model:
                 continue
+            has_moved = name in MODEL_FLAGS or _moved.has_only_moved(
+                name, old_value, value, Path(config.run.output_dir)
+            )
+            if not has_moved and name not in SOURCE_FLAGS:
+                continue
             if name in SOURCE_FLAGS:
                 old_specs = parse_specs(old_value, f"--{name}")
                 new_specs = parse_specs(value, f"--{name}")
-                if not _differ_only_in_paths(old_specs, new_specs):
+                keeps_names = [spec.name for spec in old_specs] == [spec.name for spec in new_specs]
+                if not (has_moved and keeps_names) and not _differ_only_in_paths(old_specs, new_specs):
                     continue
                 new_keys |= {old.flag: new.flag for old, new in zip(old_specs, new_specs, strict=True)}
             settings[group] = {**settings[group], name: value}

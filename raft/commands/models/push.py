@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import ClassVar, Literal
 
 from raft.core import json_file
+from raft.core._identity import COPY_FILE
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, reason_of
@@ -77,11 +78,11 @@ def main(config: PushConfig) -> None:
     path, repository = config.push.source
     run = Path(path)
     directory = model_directory(run, config.push.model)
-    check_base_is_published(directory)
     if warning := loss_warning(directory):
         note(f"warning: {directory}: {warning}")
     hub = HfApi()
     try:
+        check_base_is_published(directory)
         hub.create_repo(repository, private=config.push.private or None, exist_ok=True)
         if (run / "summary.json").is_file() and not (directory / CONTRACT).is_file():
             write_card(run, config.push.model, published_as=repository)
@@ -92,6 +93,7 @@ def main(config: PushConfig) -> None:
         message, contract = "Upload by raft push", RewardContract.load(str(directory))
         ignored = [
             f"{EXACT}/*",
+            COPY_FILE,  # it has a local path
             _seen.FILE,  # it would let others test whether a text was in the training data
             *(f"{name}{inside}" for name in LEFTOVERS for inside in ("", "/*")),
             *([CONTRACT] if contract else []),
@@ -107,6 +109,8 @@ def main(config: PushConfig) -> None:
             with TemporaryDirectory() as folder:
                 replace(contract, examples=()).save(Path(folder))
                 hub.upload_folder(repo_id=repository, folder_path=folder, commit_message=message)
+    except UserError:
+        raise
     except HFValidationError:
         raise UserError(f"got the name {repository}, expected OWNER/NAME.") from None
     except HfHubHTTPError as error:
@@ -134,11 +138,27 @@ def model_directory(path: Path, name: str) -> Path:
 
 def check_base_is_published(directory: Path) -> None:
     """Raise UserError for an adapter whose base model exists only on this machine, as others could not load it."""
-    from raft.reports.model_card import is_hub_name
+    from raft.models._base import recorded_base
 
     settings = directory / "adapter_config.json"
     if settings.is_file():
         base = str(json_file.read_object(settings).get("base_model_name_or_path"))
-        if not is_hub_name(base):
+        if recorded_base(directory, base) or not _is_on_hub(base, directory):
             merge = f"raft merge --adapter {directory} --output_dir merged"
             raise UserError(f"{directory} is an adapter for {base}, which is not on the hub. Merge it first: {merge}")
+
+
+def _is_on_hub(base: str, adapter: Path) -> bool:
+    """Ask the hub about a base without a record, because a path such as ``models/sft`` looks like one of its names."""
+    from huggingface_hub import HfApi
+    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
+
+    from raft.models._base import local_base
+
+    if base.count("/") != 1 or local_base(adapter, base):
+        return False
+    try:
+        HfApi().auth_check(base)
+    except (HFValidationError, RepositoryNotFoundError) as error:
+        return isinstance(error, GatedRepoError)
+    return True

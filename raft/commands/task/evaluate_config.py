@@ -30,7 +30,7 @@ from raft.rewards.references import answer_column, texts_of
 from raft.rollout.length_limits import _LIMITS
 from raft.rollout.samplers.kinds import HELP
 from raft.runs import formats
-from raft.runs._settings import groups_of, settings_of
+from raft.runs._settings import groups_of, initial_model_of, settings_of
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.sft_config import SFTConfig
 
@@ -136,8 +136,7 @@ class EvaluateConfig(AlignConfig):
         run = next(filter(None, map(run_of, models)), None)
         if run is None:
             return files, flags
-        recorded = settings_of(run)
-        initial, task = recorded.get("model_name_or_path"), recorded.get("task")
+        initial, task = initial_model_of(run, restores=len(models) == 1), flattened(groups_of(run)).get("task")
         if len(models) == 1 and initial:
             if _is_gone(Path(initial)) and "model_name_or_path" not in flags:
                 note(f"{run} started from {initial}, which is gone. To compare with that model, name it first.")
@@ -225,8 +224,8 @@ def run_of(model: str) -> Path | None:
 def _run_started_from(model: str, models: Sequence[str]) -> Path | None:
     """Find a run among the models that started from this model."""
     for run in filter(None, map(run_of, models)):
-        initial = settings_of(run).get("model_name_or_path")
-        if isinstance(initial, str) and Path(located(initial)).resolve() == Path(model).resolve():
+        initial = initial_model_of(run)
+        if initial and Path(located(initial)).resolve() == Path(model).resolve():
             return run
     return None
 

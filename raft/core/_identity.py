@@ -1,0 +1,250 @@
+"""Know a local model by its weights, so that its path is only the first place to look. Does not import torch.
+
+Adapters and runs store a :class:`Reference` to each model that they need. The fingerprint of ``raft.models.loading``
+cannot replace it: that ignores precision on purpose, and so also the update of a short run.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from functools import lru_cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import xxhash
+
+from raft.core import json_file
+from raft.core.errors import UserError, brief
+from raft.core.folders import entries
+from raft.core.terminal import note, warn_once
+
+COPY_FILE = "raft_merged.json"  # a merged copy's reference to itself
+PIECE = 4096  # bytes that are read at the start, the middle and the end of each tensor
+_OF_RUN = ("final", "best")
+_COPY_NAME = re.compile(r".+-merged-[0-9a-f]{8}")
+_OF_LAUNCHER = re.compile(r"(LOCAL_)?(RANK|WORLD_SIZE)|MASTER_\w+|RAFT_CALLER_DIR")
+
+
+@dataclass(frozen=True)
+class Reference:
+    """A model's path at the time of writing, and the digest of its weights.
+
+    Attributes:
+        adapter, dtype: for a merged copy, the adapter that was merged, and the precision of the result.
+    """
+
+    path: str
+    weights: str
+    adapter: Reference | None = None
+    dtype: str = ""
+
+    @classmethod
+    def to(cls, path: str) -> Reference | None:
+        """Describe the model in a directory; None for anything else, such as a hub name."""
+        if not (weights := _digest_of_model(Path(path))):
+            return None
+        copy = _record_of_copy(Path(path))
+        return cls(path, weights, copy.adapter, copy.dtype) if copy and copy.weights == weights else cls(path, weights)
+
+    @classmethod
+    def read(cls, stored: Any, file: Path) -> Reference | None:
+        """Undo ``asdict``."""
+        if stored is None:
+            return None
+        if not (isinstance(stored, dict) and all(isinstance(stored.get(key), str) for key in ("path", "weights"))):
+            raise UserError(f"{file}: found {brief(stored)}, expected the path and the weights of a model.")
+        return cls(stored["path"], stored["weights"], cls.read(stored.get("adapter"), file), str(stored.get("dtype")))
+
+    def is_at(self, folder: Path) -> bool:
+        """Whether a folder has this model. Merges of one adapter are equal, though machines round them differently."""
+        other = Reference.to(str(folder))
+        if other and other.adapter and self.adapter and other.dtype == self.dtype:
+            return other.adapter.weights == self.adapter.weights or other.weights == self.weights
+        return other is not None and other.weights == self.weights
+
+    def find(self, holder: Path, *, restores: bool = False) -> str | None:
+        """Locate the model for the adapter or run in ``holder``.
+
+        Args:
+            restores: merge a deleted copy again, next to the run.
+        """
+        home = _home_of(holder)
+        for places in (places_of(self.path, holder), _models_in(home)):
+            if place := next(filter(self.is_at, places), None):
+                return str(place)
+        name = Path(self.path).name
+        if not (restores and self.adapter and _COPY_NAME.fullmatch(name)):
+            return None
+        if os.path.lexists(copy := home / name):
+            if self.is_at(copy):  # another process has just merged it
+                return str(copy)
+            raise _stale(copy, self.adapter.path)
+        if not (adapter := self.adapter.find(holder)):
+            raise UserError(
+                f"{holder} needs {self.path}, which is missing. It is a merged copy of {self.adapter.path}, which is "
+                f"missing or has changed. Put that copy or the original run into {home}."
+            )
+        _merge_again(adapter, self.dtype, copy)
+        return str(copy)
+
+
+def is_output(name: str) -> bool:
+    """Whether a name ends like that of a model that the toolkit writes."""
+    return Path(name).name in _OF_RUN or bool(_COPY_NAME.fullmatch(Path(name).name))
+
+
+def places_of(path: str, holder: Path, *, shortened: bool = True) -> Iterator[Path]:
+    """Yield a stored path, then the same path from each folder around ``holder``.
+
+    Args:
+        shortened: then also drop its first folders, which may have other names now.
+    """
+    parts, around = Path(path).parts, Path(os.path.abspath(holder)).parents
+    num_kept = 2 if Path(path).name in _OF_RUN or Path(path).parent.name == "exports" else 1
+    yield Path(path)
+    yield from (folder / path for folder in holder.absolute().parents)
+    for folder in dict.fromkeys((*around, *holder.resolve().parents)) if shortened else ():
+        yield from (folder.joinpath(*parts[start:]) for start in range(len(parts) - num_kept + 1))
+
+
+def warn_of_change(path: str, holder: Path) -> None:
+    """Say that a model is used although it differs from the one that an adapter or run has recorded."""
+    warn_once(f"{path} has other weights than when {holder} was trained, and no copy of the earlier ones is nearby")
+
+
+def _home_of(holder: Path) -> Path:
+    """Return the folder that contains a model's run, or the model itself if it has no run."""
+    holder = Path(os.path.abspath(holder))
+    folders = (holder, *holder.parents[:3])
+    return next((folder for folder in folders if os.path.isfile(folder / "environment.json")), holder).parent
+
+
+def _models_in(home: Path) -> Iterator[Path]:
+    with suppress(OSError):
+        yield from (folder / name for folder in entries(home) for name in ("", *_OF_RUN))
+
+
+# ------------------------------------------------------------------ merged copies
+
+
+def write_copy(adapter: str, dtype: str, folder: Path, merge: Callable[[Path], object]) -> None:
+    """Write a merged copy atomically, with a record of its source. ``merge`` writes the model to a given path."""
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    # The runs of a sweep may merge simultaneously, so each has its own temp folder, and the first rename wins.
+    with TemporaryDirectory(".part", f"{folder.name}.", folder.parent) as temporary:
+        merge(merged := Path(temporary, folder.name))
+        _write_record(adapter, dtype, merged)
+        try:
+            os.rename(merged, folder)
+        except OSError:
+            if not folder.is_dir():
+                raise
+
+
+def check_copy(adapter: str, dtype: str, folder: Path) -> None:
+    """Raise UserError if a merged copy has changed since it was written. One of 1.1.0 gets its record now."""
+    record, weights = _record_of_copy(folder), _digest_of_model(folder)
+    if not weights or (record and record.weights != weights):
+        raise _stale(folder, adapter)
+    if not record:
+        with suppress(OSError):  # a read-only copy still works
+            _write_record(adapter, dtype, folder)
+
+
+def warn_of_newer_adapter(folder: Path) -> None:
+    """Warn if a folder is the merged copy of an adapter that has been trained again."""
+    if (record := _record_of_copy(folder)) and record.adapter:
+        place = next(filter(_digest_of_model, places_of(record.adapter.path, folder)), None)
+        if place and not record.adapter.is_at(place):
+            warn_once(f"{folder} is a merged copy of an earlier {place}. To start from the new one, pass that path")
+
+
+def _write_record(adapter: str, dtype: str, folder: Path) -> None:
+    record = Reference(folder.name, _digest_of_model(folder), Reference.to(adapter), dtype)
+    (folder / COPY_FILE).write_text(json.dumps(asdict(record), indent=2) + "\n", encoding="utf-8")
+
+
+def _record_of_copy(folder: Path) -> Reference | None:
+    with suppress(UserError, OSError):
+        return Reference.read(json_file.read_object(folder / COPY_FILE), folder / COPY_FILE)
+    return None
+
+
+def _stale(copy: Path, adapter: str) -> UserError:
+    return UserError(
+        f"{copy}: found changed or missing weights, expected the merged copy of {adapter}. Move that folder away, "
+        "and the command merges the adapter again."
+    )
+
+
+def _merge_again(adapter: str, dtype: str, folder: Path) -> None:
+    """Run ``raft merge`` in its own process, so that it shares no random numbers, ranks or ZeRO with the caller."""
+    import fcntl
+
+    command = ["raft", "merge", "--adapter", adapter, "--dtype", dtype, "--output_dir"]
+    variables = {name: value for name, value in os.environ.items() if not _OF_LAUNCHER.fullmatch(name)}
+    # The caller's sys.path finds this installation, even if the working directory has a run named "raft".
+    program = f"import sys; sys.path = {[*map(str, sys.path)]!r}; from raft.cli.main import main; sys.exit(main())"
+
+    def merge(output: Path) -> None:
+        arguments = [sys.executable, "-c", program, *command[1:], str(output)]
+        done = subprocess.run(arguments, env=variables, capture_output=True, errors="replace", check=False)
+        if done.returncode:
+            raise OSError(done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}")
+
+    note(f"{folder} is missing: merging {adapter} again")
+    with Path(adapter, "adapter_config.json").open("rb") as lock:
+        with suppress(OSError):  # without locks, each rank merges
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        try:
+            if not folder.is_dir():
+                write_copy(adapter, dtype, folder, merge)
+        except OSError as error:
+            raise UserError(
+                f"{folder} is missing, and `{shlex.join([*command, str(folder)])}` fails: {error}"
+            ) from None
+
+
+# ------------------------------------------------------------------ digests
+
+
+def digest_of_weights(*files: Path) -> str:
+    """Digest pieces of every tensor, however the files divide them; "" if a file is corrupt, or without tensors."""
+    try:
+        stats = {file: file.stat() for file in files}
+        parts = [_of_tensors(file, (one.st_ino, one.st_ctime_ns), one.st_size) for file, one in stats.items()]
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError):
+        return ""  # loading says what is wrong
+    tensors = sorted(tensor for part in parts for tensor in part)
+    return xxhash.xxh3_64_hexdigest(b"".join(tensors)) if tensors else ""
+
+
+@lru_cache(maxsize=1024)
+def _of_tensors(path: Path, version: tuple[int, int], num_bytes: int) -> list[bytes]:
+    """Read only pieces, because a large model would take minutes. ``version`` changes when the file does."""
+    digests = []
+    with path.open("rb") as file:
+        start = 8 + int.from_bytes(file.read(8), "little")
+        header = json.loads(file.read(start - 8) if start <= num_bytes else b"")
+        for name in header.keys() - {"__metadata__"}:
+            first, end = header[name]["data_offsets"]
+            result = xxhash.xxh3_64(f"{name} {header[name]['dtype']} {header[name]['shape']}".encode())
+            size = min(PIECE, end - first)
+            for offset in (first, (first + end - size) // 2, end - size):
+                result.update(os.pread(file.fileno(), size, start + offset))
+            digests.append(result.digest())
+    return digests
+
+
+def _digest_of_model(folder: Path) -> str:
+    is_model = any(os.path.isfile(folder / name) for name in ("config.json", "adapter_config.json"))
+    return digest_of_weights(*entries(folder, "*.safetensors")) if is_model else ""
