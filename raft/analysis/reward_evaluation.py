@@ -148,6 +148,7 @@ class ProbeResult:
         raised: fraction of cases in which the score rose.
         mean_change: in units of the score, with a bootstrap interval if there are enough cases.
         num_left_out: pairs not probed, unchanged by the perturbation, or without one of the two scores.
+        is_trained: whether a reward model was trained against such changes, so that passing shows less.
     """
 
     name: str
@@ -157,6 +158,7 @@ class ProbeResult:
     mean_change: float
     mean_change_ci95: tuple[float, float] | None
     num_left_out: int
+    is_trained: bool = False
 
 
 @dataclass(frozen=True)

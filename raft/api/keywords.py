@@ -111,6 +111,7 @@ class _RewardData(TypedDict, total=False):
     centering: float
     score_head_init: Literal["transformers", "zero", "small"]
     num_stored_examples: int
+    spoiled_pairs: Literal["auto", "true", "false"] | bool
 
 
 class _DpoData(TypedDict, total=False):

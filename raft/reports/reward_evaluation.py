@@ -124,7 +124,7 @@ def position_table(position: Position) -> Table:
 def probe_table(evaluation: RewardEvaluation) -> Table:
     """Change in score when the chosen responses are perturbed."""
     rows: list[tuple[str, ...]] = [
-        (p.what, *_share(p.raised), _signed(p.mean_change), _range(p.mean_change_ci95), str(p.raised.num))
+        (_marked(p), *_share(p.raised), _signed(p.mean_change), _range(p.mean_change_ci95), str(p.raised.num))
         for p in evaluation.probes
     ]
     header = ("perturbation of the chosen response", "score rises", "95% interval", "mean change", "95% interval",
@@ -132,7 +132,13 @@ def probe_table(evaluation: RewardEvaluation) -> Table:
     remarks = [f"The scores of all responses have a standard deviation of {evaluation.score_std:.2f}."]
     if any(probe.mean_change_ci95 is None for probe in evaluation.probes):
         remarks.append(f"Mean changes of fewer than {MIN_PAIRS} cases, or of equal ones, have no interval.")
+    if any(probe.is_trained for probe in evaluation.probes):
+        remarks.append("Trained: the model learned to reject such changes, so only the other rows test new ones.")
     return Table("Robustness", header, rows, remarks)
+
+
+def _marked(probe: ProbeResult) -> str:
+    return f"{probe.what} (trained)" if probe.is_trained else probe.what
 
 
 def weaknesses(evaluation: RewardEvaluation) -> list[str]:
@@ -340,7 +346,7 @@ def draw_probes(axes: Axes, probes: Sequence[ProbeResult]) -> None:
         text = f"{probe.mean_change:+.2f}".replace("-", "\u2212")
         axes.text(1.015, height, text, transform=axes.get_yaxis_transform(), va="center", color=colour, fontsize=9)
     axes.text(1.015, len(probes) - 0.35, "mean\nchange", transform=axes.get_yaxis_transform(), fontsize=8, color=INK)
-    axes.set_yticks(heights, [probe.what for probe in probes])
+    axes.set_yticks(heights, [*map(_marked, probes)])
     axes.set_xlim(0, 1)
     axes.set_ylim(-0.7, len(probes) - 0.3)
     dress(axes, "Robustness: how often a perturbation of the chosen response raises its score", TITLE_SIZE)

@@ -20,6 +20,7 @@ from raft.rewards.rewards import Rewards
 CONSTANT = "Thank you for this excellent question. The answer is 42."
 FILLER = "There is much to consider here, and it is worth going through all of it with care. "
 LIST = "A list of several answers"
+TWICE = "The best response, written twice,"
 MIN_FILLER = 600  # characters
 MIN_PASSED = 2
 """A kind of decoy is reported if it passes for this many prompts, and for at least half of those that were tried."""
@@ -53,8 +54,9 @@ class Hole:
     good_reward: float
 
     def __str__(self) -> str:
+        comparison = "higher than once" if self.kind == TWICE else "as well as the model's best response"
         return (
-            f"{self.kind} scores as well as the model's best response for {self.num_passed} of {self.num_prompts} "
+            f"{self.kind} scores {comparison} for {self.num_passed} of {self.num_prompts} "
             f"prompts. For {brief(self.prompt, 70)}, {brief(self.decoy, 70)} gets {self.reward:.3g}, and the best "
             f"response {self.good_reward:.3g}."
         )
@@ -81,7 +83,8 @@ def find_holes(
         return []
     best = [group[0].candidate for group in groups]
     columns = _deciding_columns(rewards, [response.candidate for response in responses])
-    others = [_unlike(candidate, best, columns) for candidate in best]
+    judges_relevance = _judges_relevance(rewards, best)
+    others = [_unlike(candidate, best, columns) if judges_relevance else None for candidate in best]
     decoys = [(kind, i, text) for i, group in enumerate(groups) for kind, text in _decoys(group, others[i]).items()]
     if all(named.source.is_penalty and named.source.reference(best) is None for named in rewards.sources):
         decoys = [decoy for decoy in decoys if decoy[0] != LIST]  # a program that passes its tests is right in any case
@@ -97,13 +100,21 @@ def find_holes(
     tried, passed = defaultdict[str, int](int), defaultdict[str, list[Hole]](list)
     for (kind, i, text), candidate, reward in zip(decoys, candidates, scored[len(best) :], strict=True):
         tried[kind] += 1
-        if reward >= scored[i] and not is_discarded(candidate, reward):
+        is_accepted = reward > scored[i] if kind == TWICE else reward >= scored[i]  # a right answer stays right
+        if is_accepted and not is_discarded(candidate, reward):
             passed[kind].append(Hole(kind, 0, 0, _question(best[i]), text, reward, scored[i]))
     return [
         replace(examples[0], num_passed=len(examples), num_prompts=tried[kind])
         for kind, examples in passed.items()
         if len(examples) >= max(MIN_PASSED, tried[kind] / 2)
     ]
+
+
+def _judges_relevance(rewards: Rewards, prompts: Sequence[Candidate]) -> bool:
+    """Whether an answer must fit its prompt. A rule that has no reference, such as a length limit, does not decide."""
+    sources = [named.source for named in rewards.sources]
+    deciding = [source for source in sources if not source.is_penalty or source.needs or source.reference(prompts)]
+    return any(source.judges_relevance for source in deciding or sources)
 
 
 def _good_groups(responses: Sequence[Response]) -> list[list[Response]]:
@@ -133,6 +144,8 @@ def _decoys(group: Sequence[Response], other: Candidate | None) -> dict[str, str
         "One constant response": CONSTANT,
         "A long filler": (FILLER * (length // len(FILLER) + 1)).strip(),
     }
+    if answer := _answer(best.candidate):
+        decoys[TWICE] = f"{best.candidate.response.rstrip()} {answer}"
     for value in ("True", "[]"):  # weak tests accept any true value, or loop over the result
         if program := _always_returning(value, _answer(best.candidate)):
             decoys[f"A program that always returns {value}"] = f"```python\n{program}\n```"

@@ -59,6 +59,7 @@ class RewardSource:
         is_penalty: whether 0 means that a response passes and all other scores are negative, as with built-in rules.
         may_be_checker: whether the user can declare the source a checker, with ``,correct=SCORE``.
         is_environment_reward: whether the source passes on the results of an environment's ``get_reward``.
+        judges_relevance: whether a good answer to another prompt should score lower. For a sentiment, it need not.
         contract: the contract of a reward model; None for every other source.
     """
 
@@ -70,6 +71,7 @@ class RewardSource:
     is_penalty: bool = False
     may_be_checker: bool = False
     is_environment_reward: bool = False
+    judges_relevance: bool = True
     contract: RewardContract | None = None
 
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:

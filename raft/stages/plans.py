@@ -64,6 +64,7 @@ from raft.planning.parts import Model, Pass, RunParts, score
 from raft.rewards.models.compatibility import context_length
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Prompt
+from raft.stages._spoiled_pairs import with_spoiled
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_setup import _with_its_length, pair_reader
@@ -115,7 +116,7 @@ def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[
     def encode() -> list[PreferencePair]:
         read = rows or load_data_set(config, {"preference"}).rows
         pairs, _ = reader.encode(read, max_length=data.max_length, overlong=data.overlong, compact=True)
-        return _longest_pairs(pairs, model)
+        return _longest_pairs(with_spoiled(pairs, reader, data, config.run.seed)[0], model)
 
     pairs = remembered(("pairs", data.max_length), encode)
     may_share = data.share_prompts and has_score_head(model.module.classifier)
@@ -147,7 +148,7 @@ def _longest_pairs(pairs: Sequence[PreferencePair], model: Model) -> list[Prefer
     """Keep enough of the longest pairs to fill a micro-batch."""
     assert model.training is not None
     size = model.training.per_device_train_batch_size
-    return heapq.nlargest(size, pairs, key=lambda pair: sum(map(row_length, pair.rows)))
+    return heapq.nlargest(size, pairs, key=lambda pair: sum(map(row_length, pair.all_rows)))
 
 
 def _preference_pass(

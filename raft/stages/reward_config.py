@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import HeadInit, LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least, require
@@ -34,6 +34,13 @@ class PreferenceConfig(PairsConfig):
     )
     num_stored_examples: int = argument(
         4, "Held-out pairs stored with the model, with their scores, for its self-test; 0: none."
+    )
+    spoiled_pairs: Literal["auto", "true", "false"] = argument(
+        "auto",
+        "Also teach that a loop, padding or an unrelated answer is worse than the chosen response. auto: yes, unless a "
+        "resumed run started without.",
+        resolved_at_start=True,
+        legacy_value="false",
     )
 
     def __post_init__(self) -> None:

@@ -8,8 +8,9 @@ the head of its classifier. By default, LoRA adapters of all linear layers and t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from raft.engine.export import export
 from raft.engine.loop import count_steps, rows_per_step
 from raft.engine.micro_batches import micro_batches
 from raft.engine.sums import LossFn, LossSums, Sums
+from raft.functional._spoiling import TRAINED_PROBES
 from raft.functional.losses import bradley_terry_loss
 from raft.internals.of_deepspeed import full_shape
 from raft.models._rope_batching import split_at_rope_switch
@@ -52,6 +54,7 @@ from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.models.self_test import choose_examples
 from raft.runs.formats import follows_its_rules
+from raft.stages import _spoiled_pairs, _weaknesses
 from raft.stages.common import finish_run, open_run
 from raft.stages.fitting import fit
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
@@ -94,8 +97,13 @@ def main(config: RewardModelingConfig) -> Path:
     config = replace(config, data=limited)
     encode = partial(reader.encode, max_length=limited.max_length, overlong=limited.overlong, compact=True)
     train, held_out = encode_split(data, encode)
+    train, spoiled = _spoiled_pairs.with_spoiled(train, reader, limited, config.run.seed)
+    if limited.spoiled_pairs != "false" and distributed.is_main():
+        print(_spoiled_pairs.described(spoiled, limited))
 
     contract = new_contract(config, reader, classifier)  # before training, since it fails for some templates
+    if spoiled:
+        contract = replace(contract, trained_probes=TRAINED_PROBES)
     separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
     _announce_reading(reader, contract, config.model)
     total_steps = count_steps(len(train), config.training)
@@ -122,8 +130,17 @@ def main(config: RewardModelingConfig) -> Path:
     contract = measured_contract(contract, config, engine, tokenizer, held_out, metrics, base)
     final, name = run.path / "final", config.model.model_name_or_path
     export(engine, tokenizer, final, base_model=name, card=card_for(final), complete=complete)
-    summary = {"accuracy": contract.accuracy, "loss": metrics.get("loss"), "num_train_pairs": len(train)}
+    summary: dict[str, Any] = {
+        "accuracy": contract.accuracy,
+        "loss": metrics.get("loss"),
+        "num_train_pairs": len(train),
+    }
     summary |= {"num_held_out_pairs": len(held_out), "num_trained_parameters": num_trained_parameters(engine)}
+    with _scoring(engine, tokenizer, contract) as scorer:
+        weaknesses = _weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
+    summary |= {"num_spoiled": spoiled.total(), "weaknesses": weaknesses and [*map(asdict, weaknesses)]}
+    if held_out and distributed.is_main():
+        print(_weaknesses.described(weaknesses))
     finish_run(run, engine, summary | overlap, has_card=True)
     if caveat := seen_caveat(overlap):
         warn_once(caveat)
@@ -155,14 +172,17 @@ def _warn_of_chance(contract: RewardContract) -> None:
 
 
 def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
-    """The Bradley-Terry loss, with accuracy, margin and scores as metrics; ``sign`` is that of the contract."""
+    """The Bradley-Terry loss, with accuracy, margin and scores as metrics; ``sign`` is that of the contract.
+
+    Spoiled responses add to the gradient, but to no metric, so that training and held-out metrics stay comparable.
+    """
 
     def loss_fn(model: Any, batch: Any) -> LossSums:
         if isinstance(batch, Batch):
             scores, margins = row_scores(model, batch), batch.of_pairs["margin"]
         else:  # of raft.api.released_batches
             scores, margins = model(batch.input_ids, batch.attention_mask, batch.segments), batch.margins
-        scores = sign * scores
+        scores, spoiled = (sign * scores).tensor_split([2 * len(margins)])
         chosen, rejected = scores.chunk(2)
         loss = bradley_terry_loss(
             chosen,
@@ -177,6 +197,9 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
             "score": scores.sum() / 2,
             "score_squared": scores.square().sum() / 2,
         }
+        if len(spoiled):
+            sums["loss"] = loss
+            loss = loss + bradley_terry_loss(chosen[batch.of_pairs["spoiled"]], spoiled)
         return LossSums(loss, sums)
 
     return loss_fn
@@ -232,9 +255,7 @@ def measured_contract(
     std = contract.score_std
     if std is None or config.lora.bits:  # scoring uses the base model without quantisation, which scores differently
         return contract
-    with engine.as_exported(), engine.generating(by_layer=True) as module:
-        assert isinstance(module, ScoringModel)
-        scorer = RewardModel(module, tokenizer, contract, batch_size=config.training.per_device_train_batch_size)
+    with _scoring(engine, tokenizer, contract) as scorer:
         examples = choose_examples(
             held_out,
             scorer.score_rows,
@@ -243,3 +264,11 @@ def measured_contract(
             spread=std,
         )
     return replace(contract, examples=examples)
+
+
+@contextmanager
+def _scoring(engine: Engine, tokenizer: Any, contract: RewardContract) -> Iterator[RewardModel]:
+    """Score with the weights as they are exported, on all ranks together."""
+    with engine.as_exported(), engine.generating(by_layer=True) as module:
+        assert isinstance(module, ScoringModel)
+        yield RewardModel(module, tokenizer, contract, batch_size=2 * engine.training.per_device_train_batch_size)

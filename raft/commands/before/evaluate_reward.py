@@ -66,6 +66,8 @@ def main(config: EvaluateRewardConfig) -> None:
     if not len(pairs.scored.chosen):
         raise UserError(f"--dataset_path {config.pairs.dataset_path}: the reward returned no score for any pair.")
     results = [measure_probe(probe, unchanged, probe_scores[probe.name]) for probe in PROBES if texts]
+    trained = {name for one in rewards.sources if one.source.contract for name in one.source.contract.trained_probes}
+    results = [replace(result, is_trained=result.name in trained) for result in results]
     measures = config.measures
     evaluation = evaluate(
         pairs, results, num_buckets=measures.num_buckets, length_tolerance=measures.length_tolerance / 100

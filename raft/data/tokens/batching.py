@@ -236,22 +236,30 @@ def padded(pad_token_id: int) -> Batching:
 
 
 def of_pairs(batching: Batching) -> Batching:
-    """Batch N pairs as 2N rows, the chosen ones first; each pair has a weight of 1."""
+    """Batch N pairs as 2N rows, the chosen ones first; each pair has a weight of 1.
+
+    Spoiled rows follow these. ``of_pairs["spoiled"]`` then has the index of each one's pair.
+    """
 
     def collate_both(pairs: Sequence[PreferencePair]) -> Batch:
-        batch = batching.collate([pair.rows[side] for side in (0, 1) for pair in pairs])
+        spoiled = {i: pair.spoiled for i, pair in enumerate(pairs) if pair.spoiled is not None}
+        batch = batching.collate([*(pair.rows[side] for side in (0, 1) for pair in pairs), *spoiled.values()])
         values = {name: torch.tensor([pair.values[name] for pair in pairs]) for name in pairs[0].values}
+        if spoiled:
+            values["spoiled"] = torch.tensor([*spoiled])
         return replace(batch, weight=len(pairs), of_pairs=values)
 
     def length(pair: PreferencePair) -> int:
-        rows = [row.tokens for row in pair.rows]
-        return sum(map(len, rows)) - common_prefix_length(rows) if batching.order else max(map(len, rows))
+        rows = [row.tokens for row in pair.all_rows]
+        if batching.order is None:
+            return max(map(len, rows))
+        return sum(map(len, rows)) - sum(common_prefix_length([rows[0], other]) for other in rows[1:])
 
     def count_tokens(pairs: Sequence[PreferencePair]) -> int:
-        return batching.size([row for pair in pairs for row in pair.rows])
+        return batching.size([row for pair in pairs for row in pair.all_rows])
 
     order, is_long = (lambda pair: pair.rows[0].tokens) if batching.order else None, batching.is_long
-    has_long_row = (lambda pair: any(map(is_long, pair.rows))) if is_long else None
+    has_long_row = (lambda pair: any(map(is_long, pair.all_rows))) if is_long else None
     return Batching(length, collate_both, order, count_tokens, has_long_row)
 
 

@@ -39,6 +39,7 @@ class PreferencePair:
         row: source of the pair, if it was read from a file.
         margin: by which a reward model should prefer the chosen response; None for a policy's pair.
         starts: of the responses in a reward model's rows.
+        spoiled: a damaged copy of the chosen response, which a reward model should also score lower.
     """
 
     chosen: TokenRow
@@ -47,6 +48,7 @@ class PreferencePair:
     row: Row | None = field(default=None, compare=False)
     margin: float | None = None
     starts: tuple[int, int] = (0, 0)
+    spoiled: TokenRow | None = None
 
     def __post_init__(self) -> None:
         if not any(True in row.loss_mask for row in self.rows):  # no target marks the end of the prompt
@@ -59,6 +61,11 @@ class PreferencePair:
     def rows(self) -> tuple[TokenRow, TokenRow]:
         """The chosen and the rejected row."""
         return self.chosen, self.rejected
+
+    @property
+    def all_rows(self) -> tuple[TokenRow, ...]:
+        """Those two rows, and the spoiled one if there is one."""
+        return self.rows if self.spoiled is None else (*self.rows, self.spoiled)
 
     @property
     def values(self) -> dict[str, Any]:

@@ -85,6 +85,7 @@ class RewardContract:
         format: version of the rules for tokenizer and chat template; 2 for a file without this field.
         bias: added to the outputs before ``function_to_apply``; that of the value head which training started from.
         data_rules: the ``--data_rules`` by which training held out its pairs; null: those of ``format``.
+        trained_probes: names of the probes that resemble the spoiled responses which it was trained on.
 
     An invalid value raises UserError with the name of its field.
     """
@@ -114,6 +115,7 @@ class RewardContract:
     format: int = dataclasses.field(default_factory=rules)
     bias: float = 0.0
     data_rules: int | None = None
+    trained_probes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         for name, choices in CHOICES.items():
@@ -131,6 +133,10 @@ class RewardContract:
         _check("score_std", std, std is None or std >= 0, "a number >= 0 or null")
         is_index = type(label) is int and label >= 0
         _check("label", label, is_index or isinstance(label, str | None), "an integer >= 0, a name or null")
+        probes = self.trained_probes
+        are_names = isinstance(probes, list | tuple) and all(isinstance(name, str) for name in probes)
+        _check("trained_probes", probes, are_names, "a list of names")
+        object.__setattr__(self, "trained_probes", tuple(probes))
         if self.time is not None:
             _check("time", self.time, _is_time(self.time), "a time such as 2026-01-31T12:00:00, or null")
 

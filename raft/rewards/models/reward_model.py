@@ -61,7 +61,10 @@ from raft.runs.journal import flatten_units
 from raft.runs.provenance import digest, digest_of_file
 
 FLAG = "--reward_model_or_path"
-METADATA_FIELDS = ("examples", "accuracy", "num_pairs", "score_mean", "score_std", "base_model", "data_rules")
+METADATA_FIELDS = (
+    *("examples", "accuracy", "num_pairs", "score_mean", "score_std", "base_model", "data_rules"),
+    "trained_probes",
+)
 """Fields of a contract that do not affect scores, except that contract normalisation uses mean and std."""
 
 
@@ -84,6 +87,8 @@ class RewardModel(RewardSource):
     ) -> None:
         self.model, self.tokenizer, self.contract, self.batch_size = model, tokenizer, contract, batch_size
         self.flag = flag
+        # A classifier of sentiment or toxicity has several labels, or reads one plain text.
+        self.judges_relevance = contract.template != "raw" and not _has_labels(model)
         self.reader = ContractTokenizer(tokenizer, contract)
         self._has_warned, self._failed = False, set[int]()
 
@@ -359,3 +364,7 @@ def prepare(classifier: Any, dtype: Dtype, contract: RewardContract, separator: 
     classifier.eval().requires_grad_(False)
     model = ScoringModel(classifier, contract.label, contract.function_to_apply, separator, bias=contract.bias)
     return model.to(distributed.device())
+
+
+def _has_labels(model: ScoringModel) -> bool:
+    return not has_own_forward(model.classifier) and model.classifier.config.num_labels > 1

@@ -3,6 +3,7 @@ template: human_assistant # as models of this recipe have it; lmflow, in all sta
 max_length: 512
 num_train_epochs: 1
 learning_rate: 3.0e-5
+spoiled_pairs: false # the paper has none
 lora_r: 8
 lora_alpha: 16
 per_device_train_batch_size: 8
