@@ -207,6 +207,8 @@ def test_the_evaluation_matches_the_saved_model(
         "num_held_out_pairs": NUM_HELD_OUT,
         "num_trained_parameters": NUM_TRAINED["full" if name == "full" else "adapter"],
         "unknown_training": ANY,
+        "num_spoiled": 9,
+        "weaknesses": ANY,
     }
 
 
@@ -370,7 +372,8 @@ def test_a_nan_loss_stops_the_run(
 
     monkeypatch.setattr("raft.stages.reward_modeling.bradley_terry_loss", loss)
     run = tmp_path / "run"
-    assert cli.main([*map(str, flags), "--per_device_train_batch_size", "6", "--output_dir", str(run)]) == 2
+    own = ["--per_device_train_batch_size=6", "--spoiled_pairs=false", f"--output_dir={run}"]
+    assert cli.main([*map(str, flags), *own]) == 2
     file = run / "nonfinite/step-000002.json"
     start = "raft reward: error: step 2: the loss is not finite (loss inf): step skipped, rows written to "
     assert f"{start}{file}." in capsys.readouterr().err
