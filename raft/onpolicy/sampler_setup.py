@@ -25,6 +25,7 @@ from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_torch import to_pack
 from raft.models.loading import DTYPES, check_context_length
 from raft.models.pretrained import MODEL_FLAG
+from raft.onpolicy._filling import filling_advice
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rollout.compatibility import (
     check_tokenizer_matches_model,
@@ -248,7 +249,7 @@ def resolve_rollout_batch_size(
 
 
 def _slots_on_gpu(config: OnPolicyConfig, engine: Engine, num_guiding: int, room: Room, num_samples: int) -> int:
-    """Choose as many slots as the GPU has room for, and print the number if responses must wait for a slot."""
+    """Choose as many slots as the GPU has room for, and print it if responses must wait or most stay empty."""
     backend, num_processes = config.backend, distributed.world_size()
     gathers = engine.zero_stage == 3 and not backend.reads_by_layer
     if gathers or (config.lora.use_lora and backend.merge_for_sampling == "true"):
@@ -260,6 +261,8 @@ def _slots_on_gpu(config: OnPolicyConfig, engine: Engine, num_guiding: int, room
             f"--inference_batch_size_per_device {rows}: a response needs {slot / 2**20:.0f} MiB, and the GPU has "
             f"{room.spare / 2**30:.1f} GiB to spare"
         )
+    if distributed.is_main() and (advice := filling_advice(config, engine.module, room, slot, num_processes)):
+        print(advice)
     return rows
 
 

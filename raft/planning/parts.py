@@ -19,6 +19,7 @@ from raft.functional.engine_memory import BUCKET, EngineBytes, engine_bytes
 from raft.functional.sampling import draw_tokens
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_transformers import accepted, cache_of
+from raft.models._streaming import num_streamed
 from raft.models.forward import row_scores
 from raft.models.kv_cache import has_kv_cache, measured_cache_bytes
 from raft.models.sharding import largest_layer
@@ -40,6 +41,7 @@ class Model:
         is_offloaded: whether a frozen model is in host memory while it is not in use; not if it is sharded.
         loads_narrow: whether a reward model goes from its files to bf16 one weight at a time; not if it is sharded.
         num_micro_batches: of a step in one process; None: by the flags.
+        is_streamed: whether an offloaded model visits the GPU one layer at a time, because only metrics read it.
     """
 
     role: str
@@ -50,6 +52,7 @@ class Model:
     is_offloaded: bool = False
     num_micro_batches: int | None = None
     loads_narrow: bool = False
+    is_streamed: bool = False
 
     @property
     def num_trained(self) -> int:
@@ -99,6 +102,8 @@ class Model:
             num_shares = machine.num_processes if self.is_sharded else 1
             weights = self.width * -(-self.num_parameters // num_shares)
             is_away = self.is_offloaded and machine.on_gpu and not self.is_sharded
+            if is_away and self.is_streamed:
+                weights = self.width * num_streamed(self.module)
             return EngineBytes(0, 0, layer=weights) if is_away else EngineBytes(weights, optimizer=0, layer=layer)
         engine = engine_bytes(
             self.num_parameters,
@@ -131,6 +136,7 @@ class Pass:
         trains: whether a backward pass and an optimizer step follow.
         gathers: whether ZeRO-3 gathers all weights for the phase, instead of one layer at a time.
         halved: returns the pass with half of its rows, if the run falls back to that after an OOM.
+        advice: on how the phase can make better use of the devices.
     """
 
     phase: str
@@ -140,6 +146,7 @@ class Pass:
     trains: bool = False
     gathers: bool = False
     halved: Callable[[], Pass] | None = None
+    advice: str | None = None
 
 
 @dataclass(frozen=True)
@@ -152,6 +159,8 @@ class RunParts:
         disk: bytes that the run writes, by kind.
         unwritten: bytes of the copy from which a thread writes a checkpoint, if that is in the planned memory.
         kept_copy: bytes of the weights that the sampler keeps between iterations.
+        sketches: bytes of host memory for the reference's predictions, which the anchor reads during training.
+        measured: bytes of the logits from which the KL of one response is measured.
     """
 
     models: Sequence[Model]
@@ -159,6 +168,8 @@ class RunParts:
     disk: Mapping[str, int]
     unwritten: int = 0
     kept_copy: int = 0
+    sketches: int = 0
+    measured: int = 0
 
 
 def score(module: Any, batch: Any) -> LossSums:

@@ -13,6 +13,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.functional.engine_memory import gathers_whole
 from raft.internals.of_torch import to_pack
 from raft.models.kv_cache import cache_bytes, measured_cache_bytes
+from raft.onpolicy._filling import filling_advice
 from raft.onpolicy.config import OnPolicyConfig
 from raft.planning.hours import Slots
 from raft.planning.live import counting
@@ -41,12 +42,14 @@ def sampling_pass(
         models: all that share the device, the policy first.
     """
     policy, raft, sampling = models[0], config.raft, config.sampling
-    room = _room(models, machine)
+    room, advice = _room(models, machine), None
+    if machine.on_gpu and not sampling.inference_batch_size_per_device:
+        free, slot = _room_and_slot(config, policy, room, machine)
+        advice = filling_advice(config, policy.module, free, slot, machine.num_processes)
+    phase = partial(Pass, "sampling", "policy", advice=advice)
     if config.backend.rollout_backend == "vllm":
         size = _vllm_bytes(config, policy, room, machine)
-        return Pass(
-            "sampling", "policy", _prompts(1, 1), lambda _, one: one.input_ids.new_empty(size, dtype=torch.uint8)
-        )
+        return phase(_prompts(1, 1), lambda _, one: one.input_ids.new_empty(size, dtype=torch.uint8))
 
     batch_size = _batch_size(config, policy, room, machine)
     num_samples = raft.num_prompts * raft.samples_per_prompt
@@ -55,7 +58,7 @@ def sampling_pass(
     copies = _copies(config, policy, machine) - _kept_copy(config, policy, machine)
     generate = partial(sample, num_responses=num_responses, sampling=sampling.at(sampling.temperature), beside=copies)
     gathers = _gathers(config, policy, room, machine)
-    return Pass("sampling", "policy", _prompts(num_prompts, length), generate, gathers=gathers)
+    return phase(_prompts(num_prompts, length), generate, gathers=gathers)
 
 
 def planned_slots(
@@ -107,12 +110,10 @@ def _batch_size(config: OnPolicyConfig, policy: Model, room: Room, machine: Mach
     module, prompt_length = policy.module.eval(), config.sampling.prompt_max_length
     width, num_processes = prompt_length + config.sampling.output_max_length, machine.num_processes
     num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
+    if machine.on_gpu:
+        room, slot = _room_and_slot(config, policy, room, machine)
+        return num_slots(module, room, slot, num_samples=num_samples, num_processes=num_processes)
     with counting():
-        if machine.on_gpu:
-            slot = remembered(("slot", width), partial(slot_bytes, module, width, prompt_length))
-            gathered = policy.memory(machine).gathered if _gathers(config, policy, room, machine) else 0
-            room = room.holding(gathered + _copies(config, policy, machine))
-            return num_slots(module, room, slot, num_samples=num_samples, num_processes=num_processes)
         row_bytes = measured_cache_bytes(module, width)
     return default_rollout_batch_size(
         module.config,
@@ -123,6 +124,16 @@ def _batch_size(config: OnPolicyConfig, policy: Model, room: Room, machine: Mach
         memory=machine.memory,
         row_bytes=row_bytes,
     )
+
+
+def _room_and_slot(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> tuple[Room, int]:
+    """Return the room that a GPU has for slots, and the bytes of one."""
+    prompt_length = config.sampling.prompt_max_length
+    width = prompt_length + config.sampling.output_max_length
+    with counting():
+        slot = remembered(("slot", width), partial(slot_bytes, policy.module.eval(), width, prompt_length))
+    gathered = policy.memory(machine).gathered if _gathers(config, policy, room, machine) else 0
+    return room.holding(gathered + _copies(config, policy, machine)), slot
 
 
 def _vllm_bytes(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> int:

@@ -80,6 +80,8 @@ def main(config: Any) -> None:
             config = with_flags(config, chosen)
         parts, time = parts_of(config, machine), None
         plan = estimate(parts, machine)
+        for advice in filter(None, (part.advice for part in parts.passes)):
+            print(advice)
         needs_advice = plan.verdict(machine) != "fits" and not options.json
         remedies = tried_remedies(given, machine, plan, _planned) if needs_advice else []
         if machine.on_gpu and isinstance(config, AlignConfig | PpoRunConfig):
