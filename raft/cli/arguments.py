@@ -17,10 +17,11 @@ from raft.cli.command_help import help_text
 from raft.cli.flag import FALSE_WORDS, TRUE_WORDS, Flag, convert, convert_texts, of_caller, shown, underscored
 from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
-from raft.core._choices import KEY, OF_A_START, as_recorded, edited_in
+from raft.core._choices import KEY, OF_A_START, as_recorded, edited_in, still_derived
 from raft.core.errors import UserError, closest, nearest
 from raft.core.origins import Given, Origin, with_origins
 from raft.core.resources import located
+from raft.core.shared_files import flattened
 from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
@@ -45,14 +46,16 @@ def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given) -
     5. Files, except for the flags that ``ignored_in_files(given)`` of the config class names.
     6. The user's flags.
 
-    The defaults in a run's config.yaml stay, unless a choice that they depend on has changed.
+    A new run takes only the choices from a run's config.yaml. A resumed run also keeps what it has derived.
     """
     own = _without_overruled(config_class, from_files_and_flags.without_default_run(config_class))
     resumed = _run_to_resume(schema, own)
     given = Given(resumed)
     given.add(own.only(lambda name: name not in resumed or not own.is_inherited(name)))
-    deleted = given.pop(KEY, "").split() if given.get(KEY) else []
-    outdated = {name: given.pop(name) for name in _outdated(config_class, schema, given, resumed, deleted)}
+    names = _outdated(config_class, schema, given, resumed) if resumed else _not_chosen(schema, given)
+    outdated = {name: given.pop(name) for name in names}
+    if given.get(KEY):  # the names of deleted choices
+        del given[KEY]
     given.rewrite(formats.with_included_prompts(given))
 
     own = given.only(lambda name: not given.is_inherited(name))
@@ -78,14 +81,23 @@ def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given) -
     return config_class(**{name: with_origins(group, values) for name, group in schema.groups.items()})
 
 
-def _outdated(config_class: type, schema: Schema, given: Given, resumed: Given, deleted: Sequence[str]) -> list[str]:
-    """List the stored defaults that depend on a new choice. A resumed run keeps those that cannot change."""
-    changed = {*deleted, *(name for name in given if given.origin(name) in ("user", "file") and given.is_choice(name))}
+def _not_chosen(schema: Schema, given: Given) -> list[str]:
+    """List the values that the run of a config.yaml has derived, from its flags, data, model and machine."""
+
+    def is_of_task(name: str) -> bool:  # raft sft has taken these from raft align, and cannot derive them
+        return bool(given.get("task")) and (name.endswith("dataset_path") or schema.flags[name].group == "reading")
+
+    return [name for name in given if KEY in given and given.is_inherited(name) and not is_of_task(name)]
+
+
+def _outdated(config_class: type, schema: Schema, given: Given, resumed: Given) -> list[str]:
+    """List the defaults of a resumed run that may change, and that depend on a new choice."""
+    chosen = [name for name in given if given.origin(name) in ("user", "file") and given.is_choice(name)]
+    deleted = given.get(KEY, "").split()
+    may_change = {name for name, flag in schema.flags.items() if flag.options["on_resume"] == "next_iteration"}
+    changed = {name for name in may_change & {*chosen, *deleted} if given.get(name) != resumed.get(name)}
     rows = [row for row in getattr(config_class, "defaults", ()) if given.is_inherited(row.flag)]
-    if resumed:
-        is_open = {name: flag.options["on_resume"] == "next_iteration" for name, flag in schema.flags.items()}
-        changed = {name for name in changed if is_open.get(name) and given.get(name) != resumed.get(name)}
-        rows = [row for row in rows if is_open[row.flag]]
+    rows = [row for row in rows if row.flag in may_change]
     while new := {row.flag for row in rows if changed & row.reads} - changed:  # defaults depend on each other, too
         changed |= new
     return [*dict.fromkeys(row.flag for row in rows if row.flag in changed)]
@@ -93,8 +105,9 @@ def _outdated(config_class: type, schema: Schema, given: Given, resumed: Given, 
 
 def _note_new_defaults(config_class: Any, schema: Schema, outdated: Mapping[str, Any], values: Given) -> None:
     """Say which values of a run's config.yaml the new choices have replaced. A run prints those that it measures."""
-    measured = {row.flag for row in getattr(config_class, "defaults", ()) if row.is_measured}
-    new = {name: values.get(name, schema.flags[name].default) for name in outdated if name not in measured}
+    rows = getattr(config_class, "defaults", ())
+    tabled = {row.flag for row in rows} - {row.flag for row in rows if row.is_measured}
+    new = {name: values.get(name, schema.flags[name].default) for name in outdated if name in tabled}
     changes = [f"{name} {x} (was {outdated[name]})" for name, x in new.items() if x not in (None, outdated[name])]
     if changes:
         note(f"--config: your changes give other defaults: {', '.join(changes)}")
@@ -202,13 +215,28 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         if _predates_anchor(schema, settings):
             keeps_loss = True
             settings.pop("kl_loss_coefficient", None)  # RAFT took only 0, so it gives way to a budget
-        values.add(settings)
-    values.add(flags)
+        for name in still_derived(flattened(mappings[-1])) & settings.keys():
+            if _is_open(schema.flags[name]):  # a command that does not train keeps the rest, such as the run's limits
+                del settings[name]
+        _add_choices_first(values, settings)
+    _add_choices_first(values, flags)
+    if keeps_loss and values.is_inherited("loss_distribution"):
+        values.add({"loss_distribution": values["loss_distribution"]}, "run")
     if keeps_loss and not values.get("kl_budget") and not values.is_choice("kl_loss_coefficient"):
         values.add({"kl_loss_coefficient": 0.0}, "run")
     if hasattr(config_class, "implied_by"):
         values.rewrite(config_class.implied_by(mappings, values), "file")
     return values
+
+
+def _is_open(flag: Flag) -> bool:
+    """Whether a command fits the default of a flag to its model and its machine."""
+    return flag.default == "auto" or (flag.default is None and flag.options["resolved_at_start"])
+
+
+def _add_choices_first(values: Given, later: Given) -> None:
+    """Add later settings, but do not let the default of a stored run replace a choice."""
+    values.add(later.only(lambda name: not (later.is_inherited(name) and values.is_choice(name))))
 
 
 def _read_flags(schema: Schema, argv: Sequence[str], prog: str) -> tuple[list[str], dict[str, list[str]]]:

@@ -62,6 +62,11 @@ def edited_in(settings: Mapping[str, Any], plain: Mapping[str, Any]) -> list[str
     return [name for name in values if values.origin(name) == "file" and values.is_choice(name) and _read(settings)]
 
 
+def still_derived(settings: Mapping[str, Any]) -> set[str]:
+    """Name the settings that a run has worked out, and that no one has edited since."""
+    return {name for name, entry in _read(settings).items() if entry == ("derived", _checksum(settings.get(name)))}
+
+
 def was_derived(settings: Mapping[str, Any], name: str) -> bool:
     """Whether a run is known not to have been given a setting."""
     record = _read(settings)

@@ -147,12 +147,19 @@ def with_origins(group: C, values: Given) -> C:
 
 
 def with_derived(config: C, **flags: Any) -> C:
-    """Return a copy of a config with values that the toolkit has worked out. These flags keep their origins."""
+    """Return a copy of a config with values that the toolkit has worked out.
+
+    These flags keep their origins, unless the user has only spelled out an open default, as in ``--dtype auto``.
+    """
     changed = {}
     for name, group in vars(config).items():
         if own := {flag: value for flag, value in flags.items() if flag in vars(group)}:
             values = _values_of(group)
             values.rewrite(own)
+            for flag, value in own.items():
+                default = group.__dataclass_fields__[flag].default
+                if default in ("auto", None) and getattr(group, flag) == default != value:
+                    values.add({flag: value}, "default")
             changed[name] = with_origins(group, values)
     return replace(config, **changed)  # type: ignore[type-var]  # every config is a dataclass
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 import numpy as np
 
 from raft.core import distributed
-from raft.core.argument import with_settings
+from raft.core.origins import Given, with_origins
 from raft.core.terminal import note
 from raft.data import _seen
 from raft.data._seen import EARLIER_RELEASE, UNRECORDED, Digests
@@ -61,7 +61,8 @@ def with_earlier_split(config: C, seen: Mapping[str, Digests]) -> C:
         f"holding out {_EARLIER_PERCENTAGE:g}%, the default before 1.0.0, because {name} stems from such a release. "
         "If this data is new to it, you can raise --validation_split_percentage"
     )
-    return with_settings(config, held_out={"validation_split_percentage": _EARLIER_PERCENTAGE})
+    split = Given({"validation_split_percentage": _EARLIER_PERCENTAGE}, "inherited")  # fixed, but not a choice
+    return replace(config, held_out=with_origins(config.held_out, split))
 
 
 def unknown_training(name: str, seen: Digests, task: Task) -> str:

@@ -13,7 +13,7 @@ from raft.cli.commands import COMMANDS
 from raft.cli.main import main
 from raft.core.argument import to_dict, to_yaml
 from raft.core.errors import UserError
-from raft.core.origins import is_given, with_derived
+from raft.core.origins import given_settings, is_given, with_derived
 from raft.core.shared_files import flattened
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import write_jsonl
@@ -110,11 +110,57 @@ def test_the_default_runs_config_with_another_task():
     assert parsed("--config run/config.yaml --algorithm raft") == parsed("")
 
 
-def test_what_a_run_measured_is_measured_again_only_on_other_data():
-    stored(TASK, output_max_length=128)
-    same = parsed("--config run/config.yaml --use_lora")
-    assert (same.sampling.output_max_length, is_given(same, "output_max_length")) == (128, True)
-    assert not is_given(parsed("--config run/config.yaml --dataset_path other.jsonl"), "output_max_length")
+OF_A_CPU = {"dtype": "fp32", "reward_dtype": "fp32", "rollout_backend": "native", "merge_for_sampling": "true"}
+OF_A_CPU |= {"inference_batch_size_per_device": 256, "sampling_weights": "whole"}
+MEASURED = {"output_max_length": 128, "prompt_max_length": 300, "max_length": 100, "stop": ["###"], **OF_A_CPU}
+MEASURED |= {"validation_split_percentage": 12.0, "num_train_epochs": 5, "gradient_accumulation_steps": 2}
+MEASURED |= {"num_raft_iteration": 50, "eval_every_n_iterations": 9, "critic_learning_rate": 0.1}
+
+
+@pytest.mark.parametrize("change", ["", "--model_name_or_path org/large"])
+@pytest.mark.parametrize("command", ["sft", "reward", "dpo", "align", "ppo"])
+def test_a_new_run_takes_nothing_that_the_old_one_derived(command, change):
+    line = "--dataset_path rows.jsonl --seed 3"
+    stored(f"{line} --dtype auto", command, **MEASURED)
+    again, fresh = (parsed(f"{flags} {change}", command) for flags in ("--config run/config.yaml", line))
+    assert again == fresh
+    of_the_file = {"output_dir", "overwrite_output_dir", "resume", "origins"}
+    assert given_settings(again).keys() - of_the_file == {*given_settings(fresh)}
+    resumed = flattened(to_dict(parsed("--config run/config.yaml --output_dir run --resume", command)))
+    assert all(resumed.get(name, value) == value for name, value in MEASURED.items())
+
+
+@pytest.mark.parametrize("command", ["evaluate", "sample", "score", "sft"])
+def test_other_commands_take_the_task_without_the_machine(command):
+    def settings(text):
+        Path("task.yaml").write_text(text)
+        own = {"evaluate": "org/large", "sample": "--output_file out.jsonl"}.get(command, "")
+        return flattened(to_dict(parsed(f"{own} --config task.yaml", command)))
+
+    assert settings(stored(TASK, **OF_A_CPU)) == settings(stored(TASK))
+    assert "fp32" in settings(stored(f"{TASK} --dtype fp32 --reward_dtype fp32", **OF_A_CPU)).values()
+    assert "bf16" in settings(stored(TASK, **OF_A_CPU).replace("fp32", "bf16")).values()
+
+
+def test_sft_keeps_the_rows_of_a_runs_task():
+    Path("task.yaml").write_text(stored("--dataset_path raft:sums --reward rule:math"))
+    first = parsed("--config task.yaml", "sft")
+    assert first.data.eval_dataset_path == parsed("--config task.yaml").held_out.eval_dataset_path
+    assert "answer" in first.reading.reference_columns
+    stored("--config task.yaml", "sft")
+    assert parsed("--config run/config.yaml", "sft") == first
+
+
+def test_a_runs_default_does_not_replace_the_choice_of_another_file():
+    stored(TASK)
+    Path("mine.yaml").write_text("temperature: 0.3")
+    assert parsed("--config mine.yaml run/config.yaml").sampling.temperature == 0.3
+
+
+def test_a_config_of_version_1_1_trains_as_it_did():
+    text = stored(TASK, loss_distribution="sampling")
+    Path("old.yaml").write_text(re.sub(r"  kl_budget: .*\n", "", text))
+    assert parsed("--config old.yaml").raft.loss_distribution == "sampling"
 
 
 def test_a_target_that_was_chosen_stays():

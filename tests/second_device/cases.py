@@ -50,6 +50,10 @@ CASES = {  # name: (ranks, command); "reward" comes first, because others read i
     "defaults-2-zero3": (2, f"{DEFAULTS} {FULL} --deepspeed raft:zero3"),
     "defaults-vllm-zero3": (1, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
 }
+AFTER_A_TRIAL = {  # on a CPU, with the flags of the first
+    "fresh": (1, f"{DEFAULTS} {LORA}"),
+    "again": (1, "align --config {data}/trial/config.yaml --output_dir {out}"),
+}
 
 
 def prepare_defaults() -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raft.core.environment import lasting_objects
 from tests.second_device import doctor
-from tests.second_device.cases import CASES, prepare_defaults
+from tests.second_device.cases import AFTER_A_TRIAL, CASES, prepare_defaults
 from tests.second_device.installation import install
 from tests.second_device.places import card, counts, refusals
 
@@ -52,7 +52,7 @@ def run_rank(arguments: list[str], stem: str) -> None:
 
 def run_case(name: str, model: str, folder: Path) -> None:
     """Run a command on all its ranks."""
-    num_ranks, command = (CASES | doctor.CASES)[name]
+    num_ranks, command = (CASES | AFTER_A_TRIAL | doctor.CASES)[name]
     arguments = [word.format(model=model, data=folder, out=folder / name) for word in shlex.split(command)]
     with socket.create_server(("127.0.0.1", 0)) as free:
         world = {"WORLD_SIZE": num_ranks, "LOCAL_WORLD_SIZE": num_ranks, "MASTER_PORT": free.getsockname()[1]}

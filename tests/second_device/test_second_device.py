@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 import torch
 
+from raft.cli.main import main
 from raft.core.gpu import TORCH
 from tests.conftest import ROOT
 from tests.second_device import doctor
-from tests.second_device.cases import CASES, write_data, write_models
+from tests.second_device.cases import AFTER_A_TRIAL, CASES, write_data, write_models
 
 pytestmark = [
     pytest.mark.slow,
@@ -58,6 +59,19 @@ def test_a_command_does_nothing_that_cuda_refuses(result, case):
     for found in (result(case, rank) for rank in range(CASES[case][0])):
         assert (found["code"], found["refused"]) == (0, []), found["log"][-3000:]
         assert found["counts"]["host syncs"], "it did not use the device"
+
+
+def test_the_config_of_a_trial_on_a_cpu_resolves_as_its_flags_do(tiny_model, tmp_path, no_reports):
+    write_data(tmp_path)
+    write_models(tiny_model, tmp_path / "models")
+    for name, (_, command) in {"reward": CASES["reward"], "trial": AFTER_A_TRIAL["fresh"]}.items():
+        assert main(command.format(model=tiny_model, data=tmp_path, out=tmp_path / name).split()) == 0
+    run_module("tests.second_device.driver", "H100", tiny_model, tmp_path, *AFTER_A_TRIAL)
+    trial, fresh, again = (
+        (tmp_path / name / "config.yaml").read_text().replace(str(tmp_path / name), "")
+        for name in ("trial", *AFTER_A_TRIAL)
+    )
+    assert again == fresh != trial
 
 
 def test_the_fast_paths_run(card, result):
