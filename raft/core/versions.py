@@ -25,6 +25,7 @@ class Since(Enum):
     CUT_OFF_TEXTS = 4, "samples that were cut off are trained on only in their own tokens, which lack the EOS"
     HIDDEN_REFERENCES = 5, "the columns that a reward checks against are not part of the prompt"
     MALFORMED_CALLS = 8, "rows and pairs that record a malformed call are dropped"
+    KEPT_SPLIT = 8, "a run records its split, and keeps each prompt on its side when it resumes on changed data"
     # Tokenizers and templates
     OWN_THOUGHTS = 4, "thoughts in data are trained in the model's own markup, and an answer keeps its channel"
     ONE_READING = 4, "a response is read as thoughts, answer and calls in any form; rules judge the answer"

@@ -82,9 +82,9 @@ def seen_by(*models: str | None) -> Digests:
     return union(*(recorded_in(Path(m)) if Path(m, FILE).is_file() else _without_record(m) for m in models if m))
 
 
-def recorded_in(folder: Path) -> Digests:
+def recorded_in(folder: Path, name: str = FILE) -> Digests:
     """Read the digests in the folder of a model or a run, if it has any."""
-    if not (file := folder / FILE).is_file():
+    if not (file := folder / name).is_file():
         return NOTHING
     contents = file.read_bytes()
     is_whole = len(contents) == 8 * (1 + int.from_bytes(contents[:8], "little"))
@@ -92,11 +92,16 @@ def recorded_in(folder: Path) -> Digests:
     return union(np.frombuffer(contents, _STORED)[1:])
 
 
+def as_bytes(digests: Digests) -> bytes:
+    """Return the contents of a file that :func:`recorded_in` reads."""
+    return len(digests).to_bytes(8, "little") + digests.astype(_STORED).tobytes()
+
+
 def save(seen: Digests, folder: Path, *, even_if_empty: bool = False) -> None:
     """Write the digests into the folder of a model or a run."""
     if len(seen) or even_if_empty:
         part = folder / f"{FILE}.part"
-        part.write_bytes(len(seen).to_bytes(8, "little") + seen.astype(_STORED).tobytes())
+        part.write_bytes(as_bytes(seen))
         part.replace(folder / FILE)
 
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.core.versions import rules
+from raft.core.versions import Since, rules
 from raft.data._readers import NO_READERS, Readers
 from raft.data.chat.template_settings import KEY
 from raft.data.dialogues import (
@@ -65,6 +65,11 @@ def _perplexity_follows_task(reading: ReadingConfig) -> bool:
 def _holds_out_only_unseen(reading: ReadingConfig) -> bool:
     """Whether splits and evaluations skip the held-out rows that the model sees in training."""
     return format_to_read(reading) > 5
+
+
+def keeps_split() -> bool:
+    """Whether a run records its split. Earlier formats split changed data as if it were new."""
+    return Since.KEPT_SPLIT.applies()
 
 
 def split_for(reading: ReadingConfig) -> Callable[[list[Row], float], tuple[list[Row], list[Row]]]:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from raft.core.config import require
 from raft.core.terminal import note
+from raft.data._kept_split import as_in_run
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.export import adopt_template
@@ -91,7 +92,7 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     at_start = seen_at_start(config)
     config = with_earlier_split(config, {config.model.model_name_or_path: at_start})
     task = _task.Task.of(config, agent)
-    data = task.split({"prompt"})
+    data = as_in_run(task.split({"prompt"}), directory)
     config, prompts, held_out, seen = settle_prompts(config, template, task, data, at_start)
     seen.unknown = unknown_training("the initial model", at_start, task)
     if seen.unknown:

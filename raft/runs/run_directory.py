@@ -76,6 +76,7 @@ class RunDirectory:
         self.started_with: dict[str, int] = {}  # batch settings of its optimizer steps: see raft.runs.resume_policy
         self.chosen: dict[str, Any] = {}  # flags that this start chose by its memory: see raft.stages.fitting
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.provenance
+        self.records: dict[str, bytes] = {}  # files to write at the start, by name
         self.time: str | None = None  # of the first start, ISO 8601, local: seen by chat templates
         self.exports_template = False  # whether the run's models get --template as their chat template
         self.shared_by_prompts: dict[str, Any] = {}  # such as a system message, which the run's models take along
@@ -153,6 +154,13 @@ class RunDirectory:
         provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
         write_json(self.path / ENVIRONMENT, environment() | provenance)
         write_text(self.path / "config.yaml", config_yaml)
+        for name, contents in self.records.items():
+            part = self.path / f"{name}.part"
+            with naming(part), part.open("wb") as file:
+                file.write(contents)
+                file.flush()
+                os.fsync(file.fileno())
+            part.replace(self.path / name)
 
     def _set_journal_aside(self) -> None:
         """Rename the journal and the checkpoints within an iteration, which need it."""

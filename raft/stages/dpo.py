@@ -39,6 +39,7 @@ from raft.runs import provenance
 from raft.runs.files import naming
 from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
+from raft.runs.run_directory import RunDirectory
 from raft.stages.common import finish_run, open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit
@@ -62,7 +63,7 @@ def main(config: DPOConfig) -> Path:
     tokenizer = load_tokenizer(config.model)
     template = ConversationTemplate(tokenizer, config.model.template)
     config = _within_context(config, resumes=run.resumes)
-    train, held_out = load_pairs(config, template)
+    train, held_out = load_pairs(config, template, run)
     adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     end = partial(end_to_train, lora=config.lora, template=template, has_turns=run.exports_template)
@@ -93,9 +94,11 @@ def main(config: DPOConfig) -> Path:
     return run.path
 
 
-def load_pairs(config: DPOConfig, template: ConversationTemplate) -> tuple[list[PreferencePair], list[PreferencePair]]:
+def load_pairs(
+    config: DPOConfig, template: ConversationTemplate, run: RunDirectory | None = None
+) -> tuple[list[PreferencePair], list[PreferencePair]]:
     """Pairs to train on, and held-out ones."""
-    data = load_data_set(config, {"preference"})
+    data = load_data_set(config, {"preference"}, run)
     encode = partial(
         encode_preferences,
         template=template,

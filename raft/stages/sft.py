@@ -79,7 +79,7 @@ def _train(config: SFTConfig) -> _Trained:
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     template = ConversationTemplate(tokenizer, config.model.template)
     config = _within_context(config, resumes=run.resumes)
-    train, held_out = load_data(config, template, run, data := load_data_set(config, KINDS))
+    train, held_out = load_data(config, template, run, data := load_data_set(config, KINDS, run))
     _advise_holding_out(config, data)
     seen, overlap = _seen_in_run(config, run, data.rows, data.held_out)
     doubt = data.doubt

@@ -19,6 +19,7 @@ from raft.core.origins import is_given, with_derived
 from raft.core.progress import tqdm
 from raft.core.terminal import note
 from raft.data import _seen
+from raft.data._kept_split import as_in_run
 from raft.data.loading import Dataset, listed, num_shared
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
@@ -193,9 +194,10 @@ def _print_notes(run: RunDirectory, config: Any, engine: Engine, num_done: int) 
         )
 
 
-def load_data_set(config: Any, kinds: Collection[str]) -> Dataset:
-    """Load the training and held-out rows, which must be of these ``kinds``: see ``raft.data.loading.load_split``."""
-    return Task.of(config).split(kinds)
+def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None = None) -> Dataset:
+    """Load the training and held-out rows, which must be of these ``kinds``. A ``run`` keeps its split on resume."""
+    data = Task.of(config).split(kinds)
+    return as_in_run(data, run) if run else data
 
 
 def _within_context(config: Any, *, resumes: bool = False) -> Any:

@@ -242,13 +242,45 @@ def test_a_run_counts_a_held_out_prompt_only_once_it_has_drawn_it(capsys):
     assert logged("run", "held_out/num_seen") == [None, len(drawn)]
 
 
-def test_resumed_runs_notice_that_new_data_holds_out_their_training_rows(capsys):
+@pytest.mark.parametrize("command", ["align", "sft", "dpo"])
+def test_each_prompt_keeps_its_side_when_the_data_is_shuffled_and_extended(command):
+    pairs = [{"prompt": row["question"], "chosen": "yes", "rejected": "no"} for row in ROWS]
+    flags = {"model_name_or_path": "model", "validation_split_percentage": 25, "output_dir": "run", "resume": "auto"}
+    flags |= SHORT | {"raft_batch_size": 30} if command == "align" else {"save_steps": 1}
+    length, trained = "num_raft_iteration" if command == "align" else "max_steps", []
+    for number, (rows, changes) in enumerate(
+        [(pairs[:40], "refuse"), (pairs[::-1], "accept"), (pairs[::-1], "refuse")]
+    ):
+        run = getattr(raft, command)(dataset_path=rows, changed_inputs=changes, **flags | {length: number + 1})
+        trained.append(recorded("run", ROWS[:40]))
+        assert not run.summary.get("num_held_out_seen")
+    assert trained[0] == trained[2]
+    assert len(trained[0]) == 30
+    if command == "align":
+        first, last = (
+            {row["prompt"][0]["content"] for row in read_jsonl(Path(f"run/held_out/000{i}.jsonl"))} for i in (0, 3)
+        )
+        assert first < last
+        assert not last & recorded("run", ROWS)
+
+
+def test_a_run_whose_held_out_rows_are_all_gone_warns_of_the_new_ones():
+    flags = {"validation_split_percentage": 25, "save_steps": 1}
+    sft(ROWS, **flags)
+    trained = recorded("first", ROWS)
+    rows = [row for row in ROWS if row["question"] in trained]
+    assert sft(rows, **flags, resume=True, changed_inputs="accept").summary["num_held_out_seen"] == 15
+
+
+def test_runs_without_a_record_of_their_split_notice_that_new_data_holds_out_their_training_rows(capsys):
     data = {"model_name_or_path": "model", "dataset_path": "all.jsonl", "validation_split_percentage": 50}
     flags = {**SHORT, **data, "raft_batch_size": 40, "output_dir": "run"}
     raft.align(**flags)
     raft.sft(**data, max_steps=1, save_steps=1, output_dir="sft")
     held_out = {row["prompt"][0]["content"] for row in read_jsonl(Path("run/held_out/0000.jsonl"))}
     write_jsonl(Path("all.jsonl"), ROWS[1:] + ROWS[:1])
+    for run in ("run", "sft"):
+        Path(run, "split.digests").unlink()
     raft.align(**flags | {"num_raft_iteration": 2}, resume=True, changed_inputs="accept")
     count = len({row["prompt"][0]["content"] for row in read_jsonl(Path("run/held_out/0002.jsonl"))} - held_out)
     assert f"the model has seen {count} of the 40 prompts that are held out now" in capsys.readouterr().err
@@ -349,7 +381,10 @@ def test_a_stored_run_keeps_its_split_if_it_started_from_an_earlier_model(task, 
         raft.align(**flags, model_name_or_path="old/final", output_dir="run")
     raft.align(output_dir="run", resume=True, num_raft_iteration=2)
     raft.align("run/config.yaml", num_raft_iteration=1, output_dir="again")
-    assert len(read_jsonl(Path("run/held_out/0002.jsonl"))) == len(read_jsonl(Path("again/held_out/0001.jsonl"))) == 40
+    assert len(read_jsonl(Path("run/held_out/0002.jsonl"))) == 40
+    assert len(read_jsonl(Path("again/held_out/0001.jsonl"))) == 10, "a new run holds out only unseen rows"
+    other = raft.align("again/config.yaml", model_name_or_path="model", output_dir="other")
+    assert len(read_jsonl(other.path / "held_out/0001.jsonl")) == 40, "that split was not the user's choice"
     assert raft.evaluate("run", output_dir="out")["prompts"]["num_prompts"] == 40
     assert len(on_task("run", with_initial=True, model_name_or_path="old/final")[0]) == 40
 

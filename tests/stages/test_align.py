@@ -156,7 +156,7 @@ def test_the_files_of_a_run(first_run: tuple[Path, str]) -> None:
         "tokenizer.json", "tokenizer_config.json",
     }  # fmt: skip
     expected = {"config.yaml", "environment.json", "metrics.jsonl", "summary.json", "before_after.md", "report.html"}
-    expected |= {"tensorboard/events", "first_responses.json", "raft_seen_prompts.digests"}
+    expected |= {"tensorboard/events", "first_responses.json", "raft_seen_prompts.digests", "split.digests"}
     expected |= {f"final/{name}" for name in model}
     written = ("samples.jsonl", "selected.jsonl", "metrics.json", "drift.json", "drift_state.json")
     expected |= {f"iterations/000{i}/{name}" for i in (1, 2) for name in written}

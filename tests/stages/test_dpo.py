@@ -32,7 +32,7 @@ SUMS = {"accuracy", "margin", "rewards/chosen", "rewards/rejected", "logprobs/ch
 OF_A_RUN = {
     "config.yaml", "environment.json", "metrics.jsonl", "summary.json", "report.html", "plots/loss.png",
     "plots/preferences.png", "tensorboard/events", "final/loss.png",
-    "raft_seen_prompts.digests", "final/raft_seen_prompts.digests",
+    "raft_seen_prompts.digests", "final/raft_seen_prompts.digests", "split.digests",
 }  # fmt: skip
 TOKENIZER = {"final/README.md", "final/tokenizer.json", "final/tokenizer_config.json", "final/chat_template.jinja"}
 WHOLE_MODEL = {"final/config.json", "final/generation_config.json", "final/model.safetensors", "final/Modelfile"}

@@ -26,7 +26,7 @@ EVALUATED = {"step", "eval/loss", "eval/perplexity"}
 OF_A_RUN = {
     "config.yaml", "environment.json", "metrics.jsonl", "summary.json", "report.html", "plots/loss.png",
     "tensorboard/events", "final/loss.png",
-    "raft_seen_prompts.digests", "final/raft_seen_prompts.digests",
+    "raft_seen_prompts.digests", "final/raft_seen_prompts.digests", "split.digests",
 }  # fmt: skip
 TOKENIZER = {"final/tokenizer.json", "final/tokenizer_config.json", "final/chat_template.jinja"}
 WHOLE_MODEL = {"final/README.md", "final/config.json", "final/generation_config.json", "final/model.safetensors"}

@@ -1,0 +1,52 @@
+"""Keep each prompt on its side of the split when a run resumes on changed data.
+
+A split goes by the rows' numbers, so shuffling or inserting rows would hold out prompts that were trained on. A run
+therefore records a digest of each prompt, whose lowest bit says whether the prompt is held out.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from itertools import compress
+
+import numpy as np
+from xxhash import xxh3_64_intdigest
+
+from raft.core import distributed
+from raft.core.terminal import note
+from raft.data import _seen
+from raft.data.earlier import keeps_split
+from raft.data.loading import Dataset
+from raft.data.rows import Row
+from raft.runs.run_directory import RunDirectory
+
+_FILE = "split.digests"
+
+
+def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
+    """Move the prompts that a run knows to the side that they had, and let the run record the result.
+
+    New prompts stay where they are, as do those that were on both sides. All ranks must call this.
+    """
+    if not (data.held_out_percentage and keeps_split()):
+        return data
+    recorded = distributed._from_rank_0(lambda: _seen.recorded_in(run.path, _FILE) if run.resumes else _seen.NOTHING)
+    rows = [*data.rows, *data.held_out]
+    digests = np.fromiter(map(_digest, rows), np.uint64, len(rows))
+    is_held_out = np.arange(len(rows)) >= len(data.rows)
+    was_training, was_held_out = (np.isin(digests | np.uint64(side), recorded) for side in (0, 1))
+    kept = np.where(was_training == was_held_out, is_held_out, was_held_out)
+    # If a side would be empty, the new split applies, and the run warns of the prompts that it has seen.
+    if (kept != is_held_out).any() and 0 < kept.sum() < len(rows):
+        note("the rows have moved, but each prompt that the run knows stays held out or in training")
+        data, is_held_out = replace(data, rows=[*compress(rows, ~kept)], held_out=[*compress(rows, kept)]), kept
+    run.records[_FILE] = _seen.as_bytes(_seen.union(recorded, digests | is_held_out.astype(np.uint64)))
+    return data
+
+
+def _digest(row: Row) -> int:
+    """Digest a prompt without its response, which the user may have corrected."""
+    end = max((i for i, message in enumerate(row.messages) if message["role"] == "user"), default=-1)
+    texts = [row.text, *(message["content"] for message in row.messages[: end + 1])]
+    return xxh3_64_intdigest(json.dumps(texts).encode()) & ~1
