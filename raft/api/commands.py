@@ -32,7 +32,7 @@ from raft.core.errors import AlreadyComplete, UserError
 from raft.core.memory import free_after_oom
 from raft.core.origins import Given, given_settings
 from raft.core.token_usage import showing_usage
-from raft.data.files import _in_memory
+from raft.data.files import _arrays, _in_memory
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.registered import register, registered
 
@@ -178,6 +178,7 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
         return _call_within_run(name, config, flags, **options)
     start_command()
     registered.clear()  # functions of an earlier call
+    _arrays.libraries.clear()
     load_discard_rule.cache_clear()
     config = agreed_config(COMMANDS[name], partial(_checked, name, config, flags))
     try:

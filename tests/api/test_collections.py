@@ -201,3 +201,22 @@ def test_a_generator_may_change_and_yield_the_same_nested_objects():
 def test_one_known_split_among_lists_of_rows_makes_all_of_them_splits():
     with pytest.raises(UserError, match="got the splits extra, train"):
         seen({"train": ROWS, "extra": ROWS}, "n")
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Dataset.from_list(ROWS).with_format("torch"),
+        lambda: Dataset.from_list(ROWS).with_format("numpy"),
+        lambda: Dataset.from_list(ROWS).to_iterable_dataset().with_format("torch"),
+        MapStyle,
+    ],
+)
+def test_a_function_that_uses_the_methods_of_arrays_gets_arrays(make, capsys):
+    def reward(responses, n, all):
+        return [number.item() + several.sum() for number, several in zip(n, all, strict=True)]
+
+    assert [row["score"] for row in raft.score(make(), reward=reward)] == [7, 9, 11]
+    assert "use x for x.item()" in capsys.readouterr().err
+    with pytest.raises(UserError, match="no attribute 'item'"):  # the next call has no arrays
+        raft.score(ROWS, reward=reward)

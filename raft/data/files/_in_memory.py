@@ -15,6 +15,7 @@ from typing import Any
 from raft.core import memory
 from raft.core.errors import UserError
 from raft.core.terminal import note, warn_once
+from raft.data.files import _arrays
 from raft.data.files._column_types import Types, typed, types_of
 from raft.data.files.locations import _split_of
 from raft.data.files.values import _splits_in_memory, in_memory
@@ -149,6 +150,7 @@ class _Rows:
         self.source, self.has_one_schema = source, has_one_schema
         self.converts, self.has_converted = True, False
         self.num_read = 0
+        self._format = ""  # of a Dataset
         self.types: Types = {}
 
     def __iter__(self) -> Iterator[object]:
@@ -158,6 +160,9 @@ class _Rows:
                 plain = self._plain(dict(row) if isinstance(row, Mapping) else row) if self.converts else row
             except RecursionError:  # the reader refuses it, and names the row
                 plain = row
+            if self.has_converted and self.converts and isinstance(row, Mapping):
+                for column, value in row.items():
+                    _arrays.remember(column, self._format or type(value).__module__)
             yield typed(plain, self.types)
 
     def raw(self) -> Iterator[object]:
@@ -173,10 +178,10 @@ class _Rows:
         if not hasattr(rows, "with_format"):
             return rows
         if isinstance(form := getattr(rows, "format", None), dict) and form["type"] not in (None, "custom"):
-            self.has_converted = True
+            self.has_converted, self._format = True, form["type"]
             return rows.with_format(None, columns=form["columns"], output_all_columns=form["output_all_columns"])
-        if getattr(getattr(rows, "_formatting", None), "format_type", None):  # an IterableDataset
-            self.has_converted = True
+        if name := getattr(getattr(rows, "_formatting", None), "format_type", None):  # an IterableDataset
+            self.has_converted, self._format = True, name
             return rows.with_format(None)
         return rows
 

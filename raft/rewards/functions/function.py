@@ -23,8 +23,9 @@ from copy import deepcopy
 from typing import Any
 
 from raft.core.errors import UserError, brief
-from raft.core.terminal import note
+from raft.core.terminal import note, warn_once
 from raft.data.dialogues import assistant
+from raft.data.files import _arrays
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.functions import trl_arguments as trl
 from raft.rewards.functions.registered import describe, one_line, source_code
@@ -184,7 +185,11 @@ class FunctionSource(RewardSource):
         return scores
 
     def _call_with(
-        self, batch: Sequence[Candidate], strings: Mapping[str, bool], uses: Mapping[str, trl.Use]
+        self,
+        batch: Sequence[Candidate],
+        strings: Mapping[str, bool],
+        uses: Mapping[str, trl.Use],
+        as_arrays: bool = False,
     ) -> Scores:
         logs: list[trl.Logs] = [{} for _ in batch]
         arguments = self._arguments(batch, logs)
@@ -193,9 +198,15 @@ class FunctionSource(RewardSource):
                 arguments[name] = [*map(trl.as_string, arguments[name])]
             elif name in uses:
                 arguments[name] = uses[name].watched(arguments[name])
-        result = self.function(**arguments)
-        if inspect.isawaitable(result):
-            result = self._complete(_await(result))
+        try:
+            result = self.function(**(_arrays.restored(arguments) if as_arrays else arguments))
+            if inspect.isawaitable(result):
+                result = self._complete(_await(result))
+        except (AttributeError, TypeError) as error:
+            if as_arrays or not _arrays.are_missed(error):
+                raise
+            warn_once(f"{self.flag}: the function expects arrays, so it is called again with them. {_arrays.REMEDY}")
+            return self._call_with(batch, strings, uses, as_arrays=True)
         self._logs |= {id(candidate): own for candidate, own in zip(batch, logs, strict=True) if own}
         return as_scores(result, len(batch), self.flag)
 

@@ -18,6 +18,7 @@ from typing import Any
 from raft.core import moves
 from raft.core.errors import UserError, nearest
 from raft.core.workers import completed
+from raft.data.files import _arrays
 
 registered: dict[str, Callable[..., Any]] = {}
 """Functions by the text that names them in flags and records."""
@@ -111,7 +112,8 @@ def call_own_code(flag: str, function: Callable[..., Any], /, *arguments: Any, *
     except Exception as error:
         name, own = getattr(function, "__qualname__", function), traceback.extract_tb(error.__traceback__)[1:2]
         place = "".join(f" in {Path(frame.filename).name}, line {frame.lineno}" for frame in own)
-        raise UserError(f"{flag}: {name} raised {describe(error)}{place}.") from error
+        remedy = f" {_arrays.REMEDY}." if _arrays.are_missed(error) else ""
+        raise UserError(f"{flag}: {name} raised {describe(error)}{place}.{remedy}") from error
 
 
 def describe(error: BaseException) -> str:
