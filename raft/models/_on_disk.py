@@ -1,4 +1,4 @@
-"""Use a model in fp32 while its weights stay in their files, and save it one shard at a time.
+"""Use a model in fp32 while its weights stay in their files, and save it one layer at a time.
 
 transformers maps the files into memory, and copies a weight only to change its dtype or layout. So the model is loaded
 in the dtype of its files, and each weight is widened for the moment of its use. Only the experts of a mixture take
@@ -12,7 +12,7 @@ import json
 import mmap
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -20,17 +20,18 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+import safetensors.torch
 import torch
-from safetensors.torch import save_file
 from torch import nn
 
-from raft.core import hub, json_file
+from raft.core import hub, json_file, memory
 from raft.functional.rounding import narrow
 from raft.internals._on_demand import OnDemand, Source, set_source, set_values, source_of
 from raft.internals.of_transformers import _as_in_files, _saved_weights
 from raft.models.weights import INDEX, _read_header
 
 SHARD_BYTES = 2 * 10**9
+_SINGLE_BYTES = 50 * 10**9  # the limit of save_pretrained
 _SINGLE_FILE = "model.safetensors"
 _HALF = {"BF16": torch.bfloat16, "F16": torch.float16}
 
@@ -144,22 +145,61 @@ def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
 
     weights, files, num_bytes = _saved_weights(model), dict[str, str](), 0
     shards = list(_shards(weights, dtype))
+    has_index = len(shards) > 1  # also next to a single file, for programs that list the weights by it
+    # Linux refuses to map a file that is larger than the memory.
+    if sum(map(torch.numel, weights.values())) * dtype.itemsize <= min(_SINGLE_BYTES, 0.9 * memory.host_memory()):
+        shards = [list(weights)]
     for number, names in enumerate(shards, 1):
         file = _SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
-        tensors: dict[str, torch.Tensor] = {}
-        for _, group in groupby(names, _layer_of):
-            tensors |= _as_in_files(model, {name: _stored(weights[name], dtype) for name in group})
-        save_file(tensors, directory / file, metadata={"format": "pt"})
-        files |= dict.fromkeys(tensors, file)
-        num_bytes += sum(tensor.nbytes for tensor in tensors.values())
-    if len(shards) > 1:
+        layers = [{name: weights[name] for name in group} for _, group in groupby(names, _layer_of)]
+        sizes = _write(model, layers, dtype, directory / file)
+        files |= dict.fromkeys(sizes, file)
+        num_bytes += sum(sizes.values())
+    if has_index:
         index = {"metadata": {"total_parameters": model.num_parameters(), "total_size": num_bytes}, "weight_map": files}
         (directory / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
 
 
+def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.dtype, path: Path) -> dict[str, int]:
+    """Write a safetensors file with only one layer in memory, and return the bytes of each tensor.
+
+    ``save_file`` needs all tensors together. Here a first pass without values gives the header.
+    """
+
+    def tensors(convert: Callable[..., torch.Tensor]) -> Iterator[tuple[str, torch.Tensor]]:
+        for layer in layers:
+            yield from _as_in_files(model, {name: convert(weight, dtype) for name, weight in layer.items()}).items()
+
+    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    empty, end = dict(tensors(_without_values)), 0
+    for name in sorted(empty, key=lambda name: (-empty[name].itemsize, name)):  # wide ones first, to align all
+        start, end = end, end + empty[name].nbytes
+        header[name] = {"dtype": _name_of(empty[name].dtype), "shape": empty[name].shape, "data_offsets": [start, end]}
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    with path.open("wb") as file:
+        start = file.write(len(text).to_bytes(8, "little") + text)
+        for name, tensor in tensors(_stored):
+            file.seek(start + header[name]["data_offsets"][0])
+            file.write(tensor.detach().reshape(-1).view(torch.uint8).numpy().data)
+    return {name: tensor.nbytes for name, tensor in empty.items()}
+
+
+def _name_of(dtype: torch.dtype) -> str:
+    """Ask safetensors for its name of a dtype."""
+    return str(json.loads(safetensors.torch.save({"empty": torch.empty(0, dtype=dtype)})[8:])["empty"]["dtype"])
+
+
+def _is_rounded(weight: torch.Tensor) -> bool:
+    return isinstance(weight, nn.Parameter) and weight.is_floating_point()  # buffers keep their dtype
+
+
+def _without_values(weight: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    return torch.empty(weight.shape, dtype=dtype if _is_rounded(weight) else weight.dtype, device="meta")
+
+
 def _stored(weight: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    is_rounded = isinstance(weight, nn.Parameter) and weight.is_floating_point()  # buffers keep their dtype
-    return narrow(source_of(weight)(), dtype) if is_rounded else weight.detach()
+    return narrow(source_of(weight)(), dtype) if _is_rounded(weight) else weight.detach()
 
 
 def _layer_of(name: str) -> str:

@@ -77,10 +77,14 @@ def test_the_shards_have_the_weights_of_a_merge_by_peft(kind, dtype, tiny_model,
     expected.save_pretrained(tmp_path / "expected")
 
     monkeypatch.setattr(_on_disk, "SHARD_BYTES", 40_000)
+    if dtype == "bf16":  # as if the model were larger than the memory
+        monkeypatch.setattr(_on_disk.memory, "host_memory", lambda: 40_000)
     merged = raft.merge(adapter=tmp_path / "adapter", dtype=dtype, output_dir=tmp_path / "merged")
     files = json.loads((merged / "model.safetensors.index.json").read_text())["weight_map"]
     assert {file.name for file in merged.glob("*.safetensors")} == set(files.values())
-    assert len(set(files.values())) > 1
+    assert (len(set(files.values())) > 1) == (dtype == "bf16")
+    if dtype == "fp32":
+        assert (merged / "model.safetensors").read_bytes() == (tmp_path / "expected/model.safetensors").read_bytes()
     torch.testing.assert_close(tensors_in(merged), tensors_in(tmp_path / "expected"), rtol=0, atol=0)
     assert AutoModelForCausalLM.from_pretrained(merged).dtype == expected.dtype
 
@@ -99,8 +103,6 @@ def test_a_matrix_in_fp32_among_16_bits_stays_exact(tiny_model, tmp_path):
 
 PEAK = """
 import re, sys, raft
-from raft.models import _on_disk
-_on_disk.SHARD_BYTES = 10_000_000
 for folder in sys.argv[1:]:
     raft.merge(adapter=folder + "/adapter", dtype="bf16", output_dir=folder + "/merged")
     print("peak", re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])

@@ -2,7 +2,7 @@
 
 Supports language and reward models. Weights are merged in fp32 and verified before the output directory appears: on a
 few texts, the merged model and the saved files must reproduce the logits (or scores) of base and adapter. The
-weights stay in their files meanwhile, so merging needs memory for only one shard of the result.
+weights stay in their files meanwhile, so merging needs memory for only one layer of the result.
 """
 
 from __future__ import annotations
