@@ -26,6 +26,7 @@ from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
 from raft.runs import formats
+from raft.runs._moved import followed
 from raft.runs._settings import as_written
 
 C = TypeVar("C")
@@ -142,6 +143,7 @@ def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> Given:
                 f"{path}: {name} was edited, but a resumed run may ignore that. For a new run, pass it as --config"
             )
     stored = _with_origins(schema, settings, "run")
+    stored.rewrite(followed(stored, path, values, resumes=True))
     if _predates_anchor(schema, stored):
         stored.add({"kl_loss_coefficient": 0.0}, "run")
     return stored
@@ -210,6 +212,7 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
             raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")
         settings = _with_origins(schema, _read_mapping(schema, mapping, path, lines), "file")
         settings.rewrite({name: of_caller(schema.flags[name], value) for name, value in settings.items()})
+        settings.rewrite(followed(settings, Path(path), flags, resumes=False))
         if formats.format_of(mapping) == 1:
             settings.rewrite(formats.with_first_prompts(settings))
         if _predates_anchor(schema, settings):
