@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
@@ -17,7 +18,8 @@ from raft.data.earlier import _holds_out_only_unseen
 from raft.data.loading import load_rows
 from raft.data.prompt_template import PromptTemplate
 from raft.functional.statistics import MIN_PAIRS
-from raft.models.adapter_settings import adapter_base, read_settings
+from raft.models._base import local_base
+from raft.models.adapter_settings import read_settings
 from raft.models.pretrained import is_adapter, model_in
 from raft.onpolicy._task import Task
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -49,7 +51,8 @@ def seen_at_start(config: OnPolicyConfig) -> Digests:
 
 def _base_of(path: str) -> str | None:
     """Locate the base of an adapter, without downloading a pinned revision."""
-    return adapter_base(path, base=read_settings(path).get("base_model_name_or_path")) if is_adapter(path) else None
+    name = read_settings(path).get("base_model_name_or_path") if is_adapter(path) else None
+    return (local_base(Path(path), name) or name) if name and isinstance(name, str) else None
 
 
 def with_earlier_split(config: C, seen: Mapping[str, Digests]) -> C:
