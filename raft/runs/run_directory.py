@@ -77,6 +77,7 @@ class RunDirectory:
         self.chosen: dict[str, Any] = {}  # flags that this start chose by its memory: see raft.stages.fitting
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.provenance
         self.records: dict[str, bytes] = {}  # files to write at the start, by name
+        self.paths: dict[str, Any] = {}  # where the inputs are: see raft.runs._moved
         self.time: str | None = None  # of the first start, ISO 8601, local: seen by chat templates
         self.exports_template = False  # whether the run's models get --template as their chat template
         self.shared_by_prompts: dict[str, Any] = {}  # such as a system message, which the run's models take along
@@ -149,7 +150,7 @@ class RunDirectory:
         if not resume:
             self._clear()
         self._drop_partial_line()
-        provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules()}
+        provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules(), "paths": self.paths}
         provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
         provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
         write_json(self.path / ENVIRONMENT, environment() | provenance)
