@@ -304,6 +304,7 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, made_from: Mappi
         run.forgets_journal = True
     print_changed(changed)
     run.inputs = {**recorded, **made_from}
+    run.paths = _moved.record_of(to_dict(config), run.path) if run.writes else {}
 
     # config.yaml keeps the chosen flags open, so that a resumed run chooses again for its own hardware.
     as_given = with_flags(config, dict.fromkeys(run.chosen))
