@@ -15,6 +15,7 @@ from raft.engine.export import adopt_template
 from raft.environments.agent import Agent, load_agent
 from raft.environments.config import ENVIRONMENT_REWARD
 from raft.onpolicy import _task, earlier
+from raft.onpolicy._first_ids import with_first_ids
 from raft.onpolicy._unseen import SeenInRun, seen_at_start, unknown_training, with_earlier_split
 from raft.onpolicy.candidates import Candidates, load_candidates
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -94,6 +95,9 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     task = _task.Task.of(config, agent)
     data = as_in_run(task.split({"prompt"}), directory)
     config, prompts, held_out, seen = settle_prompts(config, template, task, data, at_start)
+    prompts = with_first_ids(prompts, "dataset_path", task.dataset_path, directory)
+    flag = "eval_dataset_path" if task.eval_dataset_path else "dataset_path"
+    held_out = with_first_ids(held_out, flag, task.eval_dataset_path or task.dataset_path, directory)
     seen.unknown = unknown_training("the initial model", at_start, task)
     if seen.unknown:
         note(seen.unknown)

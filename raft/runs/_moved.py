@@ -17,7 +17,7 @@ from raft.core._identity import Reference, warn_of_change
 from raft.core.errors import UserError
 from raft.core.shared_files import flattened
 from raft.core.yaml_file import load_yaml
-from raft.runs.formats import ENVIRONMENT
+from raft.runs.formats import ENVIRONMENT, upgraded
 
 KEY = "paths"  # in environment.json
 INPUTS = re.compile(
@@ -110,6 +110,14 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
 
     before, now = _pieces(relocated({name: stored}, run)[name]), _pieces(value)
     return before[::2] == now[::2] and all(map(is_same, before[1::2], now[1::2]))
+
+
+def first_value(name: str, run: Path) -> str:
+    """Return a data flag as it was at a run's first start. Earlier releases did not let it change."""
+    first = _environment(run).get("first_paths")
+    if not isinstance(first, dict):
+        first = flattened(upgraded(load_yaml(run / "config.yaml")))
+    return str(first.get(name) or "")
 
 
 def _pieces(value: Any) -> list[str]:

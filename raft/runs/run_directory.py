@@ -78,6 +78,7 @@ class RunDirectory:
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.provenance
         self.records: dict[str, bytes] = {}  # files to write at the start, by name
         self.paths: dict[str, Any] = {}  # where the inputs are: see raft.runs._moved
+        self.first_paths: dict[str, str] = {}  # of the data, by flag: the IDs of prompts have them
         self.time: str | None = None  # of the first start, ISO 8601, local: seen by chat templates
         self.exports_template = False  # whether the run's models get --template as their chat template
         self.shared_by_prompts: dict[str, Any] = {}  # such as a system message, which the run's models take along
@@ -150,7 +151,8 @@ class RunDirectory:
         if not resume:
             self._clear()
         self._drop_partial_line()
-        provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules(), "paths": self.paths}
+        provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules()}
+        provenance |= {"paths": self.paths, "first_paths": self.first_paths}
         provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
         provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
         write_json(self.path / ENVIRONMENT, environment() | provenance)
