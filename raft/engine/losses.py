@@ -106,10 +106,10 @@ def _loss_in_chunks(
         The loss in the shape (1, 1, 1), so that it can pass through the model as if it were logits.
     """
 
-    def loss_of(hidden_chunk: torch.Tensor, target_chunk: torch.Tensor, *values: torch.Tensor) -> torch.Tensor:
-        logits = as_sampled(head(hidden_chunk), target_chunk, **dict(zip(settings, values, strict=True)))
-        return sft_loss(logits, target_chunk)
+    def loss_of(limits: list[Any], hidden: torch.Tensor, labels: torch.Tensor, *values: torch.Tensor) -> torch.Tensor:
+        logits = as_sampled(head(hidden), labels, **dict(zip(settings, values, strict=True)), limits=limits)
+        return sft_loss(logits, labels)
 
     chunks = (part.flatten(0, 1).split(positions_per_chunk) for part in (hidden_states, targets, *settings.values()))
-    losses = [checkpoint(loss_of, *chunk, use_reentrant=False) for chunk in zip(*chunks, strict=True)]
+    losses = [checkpoint(partial(loss_of, []), *chunk, use_reentrant=False) for chunk in zip(*chunks, strict=True)]
     return torch.stack(losses).sum().view(1, 1, 1)
