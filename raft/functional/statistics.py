@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
+from functools import lru_cache
 from statistics import NormalDist
 
 import numpy as np
@@ -63,7 +64,12 @@ def mean_interval(differences: ArrayLike) -> tuple[float, float] | None:
     values = np.asarray(differences, dtype=np.float64)
     if values.size < MIN_PAIRS or np.allclose(values, values[0], rtol=1e-9, atol=1e-12):
         return None
-    return paired_bootstrap_interval(values)
+    return _interval_of(values.tobytes(), values.shape)
+
+
+@lru_cache(maxsize=32)  # several reports of a run show the same comparison
+def _interval_of(values: bytes, shape: tuple[int, ...]) -> tuple[float, float]:
+    return paired_bootstrap_interval(np.frombuffer(values).reshape(shape))
 
 
 def _by_unit(values: Iterable[tuple[Hashable, float]]) -> list[float]:

@@ -23,6 +23,7 @@ from functools import cache
 from typing import Any
 
 from raft.core._kernels import hub_kernels_off, wants_hub_kernels
+from raft.internals._by_words import encoded
 from raft.internals.patching import hidden
 
 
@@ -321,7 +322,7 @@ def token_ids(tokenizer: Any, texts: list[str]) -> list[list[int]]:
         backend = tokenizer.backend_tokenizer
         # Earlier calls of the tokenizer leave their options set in the backend.
         if not (backend.truncation or backend.padding or backend.encode_special_tokens):
-            return [encoding.ids for encoding in backend.encode_batch_fast(texts, add_special_tokens=False)]
+            return encoded(backend, texts)
     ids: list[list[int]] = tokenizer(texts, add_special_tokens=False).input_ids
     return ids
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
+from raft.core.environment import growing_heap
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT, RoundsConfig
@@ -70,7 +71,7 @@ class Collector:
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
         first_prompts = self.take_prompts(phase, [])
-        with ExitStack() as stack:
+        with ExitStack() as stack, growing_heap():
             # An endpoint starts on its candidates now, and works on them while the policy samples.
             for source in phase.candidates:
                 stack.enter_context(source.asking(list(first_prompts.values()), config.sampling.for_training(), draw))

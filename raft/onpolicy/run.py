@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raft.core import distributed, token_usage
+from raft.core.environment import growing_heap
 from raft.core.memory import peak_memory
 from raft.core.progress import tqdm
 from raft.data.chat.templates import ConversationTemplate
@@ -210,7 +211,8 @@ class OnPolicyRun(Released):
 
     def write(self, name: str, samples: Sequence[Sample]) -> None:
         """Write samples to the file ``name`` in the iteration's folder."""
-        self.directory.write_samples(self.progress.iteration, name, (sample.as_json() for sample in samples))
+        with growing_heap():
+            self.directory.write_samples(self.progress.iteration, name, (sample.as_json() for sample in samples))
 
     def measure(self, samples: Sequence[Sample]) -> dict[str, float]:
         """Measure the policy's entropy and its KL to the reference policy, on the responses that it has sampled."""
@@ -245,7 +247,8 @@ class OnPolicyRun(Released):
         self.checkpoints.recorded = progress.iteration
         estimate_last_iteration(self.config, progress)
 
-        self._report(samples, metrics)
+        with growing_heap():
+            self._report(samples, metrics)
         if progress.iteration == 1:
             self._warn_about_rewards(samples)
         self._warn_about_truncation(phase.config, samples)
@@ -345,5 +348,6 @@ class OnPolicyRun(Released):
         self.evaluate_once()
         self.checkpoints.export("final")
         if distributed.is_main():
-            self.reporter.finish(vars(self.progress) | {"num_prompts": len(self.collector.prompts)})
+            with growing_heap():
+                self.reporter.finish(vars(self.progress) | {"num_prompts": len(self.collector.prompts)})
         self.checkpoints.close()

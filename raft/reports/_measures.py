@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import lru_cache
 from statistics import fmean
 from typing import Any
 
@@ -91,11 +92,14 @@ def compare(pairs: Sequence[Pair], sources: Sources, group_by: str | None = None
     answered = [*filter(are_answered, pairs)]
     sizes = [max(len(sample.response) for sample in pair) for pair in answered]
     read = [answered[i] for i in random_subset(sizes, MAX_CHARACTERS)]
+    repeating = _repeating(frozenset(_answer(sample) for pair in read for sample in pair))
+    label = "responses that repeat themselves"
+    texts = tuple(tuple((old.response, new.response) for old, new in same) for same in _by_prompt(read))
     return [
         *_scores(pairs, sources, grouped(pairs, group_by or "")),
         _length(answered),
-        _mean("repeating", "responses that repeat themselves", read, is_repeating, _REPEATING, is_fraction=True),
-        *_variety(read),
+        _mean("repeating", label, read, lambda sample: _answer(sample) in repeating, _REPEATING, is_fraction=True),
+        *_variety(texts),
         _mean("finished", "finished, not cut off", answered, is_finished, _FINISHED, is_fraction=True),
     ]
 
@@ -128,7 +132,16 @@ def repeats_itself(text: str) -> bool:
 
 def is_repeating(sample: Sample) -> bool:
     """Whether an answer repeats itself. Thoughts count only if they never lead to one."""
-    return repeats_itself(sample.reading.answer or sample.response)
+    return repeats_itself(_answer(sample))
+
+
+def _answer(sample: Sample) -> str:
+    return sample.reading.answer or sample.response
+
+
+@lru_cache(maxsize=2)  # the summary, the verdict, the cards and the page compare the same texts
+def _repeating(texts: frozenset[str]) -> set[str]:
+    return set(filter(repeats_itself, texts))
 
 
 def is_finished(sample: Sample) -> bool:
@@ -201,20 +214,22 @@ def _length(pairs: Sequence[Pair]) -> Measure:
     return _mean("length", "characters per response", pairs, lambda sample: len(sample.text), words)
 
 
-def _variety(pairs: Sequence[Pair]) -> Iterator[Measure]:
+@lru_cache(maxsize=2)
+def _variety(by_prompt: tuple[tuple[tuple[str, str], ...], ...]) -> list[Measure]:
     """Measure distinct-2, unless the responses are labels. It falls with length, so also cut each pair alike."""
-    texts = [[(tokenize(old.response), tokenize(new.response)) for old, new in same] for same in _by_prompt(pairs)]
-    if sum(max(map(len, pair)) >= _MIN_WORDS for same in texts for pair in same) <= len(pairs) / 2:
-        return
+    texts = [[(tokenize(old), tokenize(new)) for old, new in same] for same in by_prompt]
+    if sum(max(map(len, pair)) >= _MIN_WORDS for same in texts for pair in same) <= sum(map(len, texts)) / 2:
+        return []
+    measures = []
     cut = [[(old[: len(new)], new[: len(old)]) for old, new in same] for same in texts]
     for part, prompts in ((None, texts), (AT_EQUAL_LENGTH, cut)):
         initial, final, interval = distinct_2_change(
             *([[pair[i] for pair in same] for same in prompts] for i in (0, 1))
         )
         words = ("less varied", "more varied")
-        yield Measure(
-            "distinct_2", "distinct-2", initial, final, final - initial, interval, len(prompts), words, part=part
-        )
+        values = initial, final, final - initial, interval, len(prompts)
+        measures.append(Measure("distinct_2", "distinct-2", *values, words, part=part))
+    return measures
 
 
 def _by_prompt(pairs: Sequence[Pair]) -> list[list[Pair]]:

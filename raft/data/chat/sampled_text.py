@@ -6,8 +6,10 @@ import re
 from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
+from raft.data.chat._signs import has_signs
 from raft.data.chat.markup import Markup, markup_of
 from raft.data.chat.thoughts import THINK, THOUGHT, Split, open_thoughts, split_thoughts, without_header
 from raft.data.chat.tool_calls import Schema
@@ -29,6 +31,8 @@ def sampled_texts(
     plain = _answer_text(markup, tokens, is_cut=is_cut)
     if not markup.options.reads_any_markup:
         return plain, None
+    if not (has_signs(plain) or open_thoughts(tail) or _may_hide_markup(markup, tokens)):
+        return plain, plain
 
     raw = tokenizer.decode([*tokens])
     split = split_thoughts(raw, open_thoughts(tail))
@@ -50,6 +54,20 @@ def sampled_texts(
     else:
         text = plain
     return text, text
+
+
+def _may_hide_markup(markup: Markup, tokens: Sequence[int]) -> bool:
+    """Whether the plain text of a response may lack more than its EOS."""
+    if markup.answer_marker or getattr(markup.tokenizer, "response_template", None):
+        return True
+    return not _hidden_tokens(markup).isdisjoint(tokens)
+
+
+@lru_cache(maxsize=8)
+def _hidden_tokens(markup: Markup) -> set[int]:
+    tokenizer = markup.tokenizer
+    added = {*getattr(tokenizer, "added_tokens_decoder", ()), *getattr(tokenizer, "all_special_ids", ())}
+    return added - {tokenizer.eos_token_id}
 
 
 def _in_think_tags(markup: Markup, split: Split, *, is_cut: bool) -> tuple[str, str]:

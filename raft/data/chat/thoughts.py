@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from raft.data.chat._signs import has_signs
 from raft.data.chat.tool_calls import OPENER
 
 THINK, THOUGHT = "<think>", "</think>"
@@ -81,6 +82,8 @@ def split_thoughts(text: str, opened: str = "") -> Split | None:
     Args:
         opened: see :func:`open_thoughts`.
     """
+    if not opened and not has_signs(text):
+        return None
     text, thoughts, tags = opened + text, list[str](), None
     done, at, is_in_call, awaited = 0, 0, False, ""
     while mark := _MARK.search(text, at):
@@ -125,7 +128,7 @@ def _is_text(opening: re.Match[str]) -> bool:
 
 def without_header(text: str) -> str:
     """Remove the markup around an answer, such as its channel. Of several messages, the last is the answer."""
-    *before, text = _HEADER.split(text)
+    *before, text = _HEADER.split(text) if has_signs(text) else [text]
     for _ in range(4 if before or "[END FINAL RESPONSE]" in text[-40:] else 0):
         text = text[:-60] + _FOOTER.sub("", text[-60:])
     return text

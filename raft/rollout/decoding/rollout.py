@@ -178,11 +178,12 @@ def shared_chunks(
     Yields:
         The units of this rank (see :func:`raft.runs.journal.share_units`), and a function that counts new tokens.
     """
+    settings = asdict(sampling)
 
     def key(number: int) -> list[Any]:
         chunk = chunks[number]
         tokens = [list(prompts[i]) for i in chunk.prompt_indices]
-        return [[*map(draw.key, chunk.sample_ids)], tokens, asdict(sampling), *identity]
+        return [[*map(draw.key, chunk.sample_ids)], tokens, settings, *identity]
 
     sizes, hidden = [len(chunk.sample_ids) for chunk in chunks], not distributed.is_main()
     label = f"{draw.purpose.replace('_', '-')}, {sum(sizes)} responses"

@@ -1,0 +1,104 @@
+"""Tokenise many texts word by word, so that each distinct word is encoded only once.
+
+That is exact only if no stage of the tokenizer looks across the gap before a word. This module lists the settings for
+which that holds: byte-level BPE as in GPT-2, Llama 3 and Qwen, and SentencePiece's BPE as in Llama 2 and Gemma. Every
+other tokenizer gets whole texts.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import Any
+
+_MIN_TEXTS = 1024  # fewer have too few words in common
+_SPACE = "\u2581"  # of SentencePiece
+# None of these looks behind, or matches a space after a visible character.
+_PATTERNS = {
+    rf"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{{L}}\p{{N}}]?{word}+|\p{{N}}{digits}| ?[^\s{letters}\p{{N}}]+[\r\n]*"
+    r"|\s*[\r\n]+|\s+(?!\S)|\s+"
+    for word, letters in ((r"\p{L}", r"\p{L}"), (r"[\p{L}\p{M}]", r"\p{L}\p{M}"))
+    for digits in ("", "{1,3}")
+}
+_REPLACE_SPACES = {"type": "Replace", "pattern": {"String": " "}, "content": _SPACE}
+
+
+def encoded(backend: Any, texts: Sequence[str]) -> list[list[int]]:
+    """Encode texts with a ``tokenizers.Tokenizer`` that neither truncates nor pads; add no special tokens."""
+    gap = _gap(backend) if len(texts) >= _MIN_TEXTS else None
+    if gap is None:  # in parts, because an encoding takes many times the memory of its IDs
+        parts = (texts[start : start + _MIN_TEXTS] for start in range(0, len(texts), _MIN_TEXTS))
+        return [row.ids for part in parts for row in backend.encode_batch_fast(part, add_special_tokens=False)]
+    starts, words = _Encodings(backend, ""), _Encodings(backend, " ")
+    return [
+        starts[first] + [*chain.from_iterable(map(words.__getitem__, others))]
+        for first, *others in map(gap.split, texts)
+    ]
+
+
+class _Encodings(dict[str, list[int]]):
+    """The token IDs of each word after a prefix, which are computed at their first use."""
+
+    def __init__(self, backend: Any, prefix: str) -> None:
+        self.backend, self.prefix = backend, prefix
+
+    def __missing__(self, word: str) -> list[int]:
+        ids: list[int] = self.backend.encode_batch_fast([self.prefix + word], add_special_tokens=False)[0].ids
+        self[word] = ids
+        return ids
+
+
+def _gap(backend: Any) -> re.Pattern[str] | None:
+    """Match the spaces before which a text can be cut without changing its tokens; None if none are known."""
+    model, added = backend.model, backend.get_added_tokens_decoder().values()
+    if type(model).__name__ != "BPE" or model.dropout or any(token.single_word for token in added):
+        return None
+    normalizers = [step for step in _steps(backend.normalizer) if step["type"] != "NFC"]
+    steps, ends = _steps(backend.pre_tokenizer), {chr(code) for code in range(ord("!"), ord("~") + 1)}
+    if _only_marks_spaces(normalizers, steps):
+        if model.ignore_merges or model.continuing_subword_prefix or model.end_of_word_suffix:
+            return None
+        ends &= _unmerged_ends(backend)
+    elif normalizers or not _splits_at_spaces(steps):
+        return None
+    for token in added:  # it may contain a space, or swallow the next one
+        ends -= set(re.findall(f".(?=[ {_SPACE}])", token.content + " " * token.rstrip))
+    return re.compile(f" (?<=[{re.escape(''.join(sorted(ends)))}] )") if ends else None
+
+
+def _steps(stage: Any) -> list[dict[str, Any]]:
+    """List the settings of each step of a normalizer or pre-tokenizer."""
+    try:
+        state = json.loads(stage.__getstate__()) if stage is not None else {"normalizers": []}
+    except Exception:  # tokenizers raises this class for a step that is written in Python
+        state = {"type": "custom"}
+    return [*state.get("normalizers", state.get("pretokenizers", [state]))]
+
+
+def _splits_at_spaces(steps: Sequence[dict[str, Any]]) -> bool:
+    match [step for step in steps if step["type"] != "Digits"]:
+        case [{"type": "ByteLevel", "add_prefix_space": False, "use_regex": True}]:
+            return True
+        case [
+            {"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated", "invert": False},
+            {"type": "ByteLevel"},
+        ]:
+            return pattern in _PATTERNS
+    return False
+
+
+def _only_marks_spaces(normalizers: Sequence[dict[str, Any]], steps: Sequence[dict[str, Any]]) -> bool:
+    if normalizers == [_REPLACE_SPACES]:  # Gemma then splits at spaces, of which none is left
+        return all(step.get("pattern") == {"String": " "} and not step["invert"] for step in steps)
+    return not normalizers and [(step["type"], step.get("replacement")) for step in steps] == [("Metaspace", _SPACE)]
+
+
+@lru_cache(maxsize=4)
+def _unmerged_ends(backend: Any) -> set[str]:
+    """Find the characters that are tokens, and that no token joins with a following space."""
+    vocabulary = backend.get_vocab(with_added_tokens=False)
+    merged = set(re.findall(f".(?={_SPACE})", "\n".join(vocabulary)))
+    return {token for token in vocabulary if len(token) == 1} - merged if _SPACE in vocabulary else set()
