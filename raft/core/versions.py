@@ -47,6 +47,7 @@ class Since(Enum):
     SCORES_OF_CARDS = 4, "reward models without a contract are read as their cards read them"
     CHECKERS = 4, "a source says which score is correct, and accuracy, pass@k, REINFORCE and the switch ask it"
     BOS_OF_TOKENIZER = 8, "a reward model without a contract gets the BOS that only its tokenizer adds"
+    DIVIDED_SCORING = 8, "the default batches of a reward model shrink until every rank has one"
     # Runs
     TREES_ON_GPUS = 3, "batches are not sorted by length for padding"
     SLOTS = 3, "responses stream through slots, and not in chunks"

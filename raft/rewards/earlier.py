@@ -33,6 +33,8 @@ def translate_kind(kind: Any) -> None:
         kind.assume_contract = _contract_without_card
         kind.completes_contract = False
         kind.own_code_may_pool = False
+    if not Since.DIVIDED_SCORING.applies() and spec.kind == "model":
+        kind.divides_batches = False
 
 
 def translate_source(source: RewardSource) -> None:

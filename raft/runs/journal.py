@@ -18,7 +18,6 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
@@ -29,9 +28,9 @@ from raft.core import distributed, signals
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.threads import SharedIterator, run_in_threads
+from raft.runs._unit_size import JOURNAL
 
 T = TypeVar("T")
-_current: ContextVar[Journal | None] = ContextVar("journal", default=None)
 
 
 def map_units(
@@ -77,7 +76,7 @@ class Units(SharedIterator):
 
     def __init__(self, name: str, missing: Sequence[int], key: Callable[[int], Any], on_done: Callable[[int], object]):
         super().__init__(self._take(missing))
-        self.name, self.key, self.on_done, self.journal = name, key, on_done, _current.get()
+        self.name, self.key, self.on_done, self.journal = name, key, on_done, JOURNAL.get()
         self.mine: dict[int, Any] = {}
         self._digests: dict[int, str] = {}
 
@@ -105,7 +104,7 @@ def share_units(
     name: str, num_units: int, *, key: Callable[[int], Any], on_done: Callable[[int], object] = lambda number: None
 ) -> Iterator[Units]:
     """:func:`map_units` for a loop: ``for number in units: units.finish(number, result)``."""
-    journal = _current.get()
+    journal = JOURNAL.get()
     finished: dict[int, Any] = {}
     if journal:
         # Rank 0 decides which units are missing, because the others may see other files.
@@ -148,7 +147,7 @@ def flatten_units(units: Sequence[Sequence[int]], results: Sequence[Sequence[Any
 
 def compute_once(name: str, work: Callable[[], T]) -> T:
     """Return the result of work that all ranks do together, a JSON value; after a restart it is read."""
-    journal = _current.get()
+    journal = JOURNAL.get()
     if journal is None:
         return work()
     finished: dict[int, T] = distributed.broadcast(journal.read(name, 1, lambda _: None))
@@ -168,7 +167,7 @@ def early_units(name: str) -> tuple[dict[str, Any], Callable[[dict[str, Any] | N
 
     They have a file of their own, so that another thread can write them. None closes it.
     """
-    journal = _current.get()
+    journal = JOURNAL.get()
     own, mark = journal and Journal(journal.directory, suffix="-ahead"), _digest(name, "ahead")
 
     def record(results: dict[str, Any] | None) -> None:
@@ -185,7 +184,7 @@ def early_units(name: str) -> tuple[dict[str, Any], Callable[[dict[str, Any] | N
 
 def discard_units(name: str) -> None:
     """Delete the completed units of a task, on all ranks together; a restart repeats them."""
-    if journal := _current.get():
+    if journal := JOURNAL.get():
         distributed.barrier()  # all ranks have read them
         if distributed.is_main():
             for path in journal.files_of(name):
@@ -194,22 +193,22 @@ def discard_units(name: str) -> None:
 
 def is_complete() -> bool:
     """Whether the journal has all units, and must stay as it is: see :class:`Journal`."""
-    return bool((journal := _current.get()) and journal.complete)
+    return bool((journal := JOURNAL.get()) and journal.complete)
 
 
 def is_recording() -> bool:
     """Whether a run is recording its units, as while it calls a user's function."""
-    return _current.get() is not None
+    return JOURNAL.get() is not None
 
 
 @contextmanager
 def use_journal(journal: Journal | None) -> Iterator[Journal | None]:
     """Record the units of :func:`map_units` and :func:`compute_once` within this context; None: do not."""
-    token = _current.set(journal)
+    token = JOURNAL.set(journal)
     try:
         yield journal
     finally:
-        _current.reset(token)
+        JOURNAL.reset(token)
 
 
 class Journal:

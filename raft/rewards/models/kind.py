@@ -31,11 +31,13 @@ class ModelKind(Kind):
         assume_contract: replaces ``default_contract`` for a model that has no contract.
         completes_contract: whether the fields that a user's contract file lacks are assumed from the model.
         own_code_may_pool: whether :meth:`may_pool` is true of a model that computes its scores with its own code.
+        divides_batches: whether the default batches shrink until every rank has one.
     """
 
     assume_contract: Callable[..., RewardContract] | None = None
     completes_contract = True
     own_code_may_pool = True
+    divides_batches = True
 
     @cached_property
     def score_range(self) -> tuple[float, float]:
@@ -66,7 +68,7 @@ class ModelKind(Kind):
 
         spec, config = self.spec, loading.config
         try:
-            return load_reward_model(
+            model = load_reward_model(
                 spec.target,
                 base=spec.options.get("base", config.reward_base_model),
                 dtype=config.reward_dtype,
@@ -88,3 +90,5 @@ class ModelKind(Kind):
             if " " in spec.flag:  # "--reward PATH" already names the model
                 message = message.removeprefix(f"{spec.target}: ")
             raise UserError(f"{spec.flag}: {message}") from error
+        model.divides_batches = self.divides_batches and config.reward_batch_size is None
+        return model

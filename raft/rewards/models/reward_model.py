@@ -57,6 +57,7 @@ from raft.rewards.models.self_test import self_test
 from raft.rewards.scores import Scale
 from raft.rewards.source import Candidate, RewardSource
 from raft.rewards.spec import RewardSpec
+from raft.runs._unit_size import unit_size
 from raft.runs.journal import flatten_units
 from raft.runs.provenance import digest, digest_of_file
 
@@ -77,9 +78,13 @@ class RewardModel(RewardSource):
         contract: how texts become scores.
         batch_size: texts per batch.
         flag: that named the model, for errors.
+
+    Attributes:
+        divides_batches: whether batches shrink until every rank has one.
     """
 
     is_independent = True
+    divides_batches = False
     contract: RewardContract
 
     def __init__(
@@ -95,13 +100,16 @@ class RewardModel(RewardSource):
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> list[float]:
         """Score candidates on all ranks together: see :class:`raft.rewards.source.RewardSource`."""
         rows = self._encode(candidates)
-        prompts = [json.dumps(candidate.messages) for candidate in candidates]
+        distinct = {id(candidate.messages): candidate.messages for candidate in candidates}
+        texts = {key: json.dumps(messages) for key, messages in distinct.items()}
+        prompts = [texts[id(candidate.messages)] for candidate in candidates]
+        batch_size = unit_size(name, len(rows), self.batch_size) if self.divides_batches else self.batch_size
         with (
             layer_by_layer(self.model),
             moved_to(self.model, distributed.device()),
             packed_weights(self.model, sum(map(len, rows))),
         ):
-            plan = plan_batches(rows, prompts, batch_size=self.batch_size, sharing=self.shares_prompts)
+            plan = plan_batches(rows, prompts, batch_size=batch_size, sharing=self.shares_prompts)
             scores = map_batches(
                 name,
                 plan.batches,
