@@ -11,7 +11,6 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from raft.cli.flag import EXPECTED, Flag, underscored
 
 RESERVED = ("config", "help", "help_all", "h", "local_rank")
-_types_of = cache(get_type_hints)  # it compiles every annotation, and commands share their groups of flags
 
 
 @dataclass(frozen=True)
@@ -47,6 +46,11 @@ def schema_of(config_class: type) -> Schema:
             schema.flags.update(dict.fromkeys(names, flag))
             schema.negations.update(dict.fromkeys(negations, flag))
     return schema
+
+
+@cache  # it compiles every annotation, and commands share their groups of flags
+def _types_of(group: type) -> dict[str, Any]:
+    return get_type_hints(group, localns={"KW_ONLY": object})  # Python 3.10 refuses this marker as a type
 
 
 def _flags_of(group: str, instance: Any) -> Iterator[Flag]:
