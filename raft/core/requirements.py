@@ -101,4 +101,6 @@ def declared(package: str, extra: str = "") -> list[str]:
 
     found = [Requirement(text) for text in metadata.requires(package) or []]
     chosen = [item for item in found if applies(item, extra) and not (extra and applies(item, ""))]
-    return [f"{item.name}{''.join(f'[{one}]' for one in item.extras)}{item.specifier}" for item in chosen]
+    for item in chosen:
+        item.marker = item.url = None
+    return [*map(str, chosen)]

@@ -176,3 +176,10 @@ def test_an_old_python_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "version_info", (3, 9, 1))
     with pytest.raises(SystemExit, match=r"python>=3.10 \(found 3.9.1\)"):
         runpy.run_module("raft", run_name="__main__")
+
+
+def test_a_requirement_may_have_several_extras_as_that_of_torch_for_cuda(tmp_path, monkeypatch):
+    (tmp_path / "own-1.dist-info").mkdir()
+    (tmp_path / "own-1.dist-info/METADATA").write_text("Name: own\nVersion: 1\nRequires-Dist: numpy[a,b]<1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert "numpy[a,b]<1" in "".join(doctor.conflicts(["own", "numpy"]))
