@@ -139,6 +139,8 @@ def test_names_and_arguments_remain(commit):
         if COMMITS.index(commit) <= COMMITS.index(last_commit):
             for name in [name for name in faults if fnmatchcase(name, pattern)]:
                 faults[name] = faults_of(commit)[name][1] if by_keyword else ""
+    if faults.get(field := "raft.core.origins:RecordingField") == "doc is new and has no default":
+        del faults[field]  # it inherits its arguments from dataclasses.Field, to which Python 3.14 has added one
     broken = [f"{name}: {fault}" for name, fault in faults.items() if fault]
     assert not broken, "\n".join(["Restore these, or list them in raft/core/moves.py:", *broken])
 
