@@ -16,6 +16,7 @@ from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.functional.logprobs import entropy, kl_divergence, logprobs_without, token_logprobs
 from raft.internals.of_torch import packed_weights
+from raft.models._streaming import streamed_to
 from raft.models.forward import read, target_logits
 from raft.models.loading import moved_to
 from raft.runs.journal import flatten_units, map_units
@@ -175,12 +176,13 @@ def policy_statistics(
     Returns:
         In nats: ``entropy`` and ``kl``, means over tokens; ``kl_response``, the sum per row, averaged over rows.
     """
+    device = next(policy.parameters()).device
 
     def measure(group: Sequence[int], part: range) -> list[torch.Tensor]:
         """Sum the entropy, the KL and the number of targets over a part of a group of rows."""
-        batch = batching.collate([rows[group[i]] for i in part]).to(next(policy.parameters()).device)
+        batch = batching.collate([rows[group[i]] for i in part]).to(device)
         logits, labels = target_logits(policy, batch)
-        with reference_policy(policy, reference) as initial:
+        with reference_policy(policy, None) if reference is None else streamed_to(reference, device) as initial:
             reference_logits, _ = target_logits(initial, batch)
         targets = (labels >= 0).flatten().nonzero()[:, 0]
         sums = []

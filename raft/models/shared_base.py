@@ -63,7 +63,8 @@ class SharedBase:
         if dtype not in ("auto", self.dtype):
             return f"it computes in {dtype}, the policy in {self.dtype}"
         own = self.policy.raft_base_fingerprint
-        recorded = [record for record in (recorded_fingerprint(adapter), fingerprint) if record is not None]
+        records = (recorded_fingerprint(adapter), fingerprint) if own else ()  # a plan may lack the weights
+        recorded = [record for record in records if record is not None]
         if not recorded and base != self.name and Path(base).resolve() != Path(self.name).resolve():
             return f"its base is {base}, and without {FINGERPRINT_FILE} it cannot be compared with {self.name}"
         if others := [record for record in recorded if record != own]:

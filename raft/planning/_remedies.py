@@ -25,7 +25,7 @@ _BUILT_IN = {
 _OF_PHASE: dict[str, dict[str, Any]] = {
     "sampling": {"inference_batch_size_per_device": 1, "sampling_weights": "layers", "merge_for_sampling": "false"},
     "scoring": {"reward_batch_size": 1},
-    "measuring": {"kl_num_responses": 0},
+    "measuring": {"kl_num_responses": 0, "kl_loss_coefficient": 0},
     "training": {"micro_batch_tokens": 1, "gradient_checkpointing": True},
 }
 

@@ -72,6 +72,7 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
         held |= {f"{role}: weights": engine.weights, f"{role}: optimizer state": engine.optimizer}
     held["checkpoint being written"] = parts.unwritten
     held["sampler's copy of the weights"] = parts.kept_copy
+    held["the anchor's predictions"] = 0 if machine.on_gpu else parts.sketches
     counted = []
     for part in parts.passes:
         live = count(part, models[part.role], on_gpu=machine.on_gpu)
@@ -103,7 +104,10 @@ def host_bytes(parts: RunParts, machine: Machine) -> dict[str, int]:
             offloaded += model.width * model.num_parameters
         if (model.zero.get("offload_optimizer") or {}).get("device") == "cpu":
             offloaded += 16 * model.num_trained // machine.num_processes  # weights, gradients, two moments
-    return {name: size for name, size in (("loading, at most", loading), ("offloaded", offloaded)) if size}
+    sizes = {"loading, at most": loading, "offloaded": offloaded}
+    if machine.on_gpu and parts.sketches:
+        sizes["training with the anchor"] = offloaded + parts.sketches
+    return {name: size for name, size in sizes.items() if size}
 
 
 def count(part: Pass, model: Model, *, on_gpu: bool = False) -> LiveBytes:

@@ -19,6 +19,7 @@ from raft.core.precision import resolve_dtype
 from raft.engine.build import narrow_dtype
 from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
+from raft.models._body_dtype import cast_body
 from raft.models.auto import has_saved_score_head
 from raft.models.classes import model_class, text_trainable
 from raft.models.loading import DTYPES, attention_of, cast, is_stored_in_fp32, reward_model_error
@@ -33,7 +34,7 @@ from raft.models.pretrained import (
     refuse_attention,
 )
 from raft.models.quantization import BYTES, quantizable_layers
-from raft.models.scoring import ScoringModel, head_modules, output_layer
+from raft.models.scoring import ScoringModel, head_modules, output_layer, use_float32_head
 from raft.models.value_heads import find_value_head
 from raft.planning.memo import remembered
 from raft.rewards.models.compatibility import refuse_other_task
@@ -97,6 +98,10 @@ def _score_model(config: ModelConfig, lora: LoraConfig | None, base: str | None,
     if has_own_code and output_layer(classifier)[1] is None and classifier.base_model is not classifier:
         # Its head may read the tokens, which a plan lacks. The body takes nearly all the memory.
         classifier.score = torch.nn.Linear(classifier.config.get_text_config().hidden_size, 1, device="meta")
+    if lora is None:
+        use_float32_head(classifier)
+        cast_body(classifier, DTYPES[resolve_dtype(config.dtype)])
+        return ScoringModel(classifier.requires_grad_(False))
     return ScoringModel(_prepare(classifier, config, lora, task="SEQ_CLS", modules_to_save=head_modules(classifier)))
 
 

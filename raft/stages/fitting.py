@@ -1,12 +1,14 @@
 """Choose the settings that change only speed and memory, so that training fits on the GPUs.
 
 These are the tokens per micro-batch, gradient checkpointing and the ZeRO stage. A flag that the user has set is kept.
+If none of them suffices, the run gives up measuring the KL.
 The batches of sampling and scoring do not count, because these phases halve them when they run out of memory.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
@@ -16,6 +18,7 @@ from raft.core import distributed, json_file
 from raft.core.argument import with_flags
 from raft.core.config import StageConfig
 from raft.core.errors import UserError, reason_of
+from raft.core.origins import is_given, with_derived
 from raft.core.progress import tqdm
 from raft.core.terminal import warn_once
 from raft.engine.settings import deepspeed_config
@@ -39,6 +42,7 @@ SMALL_SAVING = 0.05
 """ZeRO-3 and offloading are slow, so they must save more than this fraction of the memory."""
 REFUSED_FROM = 2 - TIGHT
 """The fraction of the memory from which a run is refused. Below it, the estimate may merely be too high."""
+_METRIC = "kl_num_responses"
 
 
 @dataclass(frozen=True)
@@ -112,7 +116,10 @@ def fit(config: C, run: RunDirectory, data: Any) -> C:
     elif choice.flags and distributed.is_main():
         print(f"memory: chose {choice}; {needs}")
     run.chosen = dict(choice.flags)
-    return with_flags(config, choice.flags)
+    if _METRIC in run.chosen:  # unlike the other flags, it holds for the whole run
+        config = with_derived(config, kl_num_responses=run.chosen.pop(_METRIC))
+        warn_once("memory: the run does not measure entropy and KL, because that does not fit")
+    return with_flags(config, run.chosen)
 
 
 def _kept_choice(config: StageConfig, run: RunDirectory, machine: Machine, data: Any) -> Choice | None:
@@ -149,6 +156,22 @@ def choose(config: StageConfig, machine: Machine, data: Any = None) -> Choice:
 
     Call it inside ``raft.planning.memo.remembering``, because it makes many plans.
     """
+    choice = _fastest_choice(config, machine, data)
+    if choice.needed > machine.free and _may_skip_metric(config):
+        with suppress(UserError):  # another flag needs the metric
+            leaner = _fastest_choice(with_flags(config, {_METRIC: 0}), machine, data)
+            if leaner.needed < min(choice.needed, REFUSED_FROM * machine.free):
+                return replace(leaner, flags={**leaner.flags, _METRIC: 0})
+    return choice
+
+
+def _may_skip_metric(config: StageConfig) -> bool:
+    """Whether the run measures the KL unasked. The anchor's default depends on that, and needs the reference anyway."""
+    measures = any(vars(group).get(_METRIC) for group in vars(config).values())
+    return measures and not is_given(config, _METRIC) and not getattr(config, "is_anchored", False)
+
+
+def _fastest_choice(config: StageConfig, machine: Machine, data: Any) -> Choice:
     budget = TIGHT * machine.free
     tried = []
     for flags in tqdm([*_engine_flags(config, machine)], "planning memory", unit="setting", leave=False):
@@ -242,9 +265,9 @@ def _planned(config: StageConfig, machine: Machine, data: Any, flags: Mapping[st
 def _temporary_weights(config: StageConfig, machine: Machine, parts: RunParts) -> int:
     """Count the most bytes of weights that a phase moves to the GPU, which no smaller batch avoids.
 
-    Examples are an offloaded reference policy, and vLLM's copy of the policy.
+    Examples are an offloaded reference policy, with the logits of one response, and vLLM's copy of the policy.
     """
-    sizes = [model.memory(machine).layer for model in parts.models]
+    sizes = [model.memory(machine).layer + parts.measured * model.role.endswith("policy") for model in parts.models]
     if isinstance(config, OnPolicyConfig) and config.backend.rollout_backend == "vllm":
         policy = parts.models[0]
         num_parameters = sum(map(numel, policy.module.parameters()))  # vLLM gets quantised weights restored
@@ -265,6 +288,13 @@ def remedies(config: StageConfig) -> list[str]:
         "--deepspeed": config.training.deepspeed is not None,
     }
     advice = [f"{flag} none (the run chooses)" for flag, is_set in stands_in_the_way.items() if is_set]
+    if isinstance(config, OnPolicyConfig) and not lora.use_lora:
+        if not config.sharing.offload_reward_model and any(spec.kind == "model" for spec in config.reward.specs()):
+            advice.append("--offload_reward_model")
+        if config.is_anchored:
+            advice.append("--kl_loss_coefficient 0")
+        elif config.measuring.kl_num_responses and is_given(config, _METRIC):
+            advice.append(f"--{_METRIC} 0")
     if not lora.use_lora:
         advice.append("--use_lora")
     elif not lora.bits and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") != 3:

@@ -9,6 +9,7 @@ import heapq
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,11 +17,11 @@ import torch
 
 from raft.algorithms._anchored_loss import anchored_loss, with_predictions
 from raft.algorithms.clipped_loss import clipped_loss
-from raft.algorithms.critic import critic_lora, critic_source, critic_training
+from raft.algorithms.critic import critic_lora, critic_source, critic_training, own_base_reason, reward_base
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.algorithms.registry import algorithm_of
-from raft.core.config import ModelConfig
+from raft.core.config import ModelConfig, require
 from raft.core.precision import resolve_dtype
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.chat.templates import ConversationTemplate
@@ -42,7 +43,7 @@ from raft.engine.preferences import preference_loss
 from raft.functional._anchor import NUM_COMPARED
 from raft.functional.logprobs import kl_divergence
 from raft.models._body_dtype import loads_narrow
-from raft.models.adapter_settings import recorded_bits
+from raft.models.adapter_settings import adapter_base
 from raft.models.forward import read, target_logits
 from raft.models.loading import check_context_length
 from raft.models.logprobs import PLAIN, TARGETS_AT_ONCE, in_slices
@@ -56,12 +57,15 @@ from raft.onpolicy.data import load_prompts
 from raft.onpolicy.phases import Plan
 from raft.onpolicy.policy_metrics import ROWS_AT_ONCE
 from raft.onpolicy.setup import lends_base, micro_batches_per_step, needs_reference_copy
+from raft.planning._base import planned_base
 from raft.planning.disk import on_policy_disk, training_disk
 from raft.planning.machine import Machine
 from raft.planning.memo import remembered
 from raft.planning.models import language_model, score_model
 from raft.planning.parts import Model, Pass, RunParts, score
 from raft.rewards.models.compatibility import context_length
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Prompt
 from raft.stages._spoiled_pairs import with_spoiled
@@ -71,6 +75,8 @@ from raft.stages.reward_setup import _with_its_length, pair_reader
 from raft.stages.sampling_plan import _kept_copy, sampling_pass
 from raft.stages.sft_config import SFTConfig
 from raft.stages.supervised import load_data_set
+
+_SKETCH_WIDTH = 2 * NUM_COMPARED + 1
 
 
 def parts_of(config: Any, machine: Machine, data: Any = None, *, only_training: bool = False) -> RunParts:
@@ -138,8 +144,8 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
     passes = [_preference_pass(pairs, config.loss, policy, machine, share_prompts=data.share_prompts)]
     measures_kl = config.kl.kl_num_responses and (data.eval_dataset_path or data.validation_split_percentage)
     if measures_kl and not (config.lora.use_lora or config.loss.reference_free):
-        reference = language_model(config.model)
-        models.append(Model("reference policy", reference, is_sharded=policy.zero_stage == 3, is_offloaded=True))
+        reference = Model("reference policy", language_model(config.model), is_offloaded=True, is_streamed=True)
+        models.append(replace(reference, is_sharded=policy.zero_stage == 3))
         passes.append(_halving("measuring", models[-1], _rows(1, 1, config.kl.output_max_length), _statistics))
     return RunParts(models, passes, training_disk(config, policy.module))
 
@@ -190,10 +196,9 @@ def _critic(config: PpoRunConfig) -> Model:
     """The critic: see ``raft.algorithms.critic.build_critic``."""
     lora, training = critic_lora(config.lora, config.critic), critic_training(config.training, config.critic)
     source = remembered("critic", partial(critic_source, config))
-    has_own_base = source != config.model.model_name_or_path and not is_adapter(source)  # a full reward model
-    stages = [Model("", None, settings).zero_stage for settings in (config.training, training)]
-    shares_base = lends_base(config) and not has_own_base and max(stages) < 3
-    settings = replace(config.model, model_name_or_path=source) if has_own_base else config.model
+    shares_base = not own_base_reason(config, source, planned_base(config.model, config.lora))
+    path = adapter_base(source, base=reward_base(config)) if is_adapter(source) else source
+    settings = config.model if shares_base else replace(config.model, model_name_or_path=path)
     recomputes = config.critic.critic_gradient_checkpointing
     if recomputes is not None and not shares_base:
         settings = replace(settings, gradient_checkpointing=recomputes)
@@ -227,6 +232,11 @@ def _on_policy_parts(
 
     passes = []
     if not only_training:
+        separate = [model.role for model in (*rewards, *critics) if not model.shares_base]
+        require(
+            not (separate and config.sharing.share_base_model),
+            f"--share_base_model: the {' and the '.join(separate)} cannot share the policy's base model.",
+        )
         passes.append(sampling_pass(config, models, length, num_held_out, machine))
         passes += _scoring(config, rewards, length, machine)
         passes += _reading(config, [policy, *references], length, penalizes_kl=penalizes_kl)
@@ -236,7 +246,11 @@ def _on_policy_parts(
     unwritten = 0
     if not machine.on_gpu and writes_in_background(config.raft, policy.num_trained, machine.memory, on_gpu=False):
         unwritten = SAVED_PER_WEIGHT * sum(model.num_trained for model in (policy, *critics))
-    return RunParts(models, passes, disk, unwritten, _kept_copy(config, policy, machine))
+    # Every rank has the sketches of all rows, in fp32.
+    sketches = config.is_anchored * algorithm.num_rows * longest * 4 * _SKETCH_WIDTH
+    num_logits = config.sampling.output_max_length * len(policy.module.get_input_embeddings().weight)
+    measured = 2 * policy.width * num_logits if config.measuring.kl_num_responses else 0
+    return RunParts(models, passes, disk, unwritten, _kept_copy(config, policy, machine), sketches, measured)
 
 
 def prompts_of(config: OnPolicyConfig) -> tuple[Sequence[Prompt], Sequence[Prompt]]:
@@ -247,6 +261,8 @@ def prompts_of(config: OnPolicyConfig) -> tuple[Sequence[Prompt], Sequence[Promp
 def _scoring(config: OnPolicyConfig, rewards: Sequence[Model], length: int, machine: Machine) -> Iterator[Pass]:
     """Reward models and judges, on the longest responses."""
     num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
+    if config.reward.reward_batch_size is None:
+        num_samples = -(-num_samples // machine.num_processes)
     num_rows = min(config.reward.scoring_batch_size(on_gpu=machine.on_gpu), num_samples)
     for model in rewards:
         num_tokens = min(length + config.sampling.output_max_length, context_length(model.module.classifier) or 10**9)
@@ -305,7 +321,7 @@ def _training(config: OnPolicyConfig, policy: Model, length: int, num_rows: int,
         elif needs.ratios:
             yield _clipped_pass(config, rows, policy, machine)
         elif config.is_anchored:
-            anchored = [with_predictions(row, np.zeros((row.num_targets, 2 * NUM_COMPARED + 1))) for row in rows]
+            anchored = [with_predictions(row, np.zeros((row.num_targets, _SKETCH_WIDTH))) for row in rows]
             yield Pass("training", "policy", _micro_batch(anchored, policy, machine), anchored_loss(1, 1), trains=True)
         else:
             yield Pass("training", "policy", _micro_batch(rows, policy, machine), next_token_loss, trains=True)
@@ -327,7 +343,7 @@ def _reward_models(config: OnPolicyConfig, policy: Model) -> list[Model]:
     """Classifiers among the reward sources and judges; an adapter may share the base of a LoRA policy."""
     reward, policy_dtype, models = config.reward, resolve_dtype(config.model.dtype), []
     dtype = policy_dtype if reward.reward_dtype == "auto" else reward.reward_dtype
-    shares_base = lends_base(config) and policy.zero_stage < 3 and dtype == policy_dtype
+    is_sharded = policy.zero_stage == 3
     judges = [replace(spec, name=f"judge {spec.name}") for spec in config.held_out.judges()]
     for spec in (*reward.specs(), *judges):
         if spec.kind == "model":
@@ -335,12 +351,21 @@ def _reward_models(config: OnPolicyConfig, policy: Model) -> list[Model]:
             base = spec.options.get("base", reward.reward_base_model)
             module = score_model(settings, base=base, flag=spec.flag)
             role = f"reward {spec.name.removeprefix('reward_')}"  # a single one is named reward_model
-            on_base, is_sharded = shares_base and is_adapter(spec.target), policy.zero_stage == 3
-            on_base = on_base and config.lora.bits in (0, recorded_bits(spec.target))
+            on_base = lends_base(config) and not is_sharded and _shares_base(config, spec, base)
             is_offloaded = config.sharing.offload_reward_model and not on_base
             model = Model(role, module, shares_base=on_base, is_sharded=is_sharded, is_offloaded=is_offloaded)
             models.append(replace(model, loads_narrow=model.width == 2 and has_score_head(module.classifier)))
     return models
+
+
+def _shares_base(config: OnPolicyConfig, spec: RewardSpec, base: str | None) -> bool:
+    """Ask what ``load_reward_model`` asks: whether a reward model scores the same on the policy's base."""
+    if not is_adapter(spec.target):
+        return False
+    file = spec.options.get("contract", config.reward.reward_contract)
+    contract = RewardContract.read(Path(file)) if file else RewardContract.load(spec.target)
+    shared, recorded = planned_base(config.model, config.lora), contract.base_model_fingerprint if contract else None
+    return not shared.incompatibility(spec.target, base=base, dtype=config.reward.reward_dtype, fingerprint=recorded)
 
 
 def _reference_policy(config: OnPolicyConfig, policy: Model, *, on_device: bool) -> list[Model]:
@@ -348,8 +373,8 @@ def _reference_policy(config: OnPolicyConfig, policy: Model, *, on_device: bool)
     if not needs_reference_copy(config, every_rank=on_device):
         return []
     is_sharded, is_offloaded = policy.zero_stage == 3, config.sharing.offload_reference_model or not on_device
-    module = language_model(config.model)
-    return [Model("reference policy", module, is_sharded=is_sharded, is_offloaded=is_offloaded)]
+    model = Model("reference policy", language_model(config.model), is_sharded=is_sharded, is_offloaded=is_offloaded)
+    return [replace(model, is_streamed=not (on_device or config.is_anchored))]
 
 
 def _template(config: Any) -> ConversationTemplate:

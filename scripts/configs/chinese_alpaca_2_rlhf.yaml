@@ -1,4 +1,5 @@
-# PPO as for Chinese-Alpaca-2-RLHF: step 3 of DeepSpeed-Chat on 3 machines with 8 GPUs. Untested at this size.
+# PPO as for Chinese-Alpaca-2-RLHF: step 3 of DeepSpeed-Chat on 3 machines with 8 GPUs.
+# Untested at this size; planned for GPUs of 40 GB.
 # On each machine: torchrun --nnodes 3 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint HOST:29500 --no-python \
 #     bash scripts/run_ppo.sh --config scripts/configs/chinese_alpaca_2_rlhf.yaml --output_dir output_models/rlhf
 # Set your own models and prompts.

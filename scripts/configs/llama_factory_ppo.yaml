@@ -1,4 +1,5 @@
-# LLaMA-Factory's examples/train_lora/llama3_lora_ppo.yaml, its settings in the same order. Untested: it needs a GPU.
+# LLaMA-Factory's examples/train_lora/llama3_lora_ppo.yaml, its settings in the same order.
+# Untested; planned for one GPU of 40 GB.
 # bash scripts/run_ppo.sh --config scripts/configs/llama_factory_ppo.yaml
 model_name_or_path: meta-llama/Meta-Llama-3-8B-Instruct
 reward_model_or_path: saves/llama3-8b/lora/reward # reward_model: an adapter with a score head, from raft reward

@@ -1,4 +1,5 @@
-# PPO as the RAFT experiments ran it with TRL 0.4, for comparison: LLaMA-7B on HH-RLHF. Untested: it needs GPUs.
+# PPO as the RAFT experiments ran it with TRL 0.4, for comparison: LLaMA-7B on HH-RLHF.
+# Untested; planned for eight GPUs of 40 GB.
 # bash scripts/run_ppo.sh --nproc 8 --config scripts/configs/trl_ppo_hh.yaml --output_dir output_models/ppo_hh
 # Set your own fine-tuned model. The reward model may have another tokenizer.
 model_name_or_path: my-llama-7b-sft
