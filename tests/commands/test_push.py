@@ -61,7 +61,11 @@ class Handler(BaseHTTPRequestHandler):
         self.server.tokens.add(self.headers.get("Authorization"))
         found = self.server.answer(self.path, body)
         answer = json.dumps(found).encode()
-        self.send_response(400 if "errors" in found else self.server.status)
+        if self.path.endswith("/auth-check") and "/owner/base/" not in self.path:
+            self.send_response(404)
+            self.send_header("X-Error-Code", "RepoNotFound")
+        else:
+            self.send_response(400 if "errors" in found else self.server.status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(answer)))
         self.end_headers()
@@ -162,3 +166,16 @@ def test_other_failures_are_not_blamed_on_the_card(hub, tmp_path, capsys):
     hub.server_close()
     assert main(command) == 2
     assert "no connection" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("base", "was_local", "is_uploaded"),
+    [("owner/base", False, True), ("owner/base", True, False), ("models/sft", False, False)],
+)
+def test_an_adapter_needs_a_base_on_the_hub(base, was_local, is_uploaded, hub, tmp_path, capsys):
+    (tmp_path / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": base}))
+    if was_local:
+        (tmp_path / "raft_adapter.json").write_text(json.dumps({"base_model": {"path": base, "weights": "0"}}))
+    assert main(["push", str(tmp_path), "me/aligned"]) == (0 if is_uploaded else 2)
+    assert bool(hub.created) == bool(hub.files) == is_uploaded
+    assert ("which is not on the hub" in capsys.readouterr().err) != is_uploaded

@@ -1,0 +1,169 @@
+"""The three stages with LoRA keep working after their folders are moved, renamed, copied or partly deleted."""
+
+import io
+import json
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+import raft
+from raft.cli.main import main
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.conftest import skip_reports
+
+LORA = "--use_lora --learning_rate 0.01 --dtype fp32 --lr_scheduler_type constant"
+ALIGN = (
+    f"align {LORA} --model_name_or_path out/sft --reward out/rm/final own.py:length --raft_batch_size 2 "
+    "--dataset_path a.jsonl,b.jsonl --num_samples_per_prompt 2 --output_max_length 6"
+)
+RESUME = "align --resume --num_raft_iteration 2 --output_dir"
+
+
+def run(line, code=0):
+    assert main(shlex.split(line)) == code
+
+
+@pytest.fixture(autouse=True)
+def project(made_once, talkative_model, conversations, preferences, tmp_path, monkeypatch):
+    """A copy of a trained project, whose original is gone. The working directory is an empty one."""
+
+    def train(directory):
+        shutil.copytree(talkative_model, (first := tmp_path / "first") / "models/base")
+        monkeypatch.chdir(first)
+        shutil.copy(conversations, "chats.jsonl")
+        shutil.copy(preferences, "pairs.jsonl")
+        Path("own.py").write_text("def length(responses): return [len(text) / 100 for text in responses]")
+        for name in "ab":
+            write_jsonl(Path(f"{name}.jsonl"), ({"prompt": f"{name}{i}"} for i in range(10)))
+        steps = f"{LORA} --max_steps 2 --save_steps 2"
+        run(f"sft {steps} --model_name_or_path models/base --dataset_path {first}/chats.jsonl --output_dir out/sft")
+        run(f"reward {steps} --model_name_or_path out/sft --dataset_path pairs.jsonl --output_dir {first}/out/rm")
+        run(f"{ALIGN} --num_raft_iteration 1 --output_dir out/raft")
+        run(f"{ALIGN} --num_raft_iteration 2 --output_dir out/whole")
+        first.rename(directory)
+
+    skip_reports(monkeypatch)
+    shutil.copytree(made_once("three-lora-stages", train), tmp_path / "project")
+    (tmp_path / "elsewhere").mkdir()
+    monkeypatch.chdir(tmp_path / "elsewhere")
+    return tmp_path / "project"
+
+
+@pytest.fixture
+def runs(project):
+    return (project / "out").rename(project / "from_cluster")
+
+
+def copy_in(runs):
+    (copy,) = runs.glob("sft-merged-*")
+    return copy
+
+
+def assert_same_adapter(*runs):
+    torch.testing.assert_close(*(load_file(f"{one}/final/adapter_model.safetensors") for one in runs), rtol=0, atol=0)
+
+
+def change_weights(model):
+    """Change a model by less than its fingerprint shows, as a short run does."""
+    (file,) = model.glob("*.safetensors")
+    save_file({name: weight * (1 + 2e-7) for name, weight in load_file(file).items()}, file, {"format": "pt"})
+
+
+def test_all_stages_resume_also_after_a_second_move(project, runs):
+    (runs / "rm").rename(runs / "renamed")
+    run(f"{RESUME} {runs}/raft")
+    assert_same_adapter(runs / "raft", runs / "whole")
+    assert read_jsonl(runs / "raft/held_out/0002.jsonl") == read_jsonl(runs / "whole/held_out/0002.jsonl")
+    project.rename("again")
+    run("align --resume --num_raft_iteration 3 --output_dir again/from_cluster/raft")
+    run("reward --resume --max_steps 3 --output_dir again/from_cluster/renamed")
+    run("sft --resume --max_steps 3 --output_dir again/from_cluster/sft")
+
+
+def test_a_moved_run_is_merged_asked_and_trained_on(project, runs, monkeypatch):
+    run(f"merge --adapter {runs}/raft/final --output_dir merged")
+    run(f"export {runs}/raft --output_dir exported")
+    data = f"--dataset_path {project}/a.jsonl --output_max_length 6"
+    responses = []
+    for number, model in enumerate((runs / "raft", "merged", "exported")):
+        run(f"sample --model_name_or_path {model} {data} --output_file {number}.jsonl")
+        responses.append([row["response"] for row in read_jsonl(Path(f"{number}.jsonl"))])
+    assert responses[0] == responses[1] == responses[2]
+    monkeypatch.setattr("sys.stdin", io.StringIO("Hello\n"))
+    run(f"chat {runs}/raft --output_max_length 4")
+    assert len(raft.evaluate(runs / "raft")["models"]) == 2
+    run(f"align --config {runs}/raft/config.yaml --output_dir repeated")
+    assert_same_adapter(runs / "raft", "repeated")
+    run(f"align --config {runs}/raft/config.yaml --model_name_or_path {runs}/raft --output_dir next")
+    raft.Run("next").load()
+
+
+def test_other_models_at_the_stored_paths_are_ignored(runs):
+    shutil.copytree(runs, "out")
+    change_weights(copy_in(Path("out")))
+    change_weights(Path("out/rm/final"))
+    assert raft.Run(runs / "raft").load()[0].name_or_path == str(copy_in(runs))
+    run(f"{RESUME} {runs}/raft")
+    assert_same_adapter(runs / "raft", runs / "whole")
+
+
+def test_a_deleted_copy_is_merged_again_for_a_run_without_a_model(runs):
+    for folder in (copy_in(runs), runs / "raft/final"):
+        shutil.rmtree(folder)
+    run(f"{RESUME} {runs}/raft")
+    assert_same_adapter(runs / "raft", runs / "whole")
+
+
+def test_a_copy_of_an_earlier_adapter_is_noticed_and_not_replaced(runs, capsys):
+    change_weights(runs / "sft/final")
+    run(f"reward --config {runs}/rm/config.yaml --output_dir new")
+    assert f"is a merged copy of an earlier {runs}/sft/final" in capsys.readouterr().err
+    shutil.rmtree(copy_in(runs))
+    run(f"chat {runs}/raft", 2)
+    assert "merged copy of out/sft/final, which is missing or has changed" in capsys.readouterr().err
+
+
+def test_a_changed_copy_is_refused_and_kept(project, monkeypatch, capsys):
+    monkeypatch.chdir(project)
+    change_weights(copy := copy_in(Path("out")))
+    for command in (f"{ALIGN} --output_dir out/new", "chat out/raft"):
+        run(command, 2)
+        assert f"{copy}: found changed or missing weights" in capsys.readouterr().err
+    run(f"merge --adapter out/raft/final --model_name_or_path {copy} --output_dir merged")  # the user's choice
+
+
+def test_a_changed_base_gets_a_warning(project, runs, capsys):
+    change_weights(project / "models/base")
+    run(f"merge --adapter {runs}/sft/final --output_dir merged")
+    assert "models/base has other weights than when" in capsys.readouterr().err
+
+
+def test_data_that_has_moved_separately_is_compared_by_its_contents(project, runs, capsys):
+    rows = read_jsonl((project / "chats.jsonl").rename("same.jsonl"))
+    write_jsonl(Path("other.jsonl"), rows[3:])
+    resume = f"sft --resume --max_steps 3 --output_dir {runs}/sft --dataset_path"
+    run(f"{resume} other.jsonl", 2)
+    assert "--dataset_path: contents differ" in capsys.readouterr().err
+    run(f"{resume} same.jsonl")
+
+
+def test_runs_without_references_are_found_by_their_paths(runs):
+    (copy_in(runs) / "raft_merged.json").unlink()
+    for file in (*runs.rglob("raft_adapter.json"), *runs.rglob("environment.json")):
+        record = json.loads(file.read_text())
+        kept = record.keys() - {"base_model", "paths", "first_paths"}
+        file.write_text(json.dumps({key: record[key] for key in kept}))
+    run(f"{RESUME} {runs}/raft")
+    assert_same_adapter(runs / "raft", runs / "whole")
+
+
+@pytest.mark.parametrize("flag", ["--reward", "--judge", "--reward_model_or_path", "--model_name_or_path"])
+def test_a_missing_folder_is_not_blamed_on_the_network(flag, project, monkeypatch, capsys):
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    reward = "" if "reward" in flag else "--reward rule:math"
+    run(f"align --dataset_path {project}/a.jsonl {reward} {flag} rm/final", 2)
+    assert capsys.readouterr().err.endswith("directory not found: rm/final.\n")
