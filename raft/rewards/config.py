@@ -60,7 +60,7 @@ class RewardConfig:
     reward_batch_size: int | None = argument(
         None,
         "Texts scored per batch on each rank, and per call of a function or server. Default: 32; 256 for a reward "
-        "model on GPU.",
+        "model on GPU, or fewer so that every rank has a batch.",
         on_resume="next_iteration",
         resolved_at_start=True,
     )

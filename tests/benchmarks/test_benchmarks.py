@@ -174,6 +174,7 @@ NOT_RUN = {
     "anchor.py": "its tasks name real models and public data",
     "losses.py": "its tasks name real models and public data",
     "paper.py": "it trains for hours on public data",
+    "overhead.py": "it needs a real tokenizer and public dialogues",
     "soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "guards.py": "it reads files of four public repositories",
     "tricks.py": "a tiny model learns neither the tricks nor a correct response",

@@ -1,4 +1,4 @@
-"""The configs for 7B models pass their plans on the hardware that they name. tests/stages/test_recipes.py has others."""
+"""The configs for 7B models pass their plans on the hardware that they name. See also stages/test_recipes.py."""
 
 import json
 import shutil
