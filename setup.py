@@ -14,7 +14,7 @@ ROOT = Path(__file__).parent
 # The tests were run with the lowest of all of them together (of 4.66 and the like the last), on Python 3.10.
 # Libraries whose internals are used end at the last tested minor release: see tests/installed.py.
 REQUIREMENTS = [
-    "torch>=2.10,<2.15",
+    "torch>=2.10,<2.17",
     "transformers>=5.17,<5.28",
     "deepspeed>=0.19.8,<0.21",
     "datasets>=3.1",

@@ -24,6 +24,12 @@ jobs:
             command: bash tests/vllm.sh
           - name: newest allowed libraries
             command: bash scripts/set_up.sh && .venv/bin/python -m tests.installed --all_tests
+          - name: oldest Python and torch
+            python: "3.10"
+            command: pip install -e '.[dev]' 'torch==2.10.*' && python -m pytest -n 2 --dist loadfile @tests/quick.txt
+          - name: newest Python and allowed torch
+            python: "3.15"
+            command: pip install -e '.[dev]' && python -m pytest -n 2 --dist loadfile @tests/quick.txt
           - name: newest libraries above the bounds
             command: bash scripts/set_up.sh && .venv/bin/python -m tests.installed --above_bounds --all_tests
     env:
@@ -32,7 +38,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python || '3.11' }}
       - run: ${{ matrix.command }}
 
   macos:

@@ -95,6 +95,7 @@ def test_an_old_driver_is_named_by_the_doctor_and_by_a_run(machine, monkeypatch,
 
 def test_the_advice_fits_an_environment_of_uv_with_vllm(machine, tmp_path, monkeypatch):
     machine("550.54.15", "8.0")
+    monkeypatch.setattr("torch.version.cuda", None)
     (tmp_path / "vllm-0.36.0.dist-info").mkdir()
     (tmp_path / "vllm-0.36.0.dist-info/METADATA").write_text("Name: vllm\nRequires-Dist: torch==2.14.0\n")
     (tmp_path / "uv").touch(0o755)
