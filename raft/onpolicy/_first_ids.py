@@ -21,13 +21,13 @@ def with_first_ids(prompts: list[Prompt], flag: str, paths: str, run: RunDirecto
     run.first_paths[flag] = first
     if first == paths:
         return prompts
-    starts = {}
+    starts: dict[str, str] = {}
     for now, before in zip(_without_splits(paths), _without_splits(first), strict=False):
         starts |= {os.path.join(now, ""): os.path.join(before, "")} if os.path.isdir(now) else {now: before}
 
     def renamed(prompt: Prompt) -> Prompt:
-        start = max(filter(prompt.prompt_id.startswith, starts), key=len, default=None)
-        if start is None or prompt.prompt_id != prompt.source:
+        start = max((path for path in starts if prompt.prompt_id.startswith(path)), key=len, default="")
+        if not start or prompt.prompt_id != prompt.source:
             return prompt
         return compacted(replace(prompt, prompt_id=starts[start] + prompt.prompt_id.removeprefix(start)))
 
