@@ -64,7 +64,7 @@ def _of_two_distributions(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
     """The backward pass recomputes the KL's distribution, so that only one is stored, as without the anchor."""
     _, kl = checkpoint(logprob_and_kl, logits, batch.at_targets(REFERENCE), use_reentrant=False)
     settings = {name: batch.at_targets(name) for name in PLAIN if name in batch.values}
-    sampled = as_sampled(logits, batch.targets, **settings)
+    sampled = as_sampled(logits, batch.targets, **settings, limits=None)
     return torch.stack([token_logprobs(sampled, batch.targets.clamp(min=0)), kl], -1)
 
 

@@ -42,7 +42,7 @@ def next_token_loss(model: Any, batch: Batch) -> LossSums:
             return LossSums(loss.sum())
 
     logits, targets = target_logits(model, batch)
-    return LossSums(sft_loss(as_sampled(logits, targets, **settings), targets))
+    return LossSums(sft_loss(as_sampled(logits, targets, **settings, limits=None), targets))
 
 
 def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], torch.Tensor]) -> torch.Tensor:
