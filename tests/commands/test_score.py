@@ -336,8 +336,7 @@ def test_two_processes_write_the_same_as_one(
     two = run_raft("score", *flags, tmp_path / "two.jsonl", num_processes=2)
     assert (tmp_path / "one.jsonl").read_bytes() == (tmp_path / "two.jsonl").read_bytes()
     assert len(read_jsonl(tmp_path / "two.jsonl")) == 24
-    lines = two.stdout.splitlines(keepends=True)
-    assert one.out == "".join(line for line in lines if not line.startswith("[Gloo]"))  # torch 2.10 prints that
+    assert one.out == two.stdout
     assert json.loads(two.stdout)["num_pairs"] == 24
     assert "scoring: " in one.err  # the progress
     assert two.stderr.count("wrote 24 rows") == 1
