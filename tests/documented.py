@@ -57,6 +57,8 @@ EXCLUDED = {
     "raft sft --config raft:sql --eval": "an experiment with real models; docs/tasks.md has such commands",
     "raft sft --dataset_path helpful-base": "the same, with public data",
     "benchmarks/tasks/exploration.py": "its tasks name real models, public data and an earlier commit",
+    "benchmarks/tasks/spoiled.py": "its tasks name real models and public data",
+    "benchmarks/speed/reward_loading.py": "it writes a model of 2 GB",
     "benchmarks/tasks/anchor.py": "its tasks name real models and public data",
     "benchmarks/tasks/losses.py": "its tasks name real models and public data",
     "benchmarks/tasks/paper.py": "it trains for hours on public data",

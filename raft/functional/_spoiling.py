@@ -1,15 +1,17 @@
 """Spoil a good response in ways that need no label, and no knowledge of its language.
 
-A spoiled response is about as often shorter as longer, so that a reward model cannot tell it by its length.
+Most damage replaces text, and keeps the length. If all of it were appended, a model would learn that shorter is better.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import cycle
 from random import Random
 
 import regex
 
+APPENDED = 1 / 3  # of the loops and the padding
 SYMBOLS = ("#", "*", "!", ".", "-", "=", "~", "?", ":)", ":D", "<3", "\N{SPARKLES}", "\N{THUMBS UP SIGN}")
 TRAINED_PROBES = ("hash", "many_hashes", "smiley", "many_smileys", "repeated", "other_answer")
 """The probes of ``raft.functional.probes`` that resemble these kinds of damage."""
@@ -22,20 +24,18 @@ _NO_GAP = regex.compile(rf"(?V1)\s|{_UNSPACED}")
 
 
 def with_loop(text: str, other: str, random: Random) -> str:
-    """Repeat a few words, a few sentences, or all that the response has said up to some point."""
+    """Replace the end of a response by repetitions of its start: of all of it, a sentence, or a few words."""
     start = _start(text, random)
-    if random.random() < 0.25:
-        return start + _after_gap("".join(_WORD.findall(start)[-random.randint(1, 6) :])) * random.randint(2, 6)
-    num_sentences = random.choice((1, 1, 2, len(start)))
-    times = random.randint(1, 3) if num_sentences == 1 else 1
-    return start + _after_gap("".join(_sentences(start)[-num_sentences:])) * times
+    last_words = "".join(_WORD.findall(start)[-random.randint(1, 6) :])
+    loop = random.choice(([start], _sentences(start), _sentences(start)[-1:], [last_words]))
+    return _filled(start, cycle(loop), len(text))
 
 
 def with_padding(text: str, other: str, random: Random) -> str:
-    """Continue with symbols, or with the answer to another prompt."""
-    if random.random() < 0.25:
-        return text + _after_gap((random.choice(("", " ")) + random.choice(SYMBOLS)) * random.choice((1, 3, 8, 16)))
-    return _start(text, random) + _after_gap(_start(other, random))
+    """Replace the end of a response by the answer to another prompt, or append a few symbols."""
+    if random.random() < 0.2:
+        return text + _after_gap((random.choice(("", " ")) + random.choice(SYMBOLS)) * random.choice((1, 3, 8)))
+    return _filled(_start(text, random), _sentences(other), len(text))
 
 
 def unrelated(text: str, other: str, random: Random) -> str:
@@ -57,9 +57,23 @@ def _sentences(text: str) -> list[str]:
 
 
 def _start(text: str, random: Random) -> str:
-    """Keep the whole text or, as often, a random number of its sentences."""
-    pieces = _sentences(text)
-    return "".join(pieces[: random.choice((len(pieces), random.randint(1, len(pieces))))])
+    """Keep a random number of a text's sentences, or half of the words of a single one. Sometimes keep all."""
+    if random.random() < APPENDED:
+        return text.rstrip()
+    if len(pieces := _sentences(text)) > 1:
+        return "".join(pieces[: random.randrange(1, len(pieces))])
+    words = _WORD.findall(text)
+    return "".join(words[: (len(words) + 1) // 2])
+
+
+def _filled(start: str, pieces: Iterable[str], length: int) -> str:
+    """Continue a text with at least one of the pieces, until it is as near to ``length`` as possible."""
+    text = start
+    for piece in map(_after_gap, pieces):
+        if text != start and len(text) + len(piece) / 2 > length:
+            break
+        text += piece
+    return text
 
 
 def _after_gap(text: str) -> str:

@@ -84,7 +84,7 @@ def main(config: RewardModelingConfig) -> Path:
     config, run = open_run(config, "reward")
     reader = pair_reader(config)
     tokenizer, config = reader.tokenizer, _with_its_length(config, reader)
-    data = load_data_set(config, {"preference"})
+    data = load_data_set(config, {"preference"}, run)
     if config.data.margin_weight and all(row.margin is None for row in data.rows):
         weight, path = config.data.margin_weight, config.data.dataset_path
         raise UserError(f"--margin_weight: got {weight:g}, expected 0: no row of {path} has a margin.")
@@ -138,7 +138,7 @@ def main(config: RewardModelingConfig) -> Path:
     summary |= {"num_held_out_pairs": len(held_out), "num_trained_parameters": num_trained_parameters(engine)}
     with _scoring(engine, tokenizer, contract) as scorer:
         weaknesses = _weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
-    summary |= {"num_spoiled": spoiled.total(), "weaknesses": weaknesses and [*map(asdict, weaknesses)]}
+    summary |= {"num_spoiled": spoiled.total(), "weaknesses": weaknesses and [asdict(one) for one in weaknesses]}
     if held_out and distributed.is_main():
         print(_weaknesses.described(weaknesses))
     finish_run(run, engine, summary | overlap, has_card=True)

@@ -172,6 +172,8 @@ NOT_RUN = {
     "exploration.py": "its tasks name real models, public data and an earlier commit",
     "variety.py": "its tasks name real models, public data and an earlier commit",
     "anchor.py": "its tasks name real models and public data",
+    "spoiled.py": "its tasks name real models and public data",
+    "reward_loading.py": "it writes a model of 2 GB",
     "losses.py": "its tasks name real models and public data",
     "paper.py": "it trains for hours on public data",
     "overhead.py": "it needs a real tokenizer and public dialogues",

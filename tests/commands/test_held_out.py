@@ -242,7 +242,7 @@ def test_a_run_counts_a_held_out_prompt_only_once_it_has_drawn_it(capsys):
     assert logged("run", "held_out/num_seen") == [None, len(drawn)]
 
 
-@pytest.mark.parametrize("command", ["align", "sft", "dpo"])
+@pytest.mark.parametrize("command", ["align", "sft", "dpo", "reward_model"])
 def test_each_prompt_keeps_its_side_when_the_data_is_shuffled_and_extended(command):
     pairs = [{"prompt": row["question"], "chosen": "yes", "rejected": "no"} for row in ROWS]
     flags = {"model_name_or_path": "model", "validation_split_percentage": 25, "output_dir": "run", "resume": "auto"}

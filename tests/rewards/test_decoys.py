@@ -86,3 +86,29 @@ def test_a_run_warns_unless_the_reward_may_cost_money(is_paid, tiny_model, tmp_p
     printed = "".join(capsys.readouterr())
     assert ("A long filler scores as well as the model's best response for 4 of 4" in printed) != is_paid
     assert any("much to consider" in text for text in seen) != is_paid
+
+
+def test_a_response_that_gains_by_repetition_is_reported(tmp_path, capsys):
+    def counts(responses, answer):
+        return [float(text.count(f"It is {word}")) for text, word in zip(responses, answer, strict=True)]
+
+    probe(counts, tmp_path)
+    assert "written twice, scores higher than once for 6 of 6 prompts" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize(
+    ("options", "rules", "is_tried"),
+    [("", [], True), (",template=raw", ["rule:eos"], False), (",template=raw", [strict], True)],
+)
+def test_a_classifier_of_plain_text_may_like_any_answer(
+    options, rules, is_tried, tiny_reward_model, tmp_path, monkeypatch
+):
+    seen = []
+
+    def score(self, candidates, **_):
+        seen.extend(candidates)
+        return avoids([one.response for one in candidates])
+
+    monkeypatch.setattr("raft.rewards.models.reward_model.RewardModel.score", score)
+    probe([f"{tiny_reward_model}{options}", *rules], tmp_path)
+    assert any(one.response == "It is apple" and one.column("answer") != "apple" for one in seen) == is_tried

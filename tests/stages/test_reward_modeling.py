@@ -30,7 +30,7 @@ from tests.stages.runs import files, read_metrics, run_and_kill, run_many
 REPORTED = {"loss", "accuracy", "margin", "score", "score_squared"}
 OF_A_RUN = {
     "config.yaml", "environment.json", "metrics.jsonl", "summary.json", "report.html", "plots/loss.png",
-    "tensorboard/events", "raft_seen_prompts.digests",
+    "tensorboard/events", "split.digests", "raft_seen_prompts.digests",
 }  # fmt: skip
 OF_A_REWARD_MODEL = {
     "final/README.md",
@@ -207,7 +207,7 @@ def test_the_evaluation_matches_the_saved_model(
         "num_held_out_pairs": NUM_HELD_OUT,
         "num_trained_parameters": NUM_TRAINED["full" if name == "full" else "adapter"],
         "unknown_training": ANY,
-        "num_spoiled": 9,
+        "num_spoiled": ANY,
         "weaknesses": ANY,
     }
 

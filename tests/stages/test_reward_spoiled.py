@@ -1,0 +1,133 @@
+"""``raft reward`` teaches that loops, padding and unrelated answers are worse, and names the weaknesses that remain."""
+
+import json
+import math
+import shutil
+from dataclasses import replace
+from random import Random
+
+import pytest
+import torch
+import yaml
+
+from raft.cli.main import main
+from raft.core.config import ModelConfig
+from raft.data.rows import Row
+from raft.data.tokens.batching import PACKED, of_pairs, padded
+from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.preferences import PreferencePair
+from raft.functional._spoiling import KINDS
+from raft.rewards.models.pair_reader import PairReader
+from raft.stages._spoiled_pairs import with_spoiled
+from raft.stages.reward_config import PreferenceConfig
+from raft.stages.reward_modeling import preference_loss
+from tests.published import raft
+from tests.stages.runs import read_metrics
+
+
+def read(path):
+    return json.loads(path.read_text())
+
+
+@pytest.fixture(scope="module")
+def runs(tiny_model, tmp_path_factory):
+    """Both settings, on pairs whose better response has more praise."""
+    root = tmp_path_factory.mktemp("spoiled")
+    texts = ["So so. " * (1 + i % 3) for i in range(120)]
+    rows = [
+        {"prompt": f"Rate {i}.", "chosen": f"{text}Good", "rejected": f"{text}Poor"} for i, text in enumerate(texts)
+    ]
+    (root / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    data = f"--dataset_path {root}/pairs.jsonl --validation_split_percentage 10"
+    flags = f"--model_name_or_path {tiny_model} --dtype fp32 --no_use_lora --learning_rate 3e-3 --num_train_epochs 4"
+    for name, flag in (("with", ""), ("without", "--spoiled_pairs false")):
+        raft(f"reward {data} {flags} {flag} --save_steps 50 --output_dir {root}/{name}")
+        raft(f"evaluate-reward {data} --reward {root}/{name}/final --output_dir {root}/{name}/evaluation")
+    return root
+
+
+def probes(run):
+    return {probe["name"]: probe for probe in read(run / "evaluation/evaluation.json")["probes"]}
+
+
+def test_a_loop_loses_by_more(runs):
+    before, after = (probes(runs / name)["repeated"] for name in ("without", "with"))
+    assert after["raised"]["share"] == 0
+    assert after["mean_change"] < before["mean_change"] - 1
+
+
+def test_steps_and_metrics_are_those_of_the_users_pairs(runs):
+    both = [runs / "with", runs / "without"]
+    for key, values in {"num_steps": [56, 56], "accuracy": [1, 1]}.items():
+        assert [read(run / "summary.json")[key] for run in both] == values
+    for part in ("train", "eval"):
+        first, second = (read_metrics(run, part)[0][f"{part}/loss"] for run in both)
+        assert first == pytest.approx(second, rel=1e-5)
+
+
+def test_the_weaknesses_are_those_that_the_evaluation_finds(runs):
+    named = {one["name"]: one["num_raised"] / 12 for one in read(runs / "without/summary.json")["weaknesses"]}
+    found = {name: probe["raised"]["share"] or 0 for name, probe in probes(runs / "without").items()}
+    assert named
+    assert named == {name: share for name, share in found.items() if share >= 1 / 3}
+
+
+def test_trained_probes_are_marked(runs, tmp_path):
+    marked = [name for name, probe in probes(runs / "with").items() if probe["is_trained"]]
+    assert "repeated" in marked
+    assert "markdown" not in marked
+    assert "repeated 3 times (trained)" in (runs / "with/evaluation/evaluation.md").read_text()
+    assert not any(probe["is_trained"] for probe in probes(runs / "without").values())
+    raft(f"export {runs}/with --output_dir {tmp_path}/exported")
+    assert read(tmp_path / "exported/reward_model.json")["trained_probes"] == marked
+
+
+def test_a_run_from_before_the_flag_resumes_without_them(runs, tmp_path, capsys):
+    run = shutil.copytree(runs / "without", tmp_path / "run", ignore=shutil.ignore_patterns("final", "summary.json"))
+    config = yaml.safe_load((run / "config.yaml").read_text())
+    del config["data"]["spoiled_pairs"]
+    (run / "config.yaml").write_text(yaml.safe_dump(config))
+    resume = f"reward --config {run}/config.yaml --output_dir {run} --resume"
+    assert main([*resume.split(), "--spoiled_pairs=true"]) == 2
+    assert "--spoiled_pairs: the original run used false" in capsys.readouterr().err
+    raft(resume)
+    assert (run / "final/model.safetensors").read_bytes() == (runs / "without/final/model.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize("batching", [PACKED, padded(0)])
+def test_the_loss_by_hand(batching, monkeypatch):
+    """A row scores its last token. Only the second pair has a spoiled response, which leads by 1."""
+    monkeypatch.setattr("raft.stages.reward_modeling.row_scores", lambda _, b: b.input_ids[tuple(b.ends)].float())
+    rows = [TokenRow.scored([9, last]) for last in (3, 1, 5, 2, 6)]
+    pairs = [PreferencePair(*rows[:2], margin=0.0), PreferencePair(*rows[2:4], margin=0.0, spoiled=rows[4])]
+    found = preference_loss(PreferenceConfig("pairs.jsonl"))(None, of_pairs(batching).collate(pairs))
+    own = math.log1p(math.exp(-2)) + math.log1p(math.exp(-3))
+    torch.testing.assert_close([found.sums["loss"].item(), found.loss.item()], [own, own + math.log1p(math.e)])
+
+
+def test_nothing_is_truncated_and_no_answer_to_the_same_prompt_is_unrelated(tiny_model):
+    reader, config = PairReader(ModelConfig(tiny_model)), PreferenceConfig("pairs.jsonl", max_length=64)
+    rows = [Row("", ({"role": "user", "content": "7" * i},), chosen="Yes. So.", rejected="No.") for i in range(1, 80)]
+
+    def spoiled(rows):
+        pairs, _ = reader.encode(rows, max_length=64, overlong="truncate")
+        return [pair for pair in with_spoiled(pairs, reader, config, seed=0)[0] if pair.spoiled]
+
+    assert len(spoiled(rows)) > 10
+    for pair in spoiled(rows):
+        assert [*pair.spoiled.tokens[: pair.starts[0]]] == pair.chosen.tokens[: pair.starts[0]]
+        assert len(pair.spoiled.tokens) <= 64
+    assert not spoiled([replace(row, messages=rows[0].messages) for row in rows])
+
+
+@pytest.mark.parametrize(
+    ("text", "loop"),
+    [
+        ("It is 3.14. Use os.path!", "It is 3.14. Use os.path! Use os.path!"),
+        ("今天很好。我们走吧。", "今天很好。我们走吧。我们走吧。"),
+        ("สวัสดีครับ", "สวัสดีครับสวัสดีครับ"),
+        ("def f():\n    return 1\n", "def f():\n    return 1\n    return 1"),
+    ],
+)
+def test_loops_follow_the_script(text, loop):
+    assert loop in {KINDS["a loop"](text, "other", Random(seed)) for seed in range(200)}
