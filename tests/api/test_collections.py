@@ -220,3 +220,12 @@ def test_a_function_that_uses_the_methods_of_arrays_gets_arrays(make, capsys):
     assert "use x for x.item()" in capsys.readouterr().err
     with pytest.raises(UserError, match="no attribute 'item'"):  # the next call has no arrays
         raft.score(ROWS, reward=reward)
+
+
+@pytest.mark.parametrize("use", [lambda x: (x / 3).sum(), lambda x: (x > 1).sum(), lambda x: x[0].item()])
+def test_operators_and_nested_tensors_get_arrays_too(use):
+    def reward(responses, meta):
+        return [float(use(row["values"])) for row in meta]
+
+    rows = [{"prompt": "a", "response": "b", "meta": {"values": torch.tensor([1.0, 2.0])}}]
+    assert [row["score"] for row in raft.score(rows, reward=reward)] == [1]

@@ -22,12 +22,21 @@ def remember(column: str, library: str) -> None:
         libraries[column] = library
 
 
+def library_of(value: Any) -> str:
+    """Name the module of a value, or of the first array within it. The first item of a list stands for all."""
+    if isinstance(value, dict | list | tuple):
+        items = value.values() if isinstance(value, dict) else value[:1]
+        return next((name for name in map(library_of, items) if name in _CLASSES), "")
+    return type(value).__module__
+
+
 def are_missed(error: BaseException) -> bool:
     """Whether an error says that a plain value was used as one of the arrays that the rows had."""
     used = {*libraries.values()}
     if missing := re.match(r"'(?:bool|int|float|list)' object has no attribute '(\w+)'", str(error)):
         return any(hasattr(getattr(sys.modules[name], _CLASSES[name]), missing[1]) for name in used)
-    return isinstance(error, TypeError) and "torch" in used and "Tensor" in str(error)
+    is_of_list = bool(used) and re.search(r"""['"]list['"]|^list indices|multiply sequence""", str(error)) is not None
+    return isinstance(error, TypeError) and (is_of_list or ("torch" in used and "Tensor" in str(error)))
 
 
 def restored(columns: Mapping[str, Any]) -> dict[str, Any]:

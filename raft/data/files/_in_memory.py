@@ -158,11 +158,11 @@ class _Rows:
             self.num_read = max(self.num_read, number)
             try:
                 plain = self._plain(dict(row) if isinstance(row, Mapping) else row) if self.converts else row
+                if self.has_converted and self.converts and isinstance(row, Mapping):
+                    for column, value in row.items():
+                        _arrays.remember(column, self._format or _arrays.library_of(value))
             except RecursionError:  # the reader refuses it, and names the row
                 plain = row
-            if self.has_converted and self.converts and isinstance(row, Mapping):
-                for column, value in row.items():
-                    _arrays.remember(column, self._format or type(value).__module__)
             yield typed(plain, self.types)
 
     def raw(self) -> Iterator[object]:
