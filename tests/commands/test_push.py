@@ -61,7 +61,7 @@ class Handler(BaseHTTPRequestHandler):
         self.server.tokens.add(self.headers.get("Authorization"))
         found = self.server.answer(self.path, body)
         answer = json.dumps(found).encode()
-        if self.path.endswith("/auth-check") and "/owner/base/" not in self.path:
+        if self.path.endswith("/auth-check") and "/base/" not in self.path:
             self.send_response(404)
             self.send_header("X-Error-Code", "RepoNotFound")
         else:
@@ -179,3 +179,11 @@ def test_an_adapter_needs_a_base_on_the_hub(base, was_local, is_uploaded, hub, t
     assert main(["push", str(tmp_path), "me/aligned"]) == (0 if is_uploaded else 2)
     assert bool(hub.created) == bool(hub.files) == is_uploaded
     assert ("which is not on the hub" in capsys.readouterr().err) != is_uploaded
+
+
+def test_a_card_gets_the_corrected_base_which_needs_no_owner(hub, tmp_path):
+    (tmp_path / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": "base"}))
+    card = "---\nbase_model: {0}\ntags:\n- base_model:adapter:{0}\n---\nText"
+    (tmp_path / "README.md").write_text(card.format("/home/me/model"))
+    assert main(["push", str(tmp_path), "me/aligned"]) == 0
+    assert (tmp_path / "README.md").read_text() == card.format("base")

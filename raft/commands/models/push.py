@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -88,7 +90,7 @@ def main(config: PushConfig) -> None:
             write_card(run, config.push.model, published_as=repository)
         elif (card := directory / "README.md").is_file():
             text = card.read_text(encoding="utf-8")
-            if (renamed := _renamed(text, repository)) != text:
+            if (renamed := _renamed(_with_hub_base(text, directory), repository)) != text:
                 write_text(card, renamed)
         message, contract = "Upload by raft push", RewardContract.load(str(directory))
         ignored = [
@@ -144,8 +146,19 @@ def check_base_is_published(directory: Path) -> None:
     if settings.is_file():
         base = str(json_file.read_object(settings).get("base_model_name_or_path"))
         if recorded_base(directory, base) or not _is_on_hub(base, directory):
-            merge = f"raft merge --adapter {directory} --output_dir merged"
+            merge = f"raft merge --adapter {shlex.quote(str(directory))} --output_dir merged"
             raise UserError(f"{directory} is an adapter for {base}, which is not on the hub. Merge it first: {merge}")
+
+
+def _with_hub_base(card: str, directory: Path) -> str:
+    """Replace the base in the metadata of an adapter's card by that of its settings: the hub refuses a local path."""
+    settings = directory / "adapter_config.json"
+    header = re.match(r"(?s)---\n.*?\n---", card)
+    if not (settings.is_file() and header):
+        return card
+    base = str(json_file.read_object(settings).get("base_model_name_or_path"))
+    metadata = re.sub(r"(?m)^(base_model: |- base_model:adapter:)\S.*", lambda line: line[1] + base, header[0])
+    return metadata + card[header.end() :]
 
 
 def _is_on_hub(base: str, adapter: Path) -> bool:
@@ -155,7 +168,7 @@ def _is_on_hub(base: str, adapter: Path) -> bool:
 
     from raft.models._base import local_base
 
-    if base.count("/") != 1 or local_base(adapter, base):
+    if base.count("/") > 1 or local_base(adapter, base):
         return False
     try:
         HfApi().auth_check(base)
