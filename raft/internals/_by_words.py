@@ -16,7 +16,7 @@ from typing import Any
 
 _MIN_TEXTS = 1024  # fewer have too few words in common
 _SPACE = "\u2581"  # of SentencePiece
-# None of these looks behind, or matches a space after a visible character.
+# None of these has a lookbehind, or matches a space after a visible character.
 _PATTERNS = {
     rf"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{{L}}\p{{N}}]?{word}+|\p{{N}}{digits}| ?[^\s{letters}\p{{N}}]+[\r\n]*"
     r"|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -83,7 +83,8 @@ def _splits_at_spaces(steps: Sequence[dict[str, Any]]) -> bool:
         case [{"type": "ByteLevel", "add_prefix_space": False, "use_regex": True}]:
             return True
         case [
-            {"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated", "invert": False},
+            {"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Isolated", "invert": False}
+            | {"type": "Split", "pattern": {"Regex": pattern}, "behavior": "Removed", "invert": True},
             {"type": "ByteLevel"},
         ]:
             return pattern in _PATTERNS

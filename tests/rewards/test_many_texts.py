@@ -20,6 +20,7 @@ STAGES = {
     "GPT-2": (None, pre.ByteLevel(add_prefix_space=False)),
     "SmolLM": (None, pre.Sequence([pre.Digits(True), pre.ByteLevel(add_prefix_space=False)])),
     "Qwen": (normalizers.NFC(), pre.Sequence([pre.Split(Regex(PRETOKENIZE_REGEX), "isolated"), BYTES])),
+    "Granite": (None, pre.Sequence([pre.Split(Regex(PRETOKENIZE_REGEX), "removed", invert=True), BYTES])),
     "Llama 2": (None, pre.Metaspace(prepend_scheme="first", split=False)),
     "always a space": (None, pre.Metaspace(prepend_scheme="always")),
     "Gemma": (MARKS, pre.Split(" ", "merged_with_previous")),
