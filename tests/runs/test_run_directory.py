@@ -186,7 +186,7 @@ def test_a_full_disk_is_an_oserror_in_every_library(tmp_path: Path, monkeypatch:
     weights = {"weight": torch.zeros(100_000)}
     with pytest.raises(OSError, match="No space left on device"), disk_full_as_oserror(tmp_path):
         raise SafetensorError("Error while serializing: I/O error: No space left on device (os error 28)")
-    with pytest.raises(RuntimeError, match="unexpected pos|iostream error"), disk_full_as_oserror(tmp_path):
+    with pytest.raises(RuntimeError, match=r"unexpected pos|iostream error"), disk_full_as_oserror(tmp_path):
         torch.save(weights, "/dev/full")
     full = SimpleNamespace(free=4096)
     monkeypatch.setattr(files.shutil, "disk_usage", lambda path: full)
