@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from raft.api.run import Run
 from raft.cli._agreement import agreed_config
-from raft.cli._start import with_initial_model
+from raft.cli._start import merging_for, with_initial_model
 from raft.cli.arguments import from_dict
 from raft.cli.commands import COMMANDS
 from raft.cli.inputs import check_inputs, forget_functions
@@ -195,7 +195,7 @@ def _run(name: str, config: Any, **options: Any) -> Any:
 
     distributed.renew_counters()
     try:
-        with signals._in_python_call(), _freeing_models(), showing_usage():
+        with signals._in_python_call(), _freeing_models(), showing_usage(), merging_for(config):
             return importlib.import_module(COMMANDS[name].module).main(with_initial_model(config), **options)
     except AlreadyComplete as complete:
         return complete.path
@@ -255,7 +255,8 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     settings.add({flag: _as_text(flag, value) for flag, value in flags.items()})
     forget_functions()
     config = from_dict(config_class, settings, files)
-    check_inputs(config)
+    with merging_for(config):
+        check_inputs(config)
     _start_streams(config)
     return config
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from raft.cli.commands import Command
+from raft.core._identity import merging_with
 from raft.core.errors import UserError
 
 C = TypeVar("C")
@@ -18,7 +19,8 @@ def agreed_config(command: Command, read_config: Callable[[], C]) -> C:
     if not (command.joins and _has_other_processes()):
         return read_config()
     try:
-        config = read_config()
+        with merging_with({}, joins=True):
+            config = read_config()
     except (UserError, OSError) as error:
         from raft.onpolicy._processes import report_failure
 

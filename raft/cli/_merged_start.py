@@ -16,13 +16,14 @@ import torch
 from raft.commands.models.merge_lora import find_task, merge
 from raft.commands.models.merge_lora_config import AdapterOptions, MergeConfig, MergedOptions
 from raft.core import distributed
-from raft.core._identity import check_copy, warn_of_newer_adapter, write_copy
+from raft.core._identity import OF_SETTINGS, check_copy, warn_of_newer_adapter, write_copy
 from raft.core.config import StageConfig
 from raft.core.folders import entries
 from raft.core.origins import with_derived
 from raft.core.precision import resolve_dtype
 from raft.core.terminal import note
-from raft.models.adapter_settings import adapter_base
+from raft.models._base import local_base
+from raft.models.adapter_settings import adapter_base, read_settings
 from raft.models.loading import reward_model_error
 from raft.models.lora import adapter_task, needs_merged_copy
 from raft.models.pretrained import MODEL_FLAG, is_adapter, model_in, silence_libraries
@@ -37,7 +38,6 @@ from raft.stages.reward_config import RewardModelingConfig
 
 _LONGEST_MERGE = timedelta(days=1)  # --ddp_timeout is meant for a step, and a large merge can exceed it
 _OF_CARD = (".md", ".png")  # a card can be rewritten without changing the model
-_OF_SETTINGS = ("config.", "generation_config.", "tokenizer", "chat_template", "vocab", "merges.", "special_tokens")
 
 
 def initial_model(config: StageConfig) -> str:
@@ -76,8 +76,9 @@ def _merged_copy(config: StageConfig, adapter: str) -> str:
     folder = (run.resolve() if run.name in ("", "..") else run).parent / _name_of(Path(adapter), dtype)
     if warning := loss_warning(Path(adapter)):
         note(f"warning: {adapter}: {warning}")
+    local = local_base(Path(adapter), read_settings(adapter)["base_model_name_or_path"])
     if folder.is_dir():
-        check_copy(adapter, dtype, folder)
+        check_copy(adapter, local, dtype, folder)
         print(f"starting from {folder}, the merged copy of {adapter}")
         return str(folder)
 
@@ -88,7 +89,7 @@ def _merged_copy(config: StageConfig, adapter: str) -> str:
     contract = RewardContract.load(adapter) if is_reward else None
     write = partial(merge, settings, base, is_reward=is_reward, contract=contract)
     with redirect_stdout(io.StringIO()):
-        write_copy(adapter, dtype, folder, lambda output: write(output=output))
+        write_copy(adapter, local, dtype, folder, lambda output: write(output=output))
     return str(folder)
 
 
@@ -105,5 +106,5 @@ def _of_base(adapter: str) -> list[str]:
     base = adapter_base(adapter)
     files = sorted(filter(Path.is_file, entries(Path(base)))) if Path(base).is_dir() else []
     digests = [_sampled_digest(file) for file in files if file.suffix == ".safetensors"]
-    digests += [digest_of_file(file) for file in files if file.name.startswith(_OF_SETTINGS)]
+    digests += [digest_of_file(file) for file in files if file.name.startswith(OF_SETTINGS)]
     return digests + (_of_base(base) if is_adapter(base) else [])

@@ -18,6 +18,7 @@ from raft.cli.flag import FALSE_WORDS, TRUE_WORDS, Flag, convert, convert_texts,
 from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
 from raft.core._choices import KEY, OF_A_START, as_recorded, edited_in, still_derived
+from raft.core._identity import merging_with
 from raft.core.errors import UserError, closest, nearest
 from raft.core.origins import Given, Origin, with_origins
 from raft.core.resources import located
@@ -143,7 +144,8 @@ def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> Given:
                 f"{path}: {name} was edited, but a resumed run may ignore that. For a new run, pass it as --config"
             )
     stored = _with_origins(schema, settings, "run")
-    stored.rewrite(followed(stored, path, values, resumes=True))
+    with merging_with({**stored, **values}, plans="plan" in schema.groups):
+        stored.rewrite(followed(stored, path, values, resumes=True))
     if _predates_anchor(schema, stored):
         stored.add({"kl_loss_coefficient": 0.0}, "run")
     return stored
@@ -198,7 +200,8 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
     if flags.get(KEY):  # a run's config.yaml that a program has loaded, and perhaps edited
         flags = _with_origins(schema, flags, "user")
     if hasattr(config_class, "completed"):
-        files, completed = config_class.completed(files, flags)
+        with merging_with(flags):
+            files, completed = config_class.completed(files, flags)
         flags.rewrite(completed, "run")
     values = Given({"config": files} if files else {})
     mappings, keeps_loss = [], _predates_anchor(schema, flags)
@@ -212,7 +215,8 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
             raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")
         settings = _with_origins(schema, _read_mapping(schema, mapping, path, lines), "file")
         settings.rewrite({name: of_caller(schema.flags[name], value) for name, value in settings.items()})
-        settings.rewrite(followed(settings, Path(path), flags, resumes=False))
+        with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
+            settings.rewrite(followed(settings, Path(path), flags, resumes=False))
         if formats.format_of(mapping) == 1:
             settings.rewrite(formats.with_first_prompts(settings))
         if _predates_anchor(schema, settings):

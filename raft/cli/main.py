@@ -17,7 +17,7 @@ from typing import Any
 
 from raft import __version__
 from raft.cli._agreement import agreed_config
-from raft.cli._start import with_initial_model
+from raft.cli._start import merging_for, with_initial_model
 from raft.cli.arguments import UnknownFlags, parse
 from raft.cli.commands import COMMANDS, Command, listed
 from raft.cli.help_page import help_page
@@ -84,7 +84,7 @@ def _run(argv: Sequence[str] | None) -> int:
         arguments = rewrite_dry_run(arguments)
         command = COMMANDS[arguments[0]]
         config = agreed_config(command, lambda: _load_command(arguments, prog, owns_process=argv is None))
-        with showing_usage():
+        with showing_usage(), merging_for(config):
             importlib.import_module(command.module).main(with_initial_model(config))
     except UnknownFlags as error:
         # They may be the flags of another toolkit. The message then shows the same command for this one.
@@ -157,7 +157,8 @@ def _load_command(arguments: list[str], prog: str, *, owns_process: bool) -> Any
     config_class, flags = command.load(arguments[1:])
     forget_functions()
     config = parse(config_class, flags, prog=prog)
-    check_inputs(config)
+    with merging_for(config):
+        check_inputs(config)
     if not owns_process:
         return config
     needs_torch = "--trust_remote_code" in flags or getattr(config, "_needs_torch", False)  # own code may need it

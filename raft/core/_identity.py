@@ -1,4 +1,4 @@
-"""Know a local model by its weights, so that its path is only the first place to look. Does not import torch.
+"""Know a local model by its contents, so that its path is only the first place to look. Does not import torch.
 
 Adapters and runs store a :class:`Reference` to each model that they need. The fingerprint of ``raft.models.loading``
 cannot replace it: that ignores precision on purpose, and so also the update of a short run.
@@ -12,9 +12,10 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,28 +24,35 @@ from typing import Any
 import xxhash
 
 from raft.core import json_file
+from raft.core._once import once_per_command
 from raft.core.errors import UserError, brief
 from raft.core.folders import entries
 from raft.core.terminal import note, warn_once
 
 COPY_FILE = "raft_merged.json"  # a merged copy's reference to itself
 PIECE = 4096  # bytes that are read at the start, the middle and the end of each tensor
+OF_SETTINGS = ("config.", "generation_config.", "tokenizer", "chat_template", "vocab", "merges.", "special_tokens")
+_ADAPTER, _BASE = "adapter_config.json", "base_model_name_or_path"
 _OF_RUN = ("final", "best")
 _COPY_NAME = re.compile(r".+-merged-[0-9a-f]{8}")
 _OF_LAUNCHER = re.compile(r"(LOCAL_)?(RANK|WORLD_SIZE)|MASTER_\w+|RAFT_CALLER_DIR")
+_flags: ContextVar[Mapping[str, Any]] = ContextVar("flags")
+_note_once = once_per_command(note)
 
 
 @dataclass(frozen=True)
 class Reference:
-    """A model's path at the time of writing, and the digest of its weights.
+    """A model's path at the time of writing, and the digests of its weights and its settings.
 
     Attributes:
-        adapter, dtype: for a merged copy, the adapter that was merged, and the precision of the result.
+        adapter, base, dtype: for a merged copy, its sources and its precision. A base on the hub is None.
     """
 
     path: str
     weights: str
+    settings: str = ""
     adapter: Reference | None = None
+    base: Reference | None = None
     dtype: str = ""
 
     @classmethod
@@ -52,8 +60,8 @@ class Reference:
         """Describe the model in a directory; None for anything else, such as a hub name."""
         if not (weights := _digest_of_model(Path(path))):
             return None
-        copy = _record_of_copy(Path(path))
-        return cls(path, weights, copy.adapter, copy.dtype) if copy and copy.weights == weights else cls(path, weights)
+        model, copy = cls(path, weights, _digest_of_settings(Path(path))), _record_of_copy(Path(path))
+        return replace(copy, path=path) if copy and _are_equal(copy, model) else model
 
     @classmethod
     def read(cls, stored: Any, file: Path) -> Reference | None:
@@ -62,14 +70,13 @@ class Reference:
             return None
         if not (isinstance(stored, dict) and all(isinstance(stored.get(key), str) for key in ("path", "weights"))):
             raise UserError(f"{file}: found {brief(stored)}, expected the path and the weights of a model.")
-        return cls(stored["path"], stored["weights"], cls.read(stored.get("adapter"), file), str(stored.get("dtype")))
+        adapter, base = (cls.read(stored.get(key), file) for key in ("adapter", "base"))
+        settings, dtype = (str(stored.get(key, "")) for key in ("settings", "dtype"))
+        return cls(stored["path"], stored["weights"], settings, adapter, base, dtype)
 
     def is_at(self, folder: Path) -> bool:
-        """Whether a folder has this model. Merges of one adapter are equal, though machines round them differently."""
-        other = Reference.to(str(folder))
-        if other and other.adapter and self.adapter and other.dtype == self.dtype:
-            return other.adapter.weights == self.adapter.weights or other.weights == self.weights
-        return other is not None and other.weights == self.weights
+        """Whether a folder has this model."""
+        return _are_equal(self, Reference.to(str(folder)))
 
     def find(self, holder: Path, *, restores: bool = False) -> str | None:
         """Locate the model for the adapter or run in ``holder``.
@@ -77,24 +84,46 @@ class Reference:
         Args:
             restores: merge a deleted copy again, next to the run.
         """
-        home = _home_of(holder)
-        for places in (places_of(self.path, holder), _models_in(home)):
-            if place := next(filter(self.is_at, places), None):
-                return str(place)
-        name = Path(self.path).name
+        home, name = _home_of(holder), Path(self.path).name
+        if place := next(filter(self.is_at, places_of(self.path, holder)), None):
+            return str(place)
+        if place := next(filter(self.is_at, _models_in(home)), None):
+            _note_once(f"{self.path} has moved or changed: using the original model in {place}")
+            return str(place)
         if not (restores and self.adapter and _COPY_NAME.fullmatch(name)):
             return None
         if os.path.lexists(copy := home / name):
-            if self.is_at(copy):  # another process has just merged it
-                return str(copy)
-            raise _stale(copy, self.adapter.path)
-        if not (adapter := self.adapter.find(holder)):
+            if not self.is_at(copy):  # otherwise another process has just merged it
+                if _digest_of_model(copy) != self.weights:
+                    raise _stale(copy, self.adapter.path)
+                warn_of_change(str(copy), holder)
+            return str(copy)
+
+        def source(model: Reference, near: Path) -> str:
+            if found := model.find(near, restores=True):
+                return found
             raise UserError(
-                f"{holder} needs {self.path}, which is missing. It is a merged copy of {self.adapter.path}, which is "
-                f"missing or has changed. Put that copy or the original run into {home}."
+                f"{holder} needs {self.path}, which is missing. It is a merged copy of {model.path}, which is "
+                f"missing or has changed. Put that copy or the original into {home}."
             )
-        _merge_again(adapter, self.dtype, copy)
+
+        adapter = source(self.adapter, holder)
+        base = source(self.base, Path(adapter)) if self.base else None
+        if _flags.get({}).get("plans"):
+            _note_once(f"{copy} is missing: the run merges it again, and this plan uses the shapes of its base")
+            return base or str(json_file.read_object(Path(adapter, _ADAPTER)).get(_BASE))
+        _merge_again(adapter, base, self.dtype, copy)
         return str(copy)
+
+
+def _are_equal(stored: Reference | None, other: Reference | None) -> bool:
+    """Compare two models. Merges of the same sources are equal, though machines round them differently."""
+    if not (stored and other):
+        return stored is other
+    if stored.weights == other.weights and stored.settings in ("", other.settings):
+        return True
+    are_copies = bool(stored.adapter) and stored.dtype == other.dtype
+    return are_copies and _are_equal(stored.adapter, other.adapter) and _are_equal(stored.base, other.base)
 
 
 def is_output(name: str) -> bool:
@@ -118,7 +147,7 @@ def places_of(path: str, holder: Path, *, shortened: bool = True) -> Iterator[Pa
 
 def warn_of_change(path: str, holder: Path) -> None:
     """Say that a model is used although it differs from the one that an adapter or run has recorded."""
-    warn_once(f"{path} has other weights than when {holder} was trained, and no copy of the earlier ones is nearby")
+    warn_once(f"{path} has other weights or settings than when {holder} was trained")
 
 
 def _home_of(holder: Path) -> Path:
@@ -136,13 +165,27 @@ def _models_in(home: Path) -> Iterator[Path]:
 # ------------------------------------------------------------------ merged copies
 
 
-def write_copy(adapter: str, dtype: str, folder: Path, merge: Callable[[Path], object]) -> None:
+@contextmanager
+def merging_with(flags: Mapping[str, Any], **facts: bool) -> Iterator[None]:
+    """Pass a command's flags to the merge of a deleted copy, which any look-up of a model can start.
+
+    Args:
+        facts: ``plans`` if the command needs only shapes, and ``joins`` if other ranks wait for this one.
+    """
+    token = _flags.set({**_flags.get({}), **flags, **facts})
+    try:
+        yield
+    finally:
+        _flags.reset(token)
+
+
+def write_copy(adapter: str, base: str | None, dtype: str, folder: Path, merge: Callable[[Path], object]) -> None:
     """Write a merged copy atomically, with a record of its source. ``merge`` writes the model to a given path."""
     folder.parent.mkdir(parents=True, exist_ok=True)
     # The runs of a sweep may merge simultaneously, so each has its own temp folder, and the first rename wins.
     with TemporaryDirectory(".part", f"{folder.name}.", folder.parent) as temporary:
         merge(merged := Path(temporary, folder.name))
-        _write_record(adapter, dtype, merged)
+        _write_record(adapter, base, dtype, merged)
         try:
             os.rename(merged, folder)
         except OSError:
@@ -150,14 +193,14 @@ def write_copy(adapter: str, dtype: str, folder: Path, merge: Callable[[Path], o
                 raise
 
 
-def check_copy(adapter: str, dtype: str, folder: Path) -> None:
+def check_copy(adapter: str, base: str | None, dtype: str, folder: Path) -> None:
     """Raise UserError if a merged copy has changed since it was written. One of 1.1.0 gets its record now."""
     record, weights = _record_of_copy(folder), _digest_of_model(folder)
     if not weights or (record and record.weights != weights):
         raise _stale(folder, adapter)
     if not record:
         with suppress(OSError):  # a read-only copy still works
-            _write_record(adapter, dtype, folder)
+            _write_record(adapter, base, dtype, folder)
 
 
 def warn_of_newer_adapter(folder: Path) -> None:
@@ -168,8 +211,9 @@ def warn_of_newer_adapter(folder: Path) -> None:
             warn_once(f"{folder} is a merged copy of an earlier {place}. To start from the new one, pass that path")
 
 
-def _write_record(adapter: str, dtype: str, folder: Path) -> None:
-    record = Reference(folder.name, _digest_of_model(folder), Reference.to(adapter), dtype)
+def _write_record(adapter: str, base: str | None, dtype: str, folder: Path) -> None:
+    sources = Reference.to(adapter), Reference.to(base) if base else None
+    record = Reference(folder.name, _digest_of_model(folder), _digest_of_settings(folder), *sources, dtype)
     (folder / COPY_FILE).write_text(json.dumps(asdict(record), indent=2) + "\n", encoding="utf-8")
 
 
@@ -186,11 +230,18 @@ def _stale(copy: Path, adapter: str) -> UserError:
     )
 
 
-def _merge_again(adapter: str, dtype: str, folder: Path) -> None:
+def _merge_again(adapter: str, base: str | None, dtype: str, folder: Path) -> None:
     """Run ``raft merge`` in its own process, so that it shares no random numbers, ranks or ZeRO with the caller."""
     import fcntl
 
-    command = ["raft", "merge", "--adapter", adapter, "--dtype", dtype, "--output_dir"]
+    flags = _flags.get({})
+    if flags.get("joins"):  # the rendezvous would time out during a large merge
+        from raft.core import distributed
+
+        distributed.initialize(flags.get("ddp_timeout", distributed.DDP_TIMEOUT) / 60)
+    options = ["--model_name_or_path", base] if base else []
+    options += ["--trust_remote_code"] * bool(flags.get("trust_remote_code"))
+    command = ["raft", "merge", "--adapter", adapter, *options, "--dtype", dtype, "--output_dir"]
     variables = {name: value for name, value in os.environ.items() if not _OF_LAUNCHER.fullmatch(name)}
     # The caller's sys.path finds this installation, even if the working directory has a run named "raft".
     program = f"import sys; sys.path = {[*map(str, sys.path)]!r}; from raft.cli.main import main; sys.exit(main())"
@@ -202,16 +253,16 @@ def _merge_again(adapter: str, dtype: str, folder: Path) -> None:
             raise OSError(done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}")
 
     note(f"{folder} is missing: merging {adapter} again")
-    with Path(adapter, "adapter_config.json").open("rb") as lock:
-        with suppress(OSError):  # without locks, each rank merges
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        try:
+    lock = folder.with_name(f".{folder.name}.lock")
+    try:
+        with lock.open("ab") as file:  # NFS locks only files that are open for writing
+            with suppress(OSError):  # without locks, each rank merges
+                fcntl.flock(file, fcntl.LOCK_EX)
             if not folder.is_dir():
-                write_copy(adapter, dtype, folder, merge)
-        except OSError as error:
-            raise UserError(
-                f"{folder} is missing, and `{shlex.join([*command, str(folder)])}` fails: {error}"
-            ) from None
+                write_copy(adapter, base, dtype, folder, merge)
+        lock.unlink(missing_ok=True)
+    except OSError as error:
+        raise UserError(f"{folder} is missing, and `{shlex.join([*command, str(folder)])}` fails: {error}") from None
 
 
 # ------------------------------------------------------------------ digests
@@ -246,5 +297,25 @@ def _of_tensors(path: Path, version: tuple[int, int], num_bytes: int) -> list[by
 
 
 def _digest_of_model(folder: Path) -> str:
-    is_model = any(os.path.isfile(folder / name) for name in ("config.json", "adapter_config.json"))
-    return digest_of_weights(*entries(folder, "*.safetensors")) if is_model else ""
+    """Digest the weights that loading reads, without the shards that an earlier model has left."""
+    if not any(os.path.isfile(folder / name) for name in ("config.json", _ADAPTER)):
+        return ""
+    files = {*entries(folder, "*.safetensors")} - {*entries(folder, "model-*-of-*")}
+    if folder / "model.safetensors" not in files:
+        with suppress(UserError, OSError, LookupError, TypeError, AttributeError):  # loading reports a corrupt index
+            index = json_file.read_object(folder / "model.safetensors.index.json")
+            files |= {folder / name for name in index["weight_map"].values()}
+    return digest_of_weights(*files)
+
+
+def _digest_of_settings(folder: Path) -> str:
+    """Digest the config, tokenizer, code and reward contract. The path of an adapter's base may change."""
+    result = xxhash.xxh3_64()
+    for file in sorted(entries(folder)):
+        is_setting = file.name.startswith((*OF_SETTINGS, "added_tokens.", "reward_model.json", "modeling_"))
+        with suppress(UserError, OSError):
+            if file.name == _ADAPTER:
+                result.update(json.dumps(json_file.read_object(file) | {_BASE: ""}, sort_keys=True).encode())
+            elif is_setting and file.is_file():
+                result.update(file.read_bytes())
+    return result.hexdigest()

@@ -177,9 +177,11 @@ def check_model_available(name: str, flag: str, *, base: str | None = None) -> N
         try:
             check_model_available(path, where)
         except UserError as error:
-            if base or flag != MODEL_FLAG or Path(path).exists():
+            is_source = flag.startswith(("--reward ", "--judge ", "--reward_model_or_path"))
+            if base or not (is_source or flag == MODEL_FLAG) or Path(path).exists():
                 raise
-            raise UserError(f"{str(error).removesuffix(_HUB_HINT)} {_merge_remedy(name)}") from None
+            remedy = "Pass its path as --reward_base_model." if is_source else _merge_remedy(name)
+            raise UserError(f"{str(error).removesuffix(_HUB_HINT)} {remedy}") from None
 
 
 def model_in(path: str) -> str:
