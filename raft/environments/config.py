@@ -85,7 +85,7 @@ class ActingConfig:
 
     def factories(self) -> Tools:
         """Load what creates environments, by name; a single one may have the empty name."""
-        parts = (text.rpartition("=") for text in self.environment)
+        parts = (text.partition("=") if re.match(r"[^/]*=", text) else ("", "", text) for text in self.environment)
         return {name: load_function(target, "--environment") for name, _, target in parts}
 
 

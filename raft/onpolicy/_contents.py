@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -139,7 +140,7 @@ def _of_model_file(file: Path) -> str:
 
 def of_code(text: str, flag: str) -> Parts:
     """Describe ``[NAME=]MODULE[:FUNCTION]`` by the source of that module or file, without its comments."""
-    name, _, target = text.rpartition("=")
+    name, _, target = text.partition("=") if re.match(r"[\w.-]+=", text) else ("", "", text)
     module, _, function = target.rpartition(":") if ":" in target else (target, "", "")
     if target not in registered and not os.path.isfile(module):
         source_file = getattr(load_module(module, flag), "__file__", None)

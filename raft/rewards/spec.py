@@ -55,7 +55,7 @@ MODEL_OPTIONS = ("label", "template", "function_to_apply", "base", "contract")
 RESERVED_NAMES = ("all", "selected", "random", "oracle", "log_ratio", "reward")
 
 _NAMED = re.compile(r"(\w[\w.-]*)=(.+)", re.DOTALL)
-FUNCTION = re.compile(r"(?:[A-Za-z_][\w.]*|[^:,]+\.py):[A-Za-z_]\w*")
+FUNCTION = re.compile(r"(?:[A-Za-z_][\w.]*|[^:,]+\.py|[./][^,]+\.py):[A-Za-z_]\w*")
 _CORRECT = re.compile(r",correct=([^,]*)$")
 _MODEL_OPTION = re.compile(rf",({'|'.join(MODEL_OPTIONS)})=([^,]+)$")
 

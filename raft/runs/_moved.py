@@ -1,21 +1,26 @@
 """Find the inputs that a run's settings name, after the run has moved or from another working directory.
 
-A model is found by its weights. Any other file is found by its path from the run directory.
+An input is first looked for at its path from the run directory, and is recognised by its contents.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Mapping
-from dataclasses import asdict
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from raft.core import json_file
+import xxhash
+
+from raft.core import _choices, json_file
 from raft.core._identity import Reference, warn_of_change
 from raft.core.errors import UserError
+from raft.core.folders import entries
 from raft.core.shared_files import flattened
+from raft.core.terminal import warn_once
 from raft.core.yaml_file import load_yaml
 from raft.runs.formats import ENVIRONMENT, upgraded
 
@@ -25,16 +30,26 @@ INPUTS = re.compile(
     r"|benchmark|task|sampling_examples|sql_schema|skip_solved"
 )
 """The flags that can name files."""
-_PATH = re.compile(r"(?:^|(?<=[,=])|(?<=, ))(?! |(?:raft|rule|llm):)([^,=:]+)(?=[,:]|$)")
+_OF_SOURCES = ("reward", "judge", "candidates")
+_OF_CODE = ("discard_rule", "tools", "environment", "reply")
+_NAME = re.compile(r"^\w[\w.-]*=")
+_OPTION = r",(?:prompt|schema|database|rubric|base|contract|tokenizer)=([^,]+)"
+_CODE = r"^([^,]+\.py)(?=:\w+(?:,|$)|$)"
+_MODEL = "model_name_or_path"
+_MAX_BYTES = 1 << 24  # that are read from each end of an input
 
 
 def record_of(settings: Mapping[str, Any], run: Path) -> dict[str, Any]:
     """Describe each path in a run's settings."""
     record = {}
     for name, value in flattened(settings).items():
-        for path in filter(os.path.exists, _pieces(value)[1::2] if INPUTS.fullmatch(name) else ()):
-            model = Reference.to(path)
-            record[path] = {"from_run": os.path.relpath(path, run)} | ({"model": asdict(model)} if model else {})
+        for text in _texts(value) if INPUTS.fullmatch(name) else ():
+            pieces = _pieces(name, text)
+            for before, path in zip(pieces[::2], pieces[1::2], strict=False):
+                if os.path.isfile(path) or (os.path.isdir(path) and not before.endswith(",rubric=")):  # a column
+                    model = Reference.to(path)
+                    contents = {"model": asdict(model)} if model else {"digest": _digest(path)}
+                    record[path] = {"from_run": os.path.relpath(path, run), **contents}
     return record
 
 
@@ -45,27 +60,13 @@ def relocated(
 
     Args:
         restores: merge a deleted copy again.
-        keeps_existing: keep a path that has another model now, instead of looking for the original.
+        keeps_existing: keep an input that has changed in its place, instead of looking for the original.
     """
-    record = _environment(run).get(KEY)
 
-    def locate(match: re.Match[str]) -> str:
-        path = match[0]
-        if keeps_existing and os.path.exists(path):
-            return path
-        entry = record.get(path) if isinstance(record, dict) else _without_record(path, run)
-        if not isinstance(entry, dict):
-            return path
-        model = Reference.read(entry.get("model"), run / ENVIRONMENT)
-        place = model and model.find(run, restores=restores)
-        if not place:
-            nearby = os.path.abspath(run / str(entry.get("from_run")))
-            place = next(filter(os.path.exists, (path, nearby)), None)
-            if place and model and not model.is_at(Path(place)):
-                warn_of_change(place, run)
-        if not place or Path(place) == Path(path):
-            return path
-        return os.path.relpath(place) if Path(place).is_relative_to(Path.cwd()) else place
+    def locate(path: str) -> str:
+        stored = _Input.of(path, run)
+        place = stored and stored.find(restores=restores, keeps_existing=keeps_existing)
+        return _shortened(place) if place and not _is_same(place, path) else path
 
     def follow(name: str, value: Any) -> Any:
         if isinstance(value, Mapping):
@@ -74,42 +75,63 @@ def relocated(
             return [follow(name, item) for item in value]
         if not (isinstance(value, str) and INPUTS.fullmatch(name)):
             return value
-        text = _PATH.sub(locate, value)
-        is_renamed = name in ("reward", "judge", "candidates") and _name_of(text) != _name_of(value)
+        pieces = _pieces(name, value, run)
+        pieces[1::2] = map(locate, pieces[1::2])
+        text = "".join(pieces)
+        is_renamed = name in _OF_SOURCES and _name_of(text) != _name_of(value)
         return f"{_name_of(value)}={text}" if is_renamed else text  # the records have the earlier name
 
     return dict(follow("", settings))
 
 
 def followed(settings: Mapping[str, Any], file: Path, given: Mapping[str, Any], *, resumes: bool) -> dict[str, Any]:
-    """Relocate the settings that a command takes from a file, if that is a run's config.yaml.
+    """Relocate the settings that a command takes from a file, if that is a run's config.yaml or a copy next to it.
 
     Args:
         given: the values that override those of the file.
     """
-    if file.name != "config.yaml" or "raft" not in _environment(file.parent):
+    run = file.parent
+    if "raft" not in _environment(run) or not (
+        file.name == "config.yaml" or _choices.KEY in flattened(load_yaml(file))
+    ):
         return {}
-    used = {name: value for name, value in settings.items() if name not in given}
+    start = {} if resumes or _MODEL in given else _adapter_as_start(settings, run)
+    used = {name: value for name, value in settings.items() if name not in given and name not in start}
     keeps_existing = not resumes or given.get("changed_inputs") == "accept"
-    return relocated(used, file.parent, restores=True, keeps_existing=keeps_existing)
+    return relocated(used, run, restores=True, keeps_existing=keeps_existing) | start
+
+
+def _adapter_as_start(settings: Mapping[str, Any], run: Path) -> dict[str, str]:
+    """Replace a LoRA run's merged copy by its unchanged adapter, because the copy has the old machine's dtype."""
+    stored = _Input.of(str(settings.get(_MODEL)), run)
+    copy = stored.model if stored and settings.get("use_lora") else None
+    if not (copy and copy.adapter and copy.dtype == settings.get("dtype") and (adapter := copy.adapter.find(run))):
+        return {}
+    return {} if copy.base and not copy.base.find(Path(adapter)) else {_MODEL: _shortened(adapter)}
 
 
 def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
     """Whether a flag of a resumed run differs only in the places of its files.
 
-    A file that cannot be found may have any new path, if the run has a digest with which to compare it.
+    Data and code may have any new path if the run has a digest of that flag, because the digest then decides.
     """
-    if not INPUTS.fullmatch(name):
-        return False
-    environment = _environment(run)
-    has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in environment.get("inputs") or ())
-    comparable: Collection[str] = (environment.get(KEY) or ()) if has_digest else ()
+    has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in _environment(run).get("inputs") or ())
 
-    def is_same(old: str, new: str) -> bool:
-        return os.path.realpath(old) == os.path.realpath(new) if os.path.exists(old) else old in (new, *comparable)
+    def may_replace(before: str, old: str, new: str) -> bool:
+        if _is_same(old, new) or not (known := _Input.of(old, run)):
+            return _is_same(old, new)
+        is_compared = has_digest and bool(known.digest or known.model) and not re.search(r",\w+=$", before)
+        return is_compared or _is_same(known.nearby, new) or known.is_at(new)
 
-    before, now = _pieces(relocated({name: stored}, run)[name]), _pieces(value)
-    return before[::2] == now[::2] and all(map(is_same, before[1::2], now[1::2]))
+    def has_moved(old: str, new: str) -> bool:
+        if name in _OF_SOURCES:
+            if name == "candidates" and _name_of(old) != _name_of(new):  # the caller compares the names of rewards
+                return False
+            old, new = (f"name={_NAME.sub('', text)}" for text in (old, new))
+        before, now = _pieces(name, old, run), _pieces(name, new)
+        return before[::2] == now[::2] and all(map(may_replace, before[::2], before[1::2], now[1::2]))
+
+    return len(_texts(stored)) == len(_texts(value)) and all(map(has_moved, _texts(stored), _texts(value)))
 
 
 def first_value(name: str, run: Path) -> str:
@@ -120,20 +142,105 @@ def first_value(name: str, run: Path) -> str:
     return str(first.get(name) or "")
 
 
-def _pieces(value: Any) -> list[str]:
-    """Split a flag's value, so that the texts which may be paths have the odd indices."""
-    return _PATH.split(",".join(map(str, value)) if isinstance(value, list) else str(value or ""))
+@dataclass(frozen=True)
+class _Input:
+    """A path in a run's settings, with the contents that it had. Runs of earlier releases know no contents.
+
+    Attributes:
+        nearby: the path that has the same place relative to the run.
+    """
+
+    run: Path
+    path: str
+    nearby: str
+    digest: str | None
+    model: Reference | None
+
+    @classmethod
+    def of(cls, path: str, run: Path) -> _Input | None:
+        record = _environment(run).get(KEY)
+        entry = record.get(path) if isinstance(record, dict) else _without_record(path, run)
+        if not isinstance(entry, dict):
+            return None
+        nearby = os.path.abspath(run / str(entry.get("from_run")))
+        return cls(run, path, nearby, entry.get("digest"), Reference.read(entry.get("model"), run / ENVIRONMENT))
+
+    def is_at(self, place: str) -> bool:
+        return self.model.is_at(Path(place)) if self.model else bool(self.digest) and self.digest == _digest(place)
+
+    def find(self, *, restores: bool, keeps_existing: bool) -> str | None:
+        """Choose a place. Warn if its contents have changed, or if the user may expect another place."""
+        places = [*filter(os.path.exists, (self.nearby, self.path))]
+        stays = keeps_existing and self.nearby in places
+        original = next(filter(self.is_at, places[:1] if stays else places), None)
+        if self.model and not (original or stays):
+            original = self.model.find(self.run, restores=restores)
+        if not (place := original or next(iter(places), None)):
+            return None
+        if self.model and not original:
+            warn_of_change(_shortened(place), self.run)
+        elif self.digest and not original:
+            warn_once(f"{_shortened(place)} has changed since {self.run} used it")
+        for other in places:
+            if not (_is_same(other, place) or (self.is_at(other) if original else _digest(other) == _digest(place))):
+                warn_once(f"{self.run} uses {place}, which differs from {other}. To use the latter, pass its path")
+        return place
+
+
+def _digest(path: str) -> str:
+    """Digest a file, or the files directly in a folder. A large input counts by its size, its start and its end."""
+    result = xxhash.xxh3_64()
+    with suppress(OSError):  # its reader reports that
+        files = [*filter(os.path.isfile, sorted(entries(Path(path))) if os.path.isdir(path) else [Path(path)])]
+        for file in files:
+            size, limit = file.stat().st_size, _MAX_BYTES // len(files)
+            with file.open("rb") as stream:
+                result.update(b"%d " % size + stream.read(limit))
+                result.update(os.pread(stream.fileno(), limit, max(limit, size - limit)))
+    return result.hexdigest()
+
+
+def _is_same(path: str, other: str) -> bool:
+    return os.path.realpath(path) == os.path.realpath(other)
+
+
+def _shortened(place: str) -> str:
+    """Make a path in the working directory relative, unless its start could then mean ``NAME=`` or ``KIND:``."""
+    if re.search("[=:]", place):
+        return os.path.abspath(place)
+    return os.path.relpath(place) if Path(place).is_relative_to(Path.cwd()) else place
+
+
+def _texts(value: Any) -> list[str]:
+    return [str(item) for item in (value if isinstance(value, list) else [value]) if item]
+
+
+def _pieces(flag: str, text: str, run: Path | None = None) -> list[str]:
+    """Split one value of a flag, so that the texts which may be paths have the odd indices."""
+    name = ""
+    if flag in (*_OF_SOURCES, *_OF_CODE):
+        name = named[0] if (named := _NAME.match(text)) else ""
+        pattern = f"{_CODE}|{_OPTION}" + "|^([^,]+)" * (flag in _OF_SOURCES)
+    elif os.path.exists(text) or (run and text in (_environment(run).get(KEY) or ())):
+        pattern = "(.+)"  # a file's name may have commas
+    else:
+        pattern = r"(?:^|,) *([^,]+?) *(?=::|,|$)"
+    matches = re.finditer(pattern, text.removeprefix(name))
+    cuts = [len(name) + at for match in matches for at in match.span(match.lastindex or 0)]
+    return [text[start:end] for start, end in zip([0, *cuts], [*cuts, len(text)], strict=True)]
 
 
 def _name_of(source: str) -> str:
     """Return the name of a source: the given one, or that of its model's folder."""
-    parts = [part for part in Path(re.split("[,=]", source)[0]).parts if part not in ("final", "best")]
+    if named := _NAME.match(source):
+        return named[0].removesuffix("=")
+    parts = [part for part in Path(source.partition(",")[0]).parts if part not in ("final", "best")]
     return re.sub(r"[^\w.-]", "_", parts[-1]) if parts else ""
 
 
 def _without_record(path: str, run: Path) -> dict[str, str] | None:
     """Work out the entry of a run of an earlier release from its ``output_dir``."""
-    if os.path.exists(path) or not re.search("[./]", path):  # a plain word may be the value of an option
+    if (os.path.isabs(path) and os.path.exists(path)) or not re.search("[./]", path):  # a word may name anything
         return None
     output = flattened(load_yaml(run / "config.yaml")).get("output_dir")
     is_comparable = output and isinstance(output, str) and os.path.isabs(output) == os.path.isabs(path)

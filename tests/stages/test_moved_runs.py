@@ -12,8 +12,11 @@ from safetensors.torch import load_file, save_file
 
 import raft
 from raft.cli.main import main
+from raft.core._identity import Reference
+from raft.runs._moved import record_of, relocated
+from raft.runs._settings import settings_of
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.conftest import skip_reports
+from tests.conftest import run_raft, skip_reports
 
 LORA = "--use_lora --learning_rate 0.01 --dtype fp32 --lr_scheduler_type constant"
 ALIGN = (
@@ -139,11 +142,11 @@ def test_a_changed_copy_is_refused_and_kept(project, monkeypatch, capsys):
 def test_a_changed_base_gets_a_warning(project, runs, capsys):
     change_weights(project / "models/base")
     run(f"merge --adapter {runs}/sft/final --output_dir merged")
-    assert "models/base has other weights than when" in capsys.readouterr().err
+    assert "models/base has other weights or settings than when" in capsys.readouterr().err
 
 
 def test_data_that_has_moved_separately_is_compared_by_its_contents(project, runs, capsys):
-    rows = read_jsonl((project / "chats.jsonl").rename("same.jsonl"))
+    rows = read_jsonl(Path(shutil.copy(project / "chats.jsonl", "same.jsonl")))
     write_jsonl(Path("other.jsonl"), rows[3:])
     resume = f"sft --resume --max_steps 3 --output_dir {runs}/sft --dataset_path"
     run(f"{resume} other.jsonl", 2)
@@ -167,3 +170,104 @@ def test_a_missing_folder_is_not_blamed_on_the_network(flag, project, monkeypatc
     reward = "" if "reward" in flag else "--reward rule:math"
     run(f"align --dataset_path {project}/a.jsonl {reward} {flag} rm/final", 2)
     assert capsys.readouterr().err.endswith("directory not found: rm/final.\n")
+
+
+def edit(file, **values):
+    file.write_text(json.dumps(json.loads(file.read_text()) | values))
+
+
+def test_files_of_the_working_directory_are_used_only_if_the_user_names_them(project, capsys):
+    shutil.copytree(project, ".", dirs_exist_ok=True)
+    Path("own.py").write_text("def length(responses): return [777] * len(responses)")
+    write_jsonl(Path("a.jsonl"), ({"prompt": f"other{i}"} for i in range(10)))
+    change_weights(Path("out/rm/final"))
+    config = shutil.copy(project / "out/raft/config.yaml", project / "out/raft/big.yaml")
+    run(f"align --config {config} --output_dir new")
+    assert settings_of(Path("new"))["reward"] == [f"{project}/out/rm/final", f"{project}/own.py:length"]
+    assert f"uses {project}/a.jsonl, which differs from a.jsonl" in capsys.readouterr().err
+    run(f"{RESUME} {project}/out/raft --dataset_path a.jsonl,b.jsonl", 2)
+    run(f"{RESUME} {project}/out/raft --changed_inputs accept")
+    assert_same_adapter(project / "out/raft", project / "out/whole")
+
+
+def test_a_run_in_another_project_prefers_its_own_file_and_warns_without_it(project, capsys):
+    (project / "a.jsonl").rename("a.jsonl")
+    (project / "a.jsonl").write_text("other")
+    settings = {"dataset_path": "a.jsonl"}
+    assert relocated(settings, project / "out/raft") == settings
+    Path("a.jsonl").unlink()
+    relocated(settings, project / "out/raft")
+    assert "a.jsonl has changed since" in capsys.readouterr().err
+
+
+def test_a_model_is_known_by_its_settings_too_but_not_by_unused_shards(project, runs, capsys):
+    edit(shutil.copytree(project / "models/base", runs / "a_variant") / "config.json", rms_norm_eps=0.1)
+    base = (project / "models/base").rename(runs / "renamed")
+    shutil.copy(base / "model.safetensors", base / "model-00001-of-00009.safetensors")
+    run(f"merge --adapter {runs}/sft/final --output_dir merged")
+    assert f"using the original model in {base}" in capsys.readouterr().err
+    edit(shutil.copytree(copy_in(runs), Path("variant")) / "config.json", rms_norm_eps=0.1)
+    assert not Reference.to(str(copy_in(runs))).is_at(Path("variant"))
+
+
+def test_names_that_equal_a_folder_are_not_paths():
+    Path("word").mkdir()
+    sources = ["word:length", "word=rule:math", "llm:http://localhost/v1,model=word,rubric=word"]
+    assert record_of({"reward": sources, "tools": ["word"], "environment": "word:Game"}, Path("run")) == {}
+
+
+def test_paths_may_have_the_separators_of_flags(project):
+    project.rename("lr=1_14:30")
+    run(f"{RESUME} lr=1_14:30/out/raft")
+    Path("lr=1_14:30").rename("plain")
+    run("align --resume --num_raft_iteration 3 --output_dir plain/out/raft")
+
+
+def test_a_copy_is_not_merged_again_on_a_changed_base(project, runs, capsys):
+    shutil.rmtree(copy_in(runs))
+    change_weights(project / "models/base")
+    for command in (f"{RESUME} {runs}/raft", f"reward --config {runs}/rm/config.yaml --output_dir new"):
+        run(command, 2)
+        assert "merged copy of models/base, which is missing or has changed" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("flag", ["", "--trust_remote_code"])
+def test_the_repeated_merge_trusts_code_as_the_command_does(flag, runs, monkeypatch, capsys):
+    shutil.rmtree(copy_in(runs))
+    monkeypatch.setattr("sys.executable", shutil.which("false"))
+    for command in (f"{RESUME} RUN", "chat RUN", "evaluate RUN", "merge --adapter RUN/final --output_dir new"):
+        run(f"{command.replace('RUN', f'{runs}/raft')} {flag}", 2)
+        error = capsys.readouterr().err
+        assert "`raft merge" in error
+        assert ("--trust_remote_code" in error) == bool(flag)
+
+
+def test_a_plan_merges_nothing(runs):
+    shutil.rmtree(copy_in(runs))
+    run(f"plan align --config {runs}/raft/config.yaml")
+    run(f"plan {RESUME} {runs}/raft")
+    assert not [*runs.glob("*merged*")]
+
+
+def test_a_config_carries_the_adapter_and_not_the_dtype_of_its_copy(runs):
+    run(f"reward --config {runs}/rm/config.yaml --dtype bf16 --max_steps 1 --output_dir new")
+    assert Reference.to(settings_of(Path("new"))["model_name_or_path"]).dtype == "bf16"
+
+
+@pytest.mark.slow
+def test_two_ranks_resume_a_moved_run_without_its_copy_on_shuffled_data(project):
+    first = f"align --config {project}/out/raft/config.yaml --validation_split_percentage 30"
+    run_raft(*first.split(), "--output_dir", project / "out/two", num_processes=2)
+    moved = project.rename(project.with_name("lr=1"))
+    shutil.rmtree(copy_in(moved / "out"))
+    for file in (moved / "a.jsonl", moved / "b.jsonl"):
+        write_jsonl(file, read_jsonl(file)[::-1])
+    run_raft(*RESUME.split(), moved / "out/two", "--changed_inputs", "accept", num_processes=2)
+    before, after, trained = (
+        {str(row["prompt"]) for row in read_jsonl(moved / f"out/two/{name}.jsonl")}
+        for name in ("held_out/0000", "held_out/0002", "iterations/0002/samples")
+    )
+    assert before == after
+    assert len(after) == 6
+    assert not after & trained
+    assert copy_in(moved / "out").is_dir()
