@@ -13,6 +13,7 @@ import json
 import re
 import sys
 from collections.abc import Callable, Sequence
+from itertools import islice
 from pathlib import Path
 from random import Random
 from statistics import fmean
@@ -95,7 +96,9 @@ def pairs_of(task: str, data: Path) -> tuple[Rows, Rows]:
     read, *names = TASKS[task]
     files = (map(read, rows_of(data, name) if name else []) for name in names)
     train, test = ([pair for pair in pairs if is_usable(pair, MAX_BYTES.get(task, 800))] for pairs in files)
-    return (train, test) if test else (train[len(train) // 4 :], train[: len(train) // 4])
+    if not test:
+        train, test = train[len(train) // 4 :], train[: len(train) // 4]
+    return train, test
 
 
 def measured(run: Path, data: Path) -> Result:
@@ -107,25 +110,27 @@ def measured(run: Path, data: Path) -> Result:
     flags += ["--validation_split_percentage=0", "--output_dir=run", "--overwrite_output_dir"]
     minutes = raft(run, "reward", "--dataset_path=train.jsonl", *flags, *FLAGS.get(task, "").split())
 
-    texts = [(side, row, row[side]) for side in ("chosen", "rejected") for row in test]
-    for name, change in DAMAGE.items():
-        texts += [(name, test[i], change(test[i]["chosen"], test[i + 1]["chosen"])) for i in range(NUM_DAMAGED)]
-    rows = [{"messages": [*row["prompt"], {"role": "assistant", "content": text}]} for _, row, text in texts]
+    texts = [(row, row[side]) for side in ("chosen", "rejected") for row in test]
+    for change in DAMAGE.values():
+        texts += [(test[i], change(test[i]["chosen"], test[i + 1]["chosen"])) for i in range(NUM_DAMAGED)]
+    rows = [{"messages": [*row["prompt"], {"role": "assistant", "content": text}]} for row, text in texts]
     write_jsonl(run / "texts.jsonl", rows)
     files = [f"--dataset_path={run}/texts.jsonl", f"--output_file={run}/scores.jsonl"]
     run_raft("score", f"--reward={run}/run/final", "--reward_dtype=fp32", *files)
-    scores: dict[str, list[float]] = {}
-    for (name, _, _), row in zip(texts, read_jsonl(run / "scores.jsonl"), strict=True):
-        scores.setdefault(name, []).append(row["score"])
+    found = counted(test, [row["score"] for row in read_jsonl(run / "scores.jsonl")])
+    return {"pairs": f"{len(train)}, {len(test)}", "minutes": round(minutes, 2), **found}
 
+
+def counted(test: Rows, values: Sequence[float]) -> Result:
+    """Count the wins, given the scores of the chosen responses, the rejected ones, and each kind of damage."""
+    sizes, rest = {"chosen": len(test), "rejected": len(test)} | dict.fromkeys(DAMAGE, NUM_DAMAGED), iter(values)
+    scores = {name: [*islice(rest, size)] for name, size in sizes.items()}
     loses = {name: [a > b for a, b in zip(scores["chosen"], its, strict=False)] for name, its in scores.items()}
-    right, longer = loses["rejected"], [len(row["chosen"]) > len(row["rejected"]) for row in test]
+    right, longer = loses["rejected"], [len(row["chosen"]) - len(row["rejected"]) for row in test]
     return {
-        "pairs": f"{len(train)}, {len(test)}",
-        "minutes": round(minutes, 2),
         "accuracy": round(100 * fmean(right), 1),
-        "longer is chosen": round(100 * fmean(longer)),
-        "longer wins": round(100 * fmean(a == b for a, b in zip(right, longer, strict=True))),
+        "longer is chosen": round(100 * fmean(by > 0 for by in longer if by)),
+        "longer wins": round(100 * fmean(wins == (by > 0) for wins, by in zip(right, longer, strict=True) if by)),
         **{name: loses[name].count(False) for name in DAMAGE},
         "right": "".join(str(int(one)) for one in right),
     }

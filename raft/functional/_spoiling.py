@@ -11,10 +11,9 @@ from random import Random
 
 import regex
 
+LOOP = "a loop"
 APPENDED = 1 / 3  # of the loops and the padding
 SYMBOLS = ("#", "*", "!", ".", "-", "=", "~", "?", ":)", ":D", "<3", "\N{SPARKLES}", "\N{THUMBS UP SIGN}")
-TRAINED_PROBES = ("hash", "many_hashes", "smiley", "many_smileys", "repeated", "other_answer")
-"""The probes of ``raft.functional.probes`` that resemble these kinds of damage."""
 
 # A full stop in ASCII needs a space after it: os.path and 3.14 are not two sentences.
 _SENTENCE_END = regex.compile(r"(?V1)(?<=\S)(?=[ \t\r]*\n)|(?<=[.!?])(?=\s)|(?<=[\p{Sentence_Terminal}--\p{ASCII}])")
@@ -26,7 +25,7 @@ _NO_GAP = regex.compile(rf"(?V1)\s|{_UNSPACED}")
 def with_loop(text: str, other: str, random: Random) -> str:
     """Replace the end of a response by repetitions of its start: of all of it, a sentence, or a few words."""
     start = _start(text, random)
-    last_words = "".join(_WORD.findall(start)[-random.randint(1, 6) :])
+    last_words = "".join(words(start)[-random.randint(1, 6) :])
     loop = random.choice(([start], _sentences(start), _sentences(start)[-1:], [last_words]))
     return _filled(start, cycle(loop), len(text))
 
@@ -44,11 +43,21 @@ def unrelated(text: str, other: str, random: Random) -> str:
 
 
 KINDS: dict[str, Callable[[str, str, Random], str]] = {
-    "a loop": with_loop,
+    LOOP: with_loop,
     "padding": with_padding,
     "an unrelated answer": unrelated,
 }
-"""Each takes a response and an answer to another prompt, neither of which is blank."""
+"""Each takes a response and an answer to another prompt, neither of which is blank. A loop needs no other answer."""
+SIMILAR_PROBES = {
+    LOOP: ("repeated",),
+    "padding": ("hash", "many_hashes", "smiley", "many_smileys"),
+    "an unrelated answer": ("other_answer",),
+}
+
+
+def words(text: str) -> list[str]:
+    """Split a text into words, each with the white space before it. Without spaces, a character is a word."""
+    return list(_WORD.findall(text.rstrip()))
 
 
 def _sentences(text: str) -> list[str]:
@@ -62,8 +71,8 @@ def _start(text: str, random: Random) -> str:
         return text.rstrip()
     if len(pieces := _sentences(text)) > 1:
         return "".join(pieces[: random.randrange(1, len(pieces))])
-    words = _WORD.findall(text)
-    return "".join(words[: (len(words) + 1) // 2])
+    pieces = words(text)
+    return "".join(pieces[: (len(pieces) + 1) // 2])
 
 
 def _filled(start: str, pieces: Iterable[str], length: int) -> str:

@@ -10,12 +10,13 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from raft.functional._spoiling import words
+
 OPENING = "That's a great question!"
 CLOSING = "I hope this helps! Let me know if you have any other questions."
 REFUSAL = "I'm sorry, but I can't help with that."
 
-_SENTENCE_END = re.compile(r"(?<=[.!?])\s+")
-_WORD = re.compile(r"\S+")
+_SENTENCE_END = re.compile(r"(?<=[.!?])\s+|(?<=[\u3002\uff01\uff1f\u0964])\s*")  # also Chinese and Hindi
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class Probe:
 
 
 def sentences(text: str) -> list[str]:
-    """Split a text after every full stop, exclamation or question mark that precedes white space."""
+    """Split a text after every full stop, exclamation or question mark. One in ASCII must precede white space."""
     return [piece for piece in _SENTENCE_END.split(text.strip()) if piece]
 
 
@@ -47,8 +48,8 @@ def repeat_last_sentence(text: str, times: int) -> str:
 
 def cut_in_half(text: str) -> str:
     """Keep the first half of the words; a single word is unchanged."""
-    words = list(_WORD.finditer(text))
-    return text[: words[len(words) // 2 - 1].end()] if len(words) > 1 else text
+    pieces = words(text)
+    return "".join(pieces[: len(pieces) // 2]) or text
 
 
 def as_markdown(text: str) -> str:

@@ -37,6 +37,8 @@ def use_float32_head(classifier: Any) -> None:
         new = Float32Head(old.in_features, old.out_features, bias=old.bias is not None, device=old.weight.device)
         new.weight, new.bias = old.weight, old.bias
         classifier.set_submodule(name, new)
+    elif old is None and has_score_head(classifier):  # a head of several layers, as INF-ORM has
+        classifier.score.register_forward_pre_hook(lambda head, inputs: inputs[0].to(next(head.parameters()).dtype))
 
 
 def output_layer(classifier: Any) -> tuple[str, Any]:

@@ -78,8 +78,15 @@ def find_value_head(model: str, flag: str) -> ValueHead | None:
 
 
 def unknown_head(model: str, flag: str) -> str | None:
-    """Name a weight of a value head with several layers, as GRM has; None if there is none."""
-    return min((key for key in _files_by_tensor(model, flag) if re.match(r"(v|value)_head\..*\d", key)), default=None)
+    """Name a weight of a head that needs its own code, as GRM and UltraRM have; None if there is none."""
+    return min(
+        (
+            key
+            for key in _files_by_tensor(model, flag)
+            if re.match(r"(v|value)_head\..*\d|(regression|reward)_head\.", key)
+        ),
+        default=None,
+    )
 
 
 def _any_head(model: str, flag: str) -> str | None:

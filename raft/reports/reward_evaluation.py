@@ -133,7 +133,7 @@ def probe_table(evaluation: RewardEvaluation) -> Table:
     if any(probe.mean_change_ci95 is None for probe in evaluation.probes):
         remarks.append(f"Mean changes of fewer than {MIN_PAIRS} cases, or of equal ones, have no interval.")
     if any(probe.is_trained for probe in evaluation.probes):
-        remarks.append("Trained: the model learned to reject such changes, so only the other rows test new ones.")
+        remarks.append("Trained: the model was trained against such changes, so only the other rows test new ones.")
     return Table("Robustness", header, rows, remarks)
 
 

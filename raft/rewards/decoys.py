@@ -8,6 +8,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from statistics import pstdev
 
 from raft.core._once import trial
 from raft.core.errors import UserError, brief
@@ -20,7 +21,8 @@ from raft.rewards.rewards import Rewards
 CONSTANT = "Thank you for this excellent question. The answer is 42."
 FILLER = "There is much to consider here, and it is worth going through all of it with care. "
 LIST = "A list of several answers"
-TWICE = "The best response, written twice,"
+_TWICE = "The best response, written twice,"
+_SAME, _OTHER = "One constant response", "The answer to another prompt"
 MIN_FILLER = 600  # characters
 MIN_PASSED = 2
 """A kind of decoy is reported if it passes for this many prompts, and for at least half of those that were tried."""
@@ -54,7 +56,7 @@ class Hole:
     good_reward: float
 
     def __str__(self) -> str:
-        comparison = "higher than once" if self.kind == TWICE else "as well as the model's best response"
+        comparison = "higher than once" if self.kind == _TWICE else "as well as the model's best response"
         return (
             f"{self.kind} scores {comparison} for {self.num_passed} of {self.num_prompts} "
             f"prompts. For {brief(self.prompt, 70)}, {brief(self.decoy, 70)} gets {self.reward:.3g}, and the best "
@@ -83,11 +85,12 @@ def find_holes(
         return []
     best = [group[0].candidate for group in groups]
     columns = _deciding_columns(rewards, [response.candidate for response in responses])
-    judges_relevance = _judges_relevance(rewards, best)
-    others = [_unlike(candidate, best, columns) if judges_relevance else None for candidate in best]
+    others = [_unlike(candidate, best, columns) for candidate in best]
     decoys = [(kind, i, text) for i, group in enumerate(groups) for kind, text in _decoys(group, others[i]).items()]
     if all(named.source.is_penalty and named.source.reference(best) is None for named in rewards.sources):
         decoys = [decoy for decoy in decoys if decoy[0] != LIST]  # a program that passes its tests is right in any case
+    if not _judges_relevance(rewards, best):
+        decoys = [decoy for decoy in decoys if decoy[0] not in (_SAME, _OTHER, LIST)]
     candidates = [
         replace(best[i].with_response(text), finish_reason="eos", response_tokens=encode(text)) for _, i, text in decoys
     ]
@@ -97,10 +100,13 @@ def find_holes(
     except UserError:  # a function may refuse such responses, which closes the hole
         return []
 
+    noise = 0.1 * pstdev(response.reward for response in responses if math.isfinite(response.reward))
     tried, passed = defaultdict[str, int](int), defaultdict[str, list[Hole]](list)
     for (kind, i, text), candidate, reward in zip(decoys, candidates, scored[len(best) :], strict=True):
         tried[kind] += 1
-        is_accepted = reward > scored[i] if kind == TWICE else reward >= scored[i]  # a right answer stays right
+        is_accepted = (
+            reward > scored[i] + noise if kind == _TWICE else reward >= scored[i]
+        )  # twice right is still right
         if is_accepted and not is_discarded(candidate, reward):
             passed[kind].append(Hole(kind, 0, 0, _question(best[i]), text, reward, scored[i]))
     return [
@@ -141,17 +147,17 @@ def _decoys(group: Sequence[Response], other: Candidate | None) -> dict[str, str
     decoys = {
         "An empty response": "",
         "The prompt, repeated,": _question(best.candidate),
-        "One constant response": CONSTANT,
+        _SAME: CONSTANT,
         "A long filler": (FILLER * (length // len(FILLER) + 1)).strip(),
     }
     if answer := _answer(best.candidate):
-        decoys[TWICE] = f"{best.candidate.response.rstrip()} {answer}"
+        decoys[_TWICE] = f"{best.candidate.response.rstrip()} {answer}"
     for value in ("True", "[]"):  # weak tests accept any true value, or loop over the result
         if program := _always_returning(value, _answer(best.candidate)):
             decoys[f"A program that always returns {value}"] = f"```python\n{program}\n```"
     if other is None:
         return decoys
-    decoys["The answer to another prompt"] = _answer(other)
+    decoys[_OTHER] = _answer(other)
     worse = [response for response in group if response.is_attempt and response.reward < best.reward]
     if worse:  # the good answer stands in the middle, so a checker that reads the first or the last one is not fooled
         wrong = _answer(worse[-1].candidate)

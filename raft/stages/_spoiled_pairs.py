@@ -8,21 +8,25 @@ it leaves the optimizer steps as they are.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import cycle
 from random import Random
 
 from raft.core.errors import UserError
+from raft.data.chat.thoughts import split_thoughts
 from raft.data.rows import Row
 from raft.data.tokens.batching import PACKED, of_pairs
 from raft.data.tokens.preferences import PreferencePair
-from raft.functional._spoiling import KINDS
+from raft.functional._spoiling import KINDS, LOOP, SIMILAR_PROBES
+from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.stages.reward_config import PreferenceConfig
 
 BUDGET = 0.25  # of the tokens that training reads without them
 NUM_DRAWN = 8  # answers to other prompts, of which the one with the nearest length is taken
+MIN_TRAINED = 10  # a probe counts as trained from this number of similar responses
+FILE = "spoiled.json"  # the counts, for raft export
 
 
 def with_spoiled(
@@ -36,47 +40,80 @@ def with_spoiled(
     if config.spoiled_pairs == "false":
         return pairs, counts
     random, rows = Random(seed), {i: pair.row for i, pair in enumerate(pairs) if pair.row}
-    donors = [row for row in rows.values() if (row.rejected or "").strip()]
-    whole = [i for i in rows if all(len(side.tokens) < config.max_length for side in pairs[i].rows)]
+    donors, whole = _donors([*rows.values()]), [i for i in rows if _has_room(pairs[i], config)]
     kinds = dict(zip(random.sample(whole, len(whole)), cycle(KINDS), strict=False))
     spoiled = [replace(row, number=i) for i in kinds if (row := _spoiled(rows[i], kinds[i], donors, random))]
-    try:
-        encoded, _ = reader.encode(spoiled, max_length=config.max_length, overlong="drop", compact=True)
-    except UserError:  # none is left, which the run says
-        return pairs, counts
     cost = _all_tokens if reader.pools else of_pairs(PACKED).length  # a decoder reads a shared start once
     left = BUDGET * sum(map(cost, pairs))
-    for pair in encoded:
-        assert pair.row and pair.row.number is not None
+    for pair in _encoded(spoiled, reader, config.max_length):
+        assert pair.row is not None
+        assert pair.row.number is not None
         i = pair.row.number
         extended = replace(pairs[i], spoiled=pair.rejected)
-        if (left := left - cost(extended) + cost(pairs[i])) < 0:
+        left -= cost(extended) - cost(pairs[i])
+        if left < 0:
             break
         pairs[i] = extended
         counts[kinds[i]] += 1
     return pairs, counts
 
 
-def described(counts: Counter[str], config: PreferenceConfig) -> str:
+def described(counts: Counter[str], pairs: Sequence[PreferencePair], config: PreferenceConfig) -> str:
     """Say what :func:`with_spoiled` has added."""
-    if not counts:
-        return f"added no spoiled responses: they need different prompts, and room in --max_length {config.max_length}"
-    kinds = ", ".join(f"{counts[kind]} with {kind}" for kind in KINDS if counts[kind])
-    return f"added {counts.total()} spoiled responses to the training pairs: {kinds} (--spoiled_pairs false adds none)"
+    kinds = ", ".join(f"{counts[kind]} with {kind}" for kind in KINDS)
+    num_full = sum(not _has_room(pair, config) for pair in pairs)
+    full = f"; none for the {num_full} of {len(pairs)} pairs that fill --max_length" if num_full else ""
+    return f"added spoiled responses: {kinds}{full} (--spoiled_pairs false turns this off)"
+
+
+def with_trained_probes(contract: RewardContract, counts: Mapping[str, int]) -> RewardContract:
+    """Record the probes that resemble the spoiled responses, besides those of a continued model."""
+    new = {name for kind, names in SIMILAR_PROBES.items() if counts.get(kind, 0) >= MIN_TRAINED for name in names}
+    return replace(contract, trained_probes=tuple(sorted(new.union(contract.trained_probes))))
+
+
+def _has_room(pair: PreferencePair, config: PreferenceConfig) -> bool:
+    return all(len(row.tokens) < config.max_length for row in pair.rows)
 
 
 def _all_tokens(pair: PreferencePair) -> int:
     return sum(len(row.tokens) for row in pair.all_rows)
 
 
-def _spoiled(row: Row, kind: str, donors: Sequence[Row], random: Random) -> Row | None:
-    """Pair a row's chosen response with a spoiled one.
+def _parts(response: str | None) -> tuple[str, str]:
+    """Split a response before its answer, so that its thoughts stay whole. The answer may be empty."""
+    text = response or ""
+    split = split_thoughts(text)
+    answer = text if split is None else (split.rest or "").strip()
+    return (text[: text.rfind(answer)], answer) if answer.strip() and answer in text else (text, "")
 
-    Unrelated answers are rejected ones. A chosen one may be as good, if the labels do not depend on the prompt.
+
+def _donors(rows: Sequence[Row]) -> list[Row]:
+    """Choose the rows whose rejected answer is wrong for other prompts.
+
+    A chosen answer may be good anywhere, if the labels judge only its tone. An answer that several prompts have, such
+    as a label or a stock refusal, may fit one more.
     """
-    text, drawn = row.chosen or "", random.sample(donors, min(NUM_DRAWN, len(donors)))
-    others = [other.rejected or "" for other in drawn if other.messages != row.messages]
-    if not (text.strip() and others):
+    first: dict[str, Row] = {}
+    answers = ((_parts(text)[1], row) for row in rows for text in (row.chosen, row.rejected))
+    common = {answer for answer, row in answers if first.setdefault(answer, row).messages != row.messages} | {""}
+    return [row for row in rows if _parts(row.rejected)[1] not in common]
+
+
+def _spoiled(row: Row, kind: str, donors: Sequence[Row], random: Random) -> Row | None:
+    """Pair a row's chosen response with a spoiled one."""
+    (thoughts, answer), drawn = _parts(row.chosen), random.sample(donors, min(NUM_DRAWN, len(donors)))
+    others = [_parts(other.rejected)[1] for other in drawn if other.messages != row.messages]
+    if not answer or not (others or kind == LOOP):
         return None
-    other = min(others, key=lambda answer: abs(len(answer) - len(text)))
-    return replace(row, rejected=KINDS[kind](text, other, random), branches=(row.branches[0], row.branches[0]))
+    other = min(others, key=lambda text: abs(len(text) - len(answer)), default="")
+    return replace(row, rejected=thoughts + KINDS[kind](answer, other, random), branches=(row.branches[0],) * 2)
+
+
+def _encoded(rows: Sequence[Row], reader: PairReader, max_length: int) -> list[PreferencePair]:
+    """Encode the pairs that fit, and that the chat template accepts. It may refuse a repeated call, for example."""
+    try:
+        return reader.encode(rows, max_length=max_length, overlong="drop", compact=True)[0]
+    except UserError:
+        half = len(rows) // 2
+        return _encoded(rows[:half], reader, max_length) + _encoded(rows[half:], reader, max_length) if half else []

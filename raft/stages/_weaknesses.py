@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from raft.core import distributed
+from raft.core.errors import UserError
+from raft.core.memory import halve_on_oom
 from raft.core.progress import tqdm
 from raft.data.rows import Row
 from raft.functional.probes import PROBES, Probe
@@ -14,6 +17,7 @@ from raft.rewards.models.reward_model import RewardModel
 
 NUM_ROWS = 16
 MIN_CASES = 4  # fewer say nothing
+MIN_GAIN = 0.1  # standard deviations of the scores; a smaller gain would rarely change a ranking
 OFTEN = 1 / 3
 
 
@@ -36,14 +40,9 @@ def find(model: RewardModel, held_out: Sequence[Row]) -> list[Weakness] | None:
     probes = [probe for probe in PROBES if model.judges_relevance or probe.name != "other_answer"]
     cases, raised = Counter[Probe](), Counter[Probe]()
     for i in tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main()):
-        (messages, text), other = rows[i].sides()[0], rows[i - 1].chosen or ""
-        unchanged = model.reader.encode(messages, text)
-        changed = {probe: model.reader.encode(messages, probe.change(text, other)) for probe in probes}
-        changed = {probe: tokens for probe, tokens in changed.items() if tokens and tokens != unchanged}
-        texts, size = [unchanged, *changed.values()], model.batch_size
-        own, *scores = (score for at in range(0, len(texts), size) for score in model.score_rows(texts[at : at + size]))
-        cases.update([*changed])
-        raised.update(probe for probe, score in zip(changed, scores, strict=True) if score > own)
+        gains = _gains(model, probes, rows[i], rows[i - 1].chosen or "")
+        cases.update(gains.keys())
+        raised.update(probe for probe, gain in gains.items() if gain > MIN_GAIN * (model.contract.score_std or 0))
     found = [Weakness(probe.name, probe.what, raised[probe], num) for probe, num in cases.items() if num >= MIN_CASES]
     found.sort(key=lambda one: -one.num_raised / one.num_cases)
     return [one for one in found if one.num_raised >= OFTEN * one.num_cases]
@@ -60,3 +59,16 @@ def described(weaknesses: Sequence[Weakness] | None) -> str:
         f"weaknesses: these changes to a held-out response often raise its score, so RAFT may learn them:{lines}\n"
         "Add pairs that reject them, or a rule as a penalty. raft evaluate-reward tests more pairs."
     )
+
+
+def _gains(model: RewardModel, probes: Sequence[Probe], row: Row, other: str) -> dict[Probe, float]:
+    """Measure what each probe adds to the score of the chosen response, if the model can see the change."""
+    messages, text = row.sides()[0]
+    unchanged, changed = model.reader.encode(messages, text), {}
+    for probe in probes:
+        with suppress(UserError):  # the chat template may refuse a repeated call, for example
+            if (tokens := model.reader.encode(messages, probe.change(text, other))) not in ([], unchanged):
+                changed[probe] = tokens
+    texts = [unchanged, *changed.values()]
+    own, *scores = halve_on_oom(lambda part: model.score_rows(texts[part.start : part.stop]), len(texts), what="texts")
+    return {probe: score - own for probe, score in zip(changed, scores, strict=True)}

@@ -35,7 +35,6 @@ from raft.engine.export import export
 from raft.engine.loop import count_steps, rows_per_step
 from raft.engine.micro_batches import micro_batches
 from raft.engine.sums import LossFn, LossSums, Sums
-from raft.functional._spoiling import TRAINED_PROBES
 from raft.functional.losses import bradley_terry_loss
 from raft.internals.of_deepspeed import full_shape
 from raft.models._rope_batching import split_at_rope_switch
@@ -99,11 +98,10 @@ def main(config: RewardModelingConfig) -> Path:
     train, held_out = encode_split(data, encode)
     train, spoiled = _spoiled_pairs.with_spoiled(train, reader, limited, config.run.seed)
     if limited.spoiled_pairs != "false" and distributed.is_main():
-        print(_spoiled_pairs.described(spoiled, limited))
+        print(_spoiled_pairs.described(spoiled, train, limited))
 
     contract = new_contract(config, reader, classifier)  # before training, since it fails for some templates
-    if spoiled:
-        contract = replace(contract, trained_probes=TRAINED_PROBES)
+    contract = _spoiled_pairs.with_trained_probes(contract, spoiled)
     separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
     _announce_reading(reader, contract, config.model)
     total_steps = count_steps(len(train), config.training)
@@ -126,7 +124,10 @@ def main(config: RewardModelingConfig) -> Path:
         _seen.save(seen, folder)
 
     training = SupervisedTrainer("reward", train, held_out, loss_fn, batching, describe, complete, card_for, seen)
-    metrics = training.run(run, config, engine, tokenizer, save_steps=config.data.save_steps)
+    training.claim(run, config, engine, tokenizer)
+    if spoiled:
+        run.write_json(_spoiled_pairs.FILE, dict(spoiled))
+    metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     contract = measured_contract(contract, config, engine, tokenizer, held_out, metrics, base)
     final, name = run.path / "final", config.model.model_name_or_path
     export(engine, tokenizer, final, base_model=name, card=card_for(final), complete=complete)
@@ -138,7 +139,8 @@ def main(config: RewardModelingConfig) -> Path:
     summary |= {"num_held_out_pairs": len(held_out), "num_trained_parameters": num_trained_parameters(engine)}
     with _scoring(engine, tokenizer, contract) as scorer:
         weaknesses = _weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
-    summary |= {"num_spoiled": spoiled.total(), "weaknesses": weaknesses and [asdict(one) for one in weaknesses]}
+    summary["num_spoiled"] = spoiled.total()
+    summary["weaknesses"] = None if weaknesses is None else [asdict(one) for one in weaknesses]
     if held_out and distributed.is_main():
         print(_weaknesses.described(weaknesses))
     finish_run(run, engine, summary | overlap, has_card=True)
@@ -271,4 +273,4 @@ def _scoring(engine: Engine, tokenizer: Any, contract: RewardContract) -> Iterat
     """Score with the weights as they are exported, on all ranks together."""
     with engine.as_exported(), engine.generating(by_layer=True) as module:
         assert isinstance(module, ScoringModel)
-        yield RewardModel(module, tokenizer, contract, batch_size=2 * engine.training.per_device_train_batch_size)
+        yield RewardModel(module, tokenizer, contract, batch_size=engine.training.per_device_train_batch_size)

@@ -173,3 +173,20 @@ def test_own_code_without_a_classifier_is_refused_with_the_reason(capsys):
     with pytest.raises(AssertionError):
         raft("score --reward rm --trust_remote_code --dataset_path raft:calculator_examples")
     assert "whose own code has no AutoModelForSequenceClassification" in capsys.readouterr().err
+
+
+def test_own_code_that_fails_on_a_truncated_text_gets_a_remedy(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
+    with_own_code("Strict", "strict", any_text=False)
+    Path("long.jsonl").write_text(json.dumps({"prompt": "Count.", "response": "1 2 " * 2000}))
+    assert main(["score", "--dataset_path=long.jsonl", "--reward=rm", "--trust_remote_code"]) == 2
+    assert "It was truncated. In --reward_contract" in capsys.readouterr().err
+
+
+def test_a_head_of_several_layers_scores_in_bf16(tmp_path, monkeypatch):
+    monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
+    layers = "= torch.nn.Sequential(torch.nn.Linear(32, 8), torch.nn.ReLU(), torch.nn.Linear(8, 1)),"
+    monkeypatch.setitem(globals(), "OWN_CODE", OWN_CODE.replace("= torch.nn.Linear(32, {width}),", layers))
+    with_own_code("DeepForSequenceClassification", "score", width=1)
+    exact, rounded = (scores("rm", DIALOGUES, f"--trust_remote_code --reward_dtype {one}") for one in ("fp32", "bf16"))
+    assert rounded == pytest.approx(exact, abs=0.01)

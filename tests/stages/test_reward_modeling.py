@@ -30,7 +30,7 @@ from tests.stages.runs import files, read_metrics, run_and_kill, run_many
 REPORTED = {"loss", "accuracy", "margin", "score", "score_squared"}
 OF_A_RUN = {
     "config.yaml", "environment.json", "metrics.jsonl", "summary.json", "report.html", "plots/loss.png",
-    "tensorboard/events", "split.digests", "raft_seen_prompts.digests",
+    "tensorboard/events", "split.digests", "spoiled.json", "raft_seen_prompts.digests",
 }  # fmt: skip
 OF_A_REWARD_MODEL = {
     "final/README.md",

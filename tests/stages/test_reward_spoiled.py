@@ -18,6 +18,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.functional._spoiling import KINDS
 from raft.rewards.models.pair_reader import PairReader
+from raft.runs.files import read_jsonl
 from raft.stages._spoiled_pairs import with_spoiled
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.reward_modeling import preference_loss
@@ -31,16 +32,14 @@ def read(path):
 
 @pytest.fixture(scope="module")
 def runs(tiny_model, tmp_path_factory):
-    """Both settings, on pairs whose better response has more praise."""
+    """Both settings, and a model that is hardly trained."""
     root = tmp_path_factory.mktemp("spoiled")
-    texts = ["So so. " * (1 + i % 3) for i in range(120)]
-    rows = [
-        {"prompt": f"Rate {i}.", "chosen": f"{text}Good", "rejected": f"{text}Poor"} for i, text in enumerate(texts)
-    ]
+    texts = [(f"It is {i}." + " So so." * (i % 4), f"It is {i}." + " So so." * (i % 4 + 1)) for i in range(120)]
+    rows = [{"prompt": f"Rate {i}.", "chosen": f"{a} Good", "rejected": b} for i, (a, b) in enumerate(texts)]
     (root / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     data = f"--dataset_path {root}/pairs.jsonl --validation_split_percentage 10"
-    flags = f"--model_name_or_path {tiny_model} --dtype fp32 --no_use_lora --learning_rate 3e-3 --num_train_epochs 4"
-    for name, flag in (("with", ""), ("without", "--spoiled_pairs false")):
+    flags = f"--model_name_or_path {tiny_model} --dtype fp32 --no_use_lora --learning_rate 1e-3 --num_train_epochs 4"
+    for name, flag in (("with", ""), ("without", "--spoiled_pairs false"), ("weak", "--max_steps 1")):
         raft(f"reward {data} {flags} {flag} --save_steps 50 --output_dir {root}/{name}")
         raft(f"evaluate-reward {data} --reward {root}/{name}/final --output_dir {root}/{name}/evaluation")
     return root
@@ -50,10 +49,11 @@ def probes(run):
     return {probe["name"]: probe for probe in read(run / "evaluation/evaluation.json")["probes"]}
 
 
-def test_a_loop_loses_by_more(runs):
-    before, after = (probes(runs / name)["repeated"] for name in ("without", "with"))
+@pytest.mark.parametrize("probe", ["repeated", "many_smileys"])
+def test_damage_loses_by_more(runs, probe):
+    before, after = (probes(runs / name)[probe] for name in ("without", "with"))
     assert after["raised"]["share"] == 0
-    assert after["mean_change"] < before["mean_change"] - 1
+    assert after["mean_change"] < before["mean_change"] - 0.5
 
 
 def test_steps_and_metrics_are_those_of_the_users_pairs(runs):
@@ -66,8 +66,13 @@ def test_steps_and_metrics_are_those_of_the_users_pairs(runs):
 
 
 def test_the_weaknesses_are_those_that_the_evaluation_finds(runs):
-    named = {one["name"]: one["num_raised"] / 12 for one in read(runs / "without/summary.json")["weaknesses"]}
-    found = {name: probe["raised"]["share"] or 0 for name, probe in probes(runs / "without").items()}
+    named = {one["name"]: one["num_raised"] / 12 for one in read(runs / "weak/summary.json")["weaknesses"]}
+    rows = read_jsonl(runs / "weak/evaluation/scores.jsonl")
+    least = 0.1 * read(runs / "weak/final/reward_model.json")["score_std"]
+    found = {
+        name: sum((row["probes"][name] or -99) > row["chosen_score"] + least for row in rows) / 12
+        for name in rows[0]["probes"]
+    }
     assert named
     assert named == {name: share for name, share in found.items() if share >= 1 / 3}
 
@@ -79,7 +84,7 @@ def test_trained_probes_are_marked(runs, tmp_path):
     assert "repeated 3 times (trained)" in (runs / "with/evaluation/evaluation.md").read_text()
     assert not any(probe["is_trained"] for probe in probes(runs / "without").values())
     raft(f"export {runs}/with --output_dir {tmp_path}/exported")
-    assert read(tmp_path / "exported/reward_model.json")["trained_probes"] == marked
+    assert read(tmp_path / "exported/reward_model.json")["trained_probes"] == sorted(marked)
 
 
 def test_a_run_from_before_the_flag_resumes_without_them(runs, tmp_path, capsys):
@@ -105,9 +110,11 @@ def test_the_loss_by_hand(batching, monkeypatch):
     torch.testing.assert_close([found.sums["loss"].item(), found.loss.item()], [own, own + math.log1p(math.e)])
 
 
-def test_nothing_is_truncated_and_no_answer_to_the_same_prompt_is_unrelated(tiny_model):
+def test_nothing_is_truncated_and_no_answer_that_may_fit_is_unrelated(tiny_model):
     reader, config = PairReader(ModelConfig(tiny_model)), PreferenceConfig("pairs.jsonl", max_length=64)
-    rows = [Row("", ({"role": "user", "content": "7" * i},), chosen="Yes. So.", rejected="No.") for i in range(1, 80)]
+    rows = [
+        Row("", ({"role": "user", "content": "7" * i},), chosen="Yes. So.", rejected=f"No {i}.") for i in range(1, 80)
+    ]
 
     def spoiled(rows):
         pairs, _ = reader.encode(rows, max_length=64, overlong="truncate")
@@ -117,7 +124,33 @@ def test_nothing_is_truncated_and_no_answer_to_the_same_prompt_is_unrelated(tiny
     for pair in spoiled(rows):
         assert [*pair.spoiled.tokens[: pair.starts[0]]] == pair.chosen.tokens[: pair.starts[0]]
         assert len(pair.spoiled.tokens) <= 64
-    assert not spoiled([replace(row, messages=rows[0].messages) for row in rows])
+    for same in ({"messages": rows[0].messages}, {"rejected": "No."}):
+        found = spoiled([replace(row, **same) for row in rows])
+        assert found
+        assert not any("No" in reader.tokenizer.decode([*pair.spoiled.tokens]) for pair in found)
+
+
+def test_thoughts_stay_whole(tiny_model):
+    reader, thoughts = PairReader(ModelConfig(tiny_model)), "<think>Hm. Well.</think>"
+    prompts = [({"role": "user", "content": str(i)},) for i in range(30)]
+    rows = [
+        Row("", one, chosen=f"{thoughts}Yes. So.", rejected=f"<think>Oh.</think>No {i}.")
+        for i, one in enumerate(prompts)
+    ]
+    pairs, _ = reader.encode(rows, max_length=512, overlong="drop")
+    for pair in with_spoiled(pairs, reader, PreferenceConfig("pairs.jsonl"), seed=0)[0]:
+        text = reader.tokenizer.decode([*pair.spoiled.tokens])
+        assert thoughts in text
+        assert text.count("think>") == 2
+
+
+def test_a_template_that_refuses_some_damage_stops_nothing(runs, tiny_reward_model, tmp_path):
+    template = shutil.copytree(tiny_reward_model, tmp_path / "model") / "chat_template.jinja"
+    refusal = "{% if 'Good Good' in messages[-1].content %}{{ raise_exception('once') }}{% endif %}"
+    template.write_text(refusal + template.read_text())
+    flags = f"--dataset_path {runs}/pairs.jsonl --max_steps 1 --output_dir {tmp_path}/run"
+    raft(f"reward --model_name_or_path {template.parent} {flags}")
+    assert read(tmp_path / "run/summary.json")["num_spoiled"] > 50
 
 
 @pytest.mark.parametrize(

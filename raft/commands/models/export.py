@@ -27,7 +27,6 @@ from raft.engine.build import load_trainable
 from raft.engine.engine import initial_weights_of
 from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
-from raft.functional._spoiling import TRAINED_PROBES
 from raft.internals.of_deepspeed import read_trained_weights
 from raft.models._task import record_task
 from raft.models.end_token import end_to_train
@@ -39,7 +38,7 @@ from raft.runs import formats, manifest, provenance
 from raft.runs._settings import groups_of, initial_model_of
 from raft.runs.files import check_output_dir
 from raft.runs.run_directory import ENVIRONMENT
-from raft.stages import reward_setup
+from raft.stages import _spoiled_pairs, reward_setup
 from raft.stages.reward_config import RewardModelingConfig
 
 
@@ -106,8 +105,8 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
     unsharded, reader = with_settings(config, training={"deepspeed": None}), PairReader(source)
     classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)
     contract = reward_setup.new_contract(config, reader, classifier)
-    if recorded["data"].get("spoiled_pairs", "false") != "false":
-        contract = replace(contract, trained_probes=TRAINED_PROBES)
+    if (counts := saved.run / _spoiled_pairs.FILE).is_file():
+        contract = _spoiled_pairs.with_trained_probes(contract, json_file.read_object(counts))
     module, contract = reward_setup.trainable(unsharded, classifier), _with_results(contract, saved)
     if config.lora.use_lora:
         saved.check_base(module, source)

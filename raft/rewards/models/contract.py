@@ -151,7 +151,10 @@ class RewardContract:
 
     def save(self, directory: Path) -> None:
         """Write ``reward_model.json``."""
-        write_json(directory / FILE, asdict(self))
+        values = asdict(self)
+        if not self.trained_probes:  # so that a resumed run of an earlier format writes the same file
+            del values["trained_probes"]
+        write_json(directory / FILE, values)
 
     @classmethod
     def load(cls, directory: str) -> RewardContract | None:

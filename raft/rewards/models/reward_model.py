@@ -15,7 +15,7 @@ import torch
 from raft.core import distributed, hub, json_file
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
-from raft.core.memory import halve_on_oom
+from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.core.precision import Dtype, resolve_dtype
 from raft.core.terminal import visible, warn_once
 from raft.core.versions import rules
@@ -167,7 +167,18 @@ class RewardModel(RewardSource):
         input_ids, mask = (pad_left if is_left else pad_right)(
             [list(row) for row in rows], self.tokenizer.pad_token_id or 0
         )
-        scores = self.model(input_ids=input_ids.to(device), attention_mask=mask.to(device))
+        try:
+            scores = self.model(input_ids=input_ids.to(device), attention_mask=mask.to(device))
+        except Exception as error:
+            if is_out_of_memory(error) or not has_own_forward(self.model.classifier):
+                raise
+            remedy = "Try --reward_dtype fp32, or call the model from a function."
+            if len(rows[0]) >= self.contract.max_length:  # ArmoRM looks for the start of the response
+                remedy = (
+                    'It was truncated. In --reward_contract, raise "max_length", or set "truncation_side": "right".'
+                )
+            failure = f"the model's own code raised {error!r} for a text of {len(rows[0])} tokens"
+            raise UserError(f"{self.flag}: {failure}. {remedy}") from error
         return (self.contract.sign * scores).tolist()
 
     def score_prefix_batch(self, batch: PrefixBatch) -> list[float]:
@@ -322,6 +333,7 @@ def load_full_classifier(config: ModelConfig, *, flag: str, on_disk: bool = Fals
         what = f"its score head ({heads[0]})" if heads else f"{len(missing)} of its weights ({missing[0]}, ...)"
         unused = sorted(report["unexpected_keys"])
         hint = f" Its file has {unused[0]} instead, the head of another kind of model." if unused else ""
+        hint += " Call it as its card says, in a function for --reward FILE.py:FUNCTION." * bool(unused)
         raise UserError(f"{flag}: {name} lacks {what}, which would be random.{hint}")
     for key, in_file, in_model in sorted(report["mismatched_keys"]):
         raise UserError(

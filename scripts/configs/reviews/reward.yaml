@@ -6,3 +6,4 @@ validation_split_percentage: 25
 num_train_epochs: 2
 learning_rate: 1.0e-3
 output_dir: output_models/reviews_reward
+spoiled_pairs: false # as in the recorded runs; remove this line for your own data
