@@ -40,7 +40,7 @@ def find(model: RewardModel, held_out: Sequence[Row]) -> list[Weakness] | None:
     probes = [probe for probe in PROBES if model.judges_relevance or probe.name != "other_answer"]
     cases, raised = Counter[Probe](), Counter[Probe]()
     for i in tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main()):
-        gains = _gains(model, probes, rows[i], rows[i - 1].chosen or "")
+        gains = _gains(model, probes, rows[i], rows[(i + 1) % len(rows)].chosen or "")
         cases.update(gains.keys())
         raised.update(probe for probe, gain in gains.items() if gain > MIN_GAIN * (model.contract.score_std or 0))
     found = [Weakness(probe.name, probe.what, raised[probe], num) for probe, num in cases.items() if num >= MIN_CASES]
