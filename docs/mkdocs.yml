@@ -93,6 +93,7 @@ nav:
       - benchmarks/step_size.md
       - benchmarks/paper.md
       - benchmarks/anchor.md
+      - benchmarks/reward_models.md
       - benchmarks/variety.md
       - benchmarks/verdicts.md
       - benchmarks/exploration.md

@@ -13,6 +13,7 @@ from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
 from raft.data.reading import ForEnvironments, ReadingConfig
 from raft.environments import python_tool
+from raft.environments._names import name_and_code
 from raft.environments.earlier import agent_features
 from raft.rewards.functions.registered import describe, load_function, load_module
 
@@ -85,8 +86,8 @@ class ActingConfig:
 
     def factories(self) -> Tools:
         """Load what creates environments, by name; a single one may have the empty name."""
-        parts = (text.partition("=") if re.match(r"[^/]*=", text) else ("", "", text) for text in self.environment)
-        return {name: load_function(target, "--environment") for name, _, target in parts}
+        parts = map(name_and_code, self.environment)
+        return {name: load_function(target, "--environment") for name, target in parts}
 
 
 def methods_of(environment: object, *, hide_static: bool = True) -> Tools:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -26,6 +25,7 @@ from raft.data.databases import PLACE, databases_at
 from raft.data.files.locations import _files_of, _names, _without_split
 from raft.data.files.values import in_memory, is_local, iter_values, suffix_of
 from raft.environments import python_tool
+from raft.environments._names import name_and_code
 from raft.models.adapter_settings import FINGERPRINT_FILE, adapter_base
 from raft.models.pretrained import check_model_path, is_adapter, model_in
 from raft.models.tokenizer_files import VOCABULARIES
@@ -140,7 +140,7 @@ def _of_model_file(file: Path) -> str:
 
 def of_code(text: str, flag: str) -> Parts:
     """Describe ``[NAME=]MODULE[:FUNCTION]`` by the source of that module or file, without its comments."""
-    name, _, target = text.partition("=") if re.match(r"[\w.-]+=", text) else ("", "", text)
+    name, target = name_and_code(text)
     module, _, function = target.rpartition(":") if ":" in target else (target, "", "")
     if target not in registered and not os.path.isfile(module):
         source_file = getattr(load_module(module, flag), "__file__", None)

@@ -35,6 +35,7 @@ _OF_CODE = ("discard_rule", "tools", "environment", "reply")
 _NAME = re.compile(r"^\w[\w.-]*=")
 _OPTION = r",(?:prompt|schema|database|rubric|base|contract|tokenizer)=([^,]+)"
 _CODE = r"^([^,]+\.py)(?=:\w+(?:,|$)|$)"
+_TOOLS = r"(?:^|,)([^,]+\.py)(?=(?::\w+)?(?:,|$))"
 _MODEL = "model_name_or_path"
 _MAX_BYTES = 1 << 24  # that are read from each end of an input
 
@@ -91,9 +92,8 @@ def followed(settings: Mapping[str, Any], file: Path, given: Mapping[str, Any], 
         given: the values that override those of the file.
     """
     run = file.parent
-    if "raft" not in _environment(run) or not (
-        file.name == "config.yaml" or _choices.KEY in flattened(load_yaml(file))
-    ):
+    is_in_run = file.is_file() and "raft" in _environment(run)
+    if not (is_in_run and (file.name == "config.yaml" or _choices.KEY in flattened(load_yaml(file)))):
         return {}
     start = {} if resumes or _MODEL in given else _adapter_as_start(settings, run)
     used = {name: value for name, value in settings.items() if name not in given and name not in start}
@@ -104,6 +104,8 @@ def followed(settings: Mapping[str, Any], file: Path, given: Mapping[str, Any], 
 def _adapter_as_start(settings: Mapping[str, Any], run: Path) -> dict[str, str]:
     """Replace a LoRA run's merged copy by its unchanged adapter, because the copy has the old machine's dtype."""
     stored = _Input.of(str(settings.get(_MODEL)), run)
+    if stored and any(os.path.isdir(place) and not stored.is_at(place) for place in (stored.nearby, stored.path)):
+        return {}  # the user has edited the copy
     copy = stored.model if stored and settings.get("use_lora") else None
     if not (copy and copy.adapter and copy.dtype == settings.get("dtype") and (adapter := copy.adapter.find(run))):
         return {}
@@ -170,9 +172,10 @@ class _Input:
 
     def find(self, *, restores: bool, keeps_existing: bool) -> str | None:
         """Choose a place. Warn if its contents have changed, or if the user may expect another place."""
-        places = [*filter(os.path.exists, (self.nearby, self.path))]
+        order = (self.nearby, self.path) if self.model or self.digest else (self.path, self.nearby)
+        places = [*filter(os.path.exists, order)]
         stays = keeps_existing and self.nearby in places
-        original = next(filter(self.is_at, places[:1] if stays else places), None)
+        original = next(filter(self.is_at, places), None)
         if self.model and not (original or stays):
             original = self.model.find(self.run, restores=restores)
         if not (place := original or next(iter(places), None)):
@@ -220,7 +223,7 @@ def _pieces(flag: str, text: str, run: Path | None = None) -> list[str]:
     name = ""
     if flag in (*_OF_SOURCES, *_OF_CODE):
         name = named[0] if (named := _NAME.match(text)) else ""
-        pattern = f"{_CODE}|{_OPTION}" + "|^([^,]+)" * (flag in _OF_SOURCES)
+        pattern = f"{_TOOLS if flag == 'tools' else _CODE}|{_OPTION}" + "|^([^,]+)" * (flag in _OF_SOURCES)
     elif os.path.exists(text) or (run and text in (_environment(run).get(KEY) or ())):
         pattern = "(.+)"  # a file's name may have commas
     else:

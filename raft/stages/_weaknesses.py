@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.core.memory import halve_on_oom
 from raft.core.progress import tqdm
 from raft.data.rows import Row
 from raft.functional.probes import PROBES, Probe
@@ -70,5 +69,6 @@ def _gains(model: RewardModel, probes: Sequence[Probe], row: Row, other: str) ->
             if (tokens := model.reader.encode(messages, probe.change(text, other))) not in ([], unchanged):
                 changed[probe] = tokens
     texts = [unchanged, *changed.values()]
-    own, *scores = halve_on_oom(lambda part: model.score_rows(texts[part.start : part.stop]), len(texts), what="texts")
+    size = 2 * model.batch_size  # as many as training has, which also keeps their activations
+    own, *scores = (score for at in range(0, len(texts), size) for score in model.score_rows(texts[at : at + size]))
     return {probe: score - own for probe, score in zip(changed, scores, strict=True)}

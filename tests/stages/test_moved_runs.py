@@ -13,6 +13,7 @@ from safetensors.torch import load_file, save_file
 import raft
 from raft.cli.main import main
 from raft.core._identity import Reference
+from raft.environments.config import ActingConfig
 from raft.runs._moved import record_of, relocated
 from raft.runs._settings import settings_of
 from raft.runs.files import read_jsonl, write_jsonl
@@ -252,6 +253,22 @@ def test_a_plan_merges_nothing(runs):
 def test_a_config_carries_the_adapter_and_not_the_dtype_of_its_copy(runs):
     run(f"reward --config {runs}/rm/config.yaml --dtype bf16 --max_steps 1 --output_dir new")
     assert Reference.to(settings_of(Path("new"))["model_name_or_path"]).dtype == "bf16"
+
+
+def test_an_intact_input_wins_over_another_one_next_to_the_moved_run(project, monkeypatch):
+    monkeypatch.chdir(project)
+    change_weights(shutil.copytree("out/rm", Path("out/archive/rm")) / "final")
+    Path("out/raft").rename("out/archive/raft")
+    run("align --config out/archive/raft/config.yaml --output_dir new")
+    assert settings_of(Path("new"))["reward"][0] == "out/rm/final"
+
+
+def test_names_of_environments_and_lists_of_tools():
+    for file in ("a.py", "x=1.py"):
+        Path(file).write_text("class E: pass")
+    texts = ("games/wordle=a.py:E", "word game=x=1.py:E")
+    assert [*ActingConfig(environment=texts).factories()] == ["games/wordle", "word game"]
+    assert [*record_of({"tools": ["tool:python,a.py"]}, Path("run"))] == ["a.py"]
 
 
 @pytest.mark.slow
