@@ -34,7 +34,10 @@ MODELS = {
     "minilm": "cross-encoder/ms-marco-MiniLM-L6-v2",
     "multilingual": "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2",
 }
-FLAGS = {"reviews": "--template raw --num_train_epochs 2 --learning_rate 1e-3"}  # as in raft:reviews_reward
+FLAGS = {
+    "reviews": "--template raw --num_train_epochs 2 --learning_rate 1e-3",  # as in raft:reviews_reward
+    "chinese_fast": "--learning_rate 2e-3",
+}
 MAX_BYTES, NUM_DAMAGED = {"harmless": 550, "code": 600, "chinese": 1600}, 50  # for other tasks, 800 bytes
 DAMAGE: dict[str, Callable[[str, str], str]] = {
     "twice": lambda text, other: f"{text} {text.strip()}",
@@ -104,7 +107,7 @@ def pairs_of(task: str, data: Path) -> tuple[Rows, Rows]:
 def measured(run: Path, data: Path) -> Result:
     """Train on one thread. Score the test pairs, and damaged copies of some chosen responses."""
     task, model, seed, spoiled = run.name.split("-")
-    train, test = pairs_of(task, data)
+    train, test = pairs_of(task.removesuffix("_fast"), data)
     write_jsonl(run / "train.jsonl", train)
     flags = [f"--model_name_or_path={MODELS[model]}", f"--seed={seed}", f"--spoiled_pairs={spoiled}", "--dtype=fp32"]
     flags += ["--validation_split_percentage=0", "--output_dir=run", "--overwrite_output_dir"]

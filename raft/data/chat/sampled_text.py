@@ -67,7 +67,7 @@ def _may_hide_markup(markup: Markup, tokens: Sequence[int]) -> bool:
 def _hidden_tokens(markup: Markup) -> set[int]:
     tokenizer = markup.tokenizer
     added = {*getattr(tokenizer, "added_tokens_decoder", ()), *getattr(tokenizer, "all_special_ids", ())}
-    return added - {tokenizer.eos_token_id}
+    return added - {getattr(tokenizer, "eos_token_id", -1)}
 
 
 def _in_think_tags(markup: Markup, split: Split, *, is_cut: bool) -> tuple[str, str]:
