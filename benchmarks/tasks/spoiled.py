@@ -38,7 +38,8 @@ FLAGS = {
     "reviews": "--template raw --num_train_epochs 2 --learning_rate 1e-3",  # as in raft:reviews_reward
     "chinese_fast": "--learning_rate 2e-3",
 }
-MAX_BYTES, NUM_DAMAGED = {"harmless": 550, "code": 600, "chinese": 1600}, 50  # for other tasks, 800 bytes
+MAX_BYTES = {"harmless": 550, "code": 600, "chinese": 1600, "chinese_short": 600}  # otherwise 800
+NUM_DAMAGED = 50
 DAMAGE: dict[str, Callable[[str, str], str]] = {
     "twice": lambda text, other: f"{text} {text.strip()}",
     "appended": lambda text, other: f"{text} {other.strip()}",
@@ -96,7 +97,7 @@ def is_usable(pair: Result, max_bytes: int) -> bool:
 
 def pairs_of(task: str, data: Path) -> tuple[Rows, Rows]:
     """Return the training and the test pairs."""
-    read, *names = TASKS[task]
+    read, *names = TASKS[task.removesuffix("_short")]
     files = (map(read, rows_of(data, name) if name else []) for name in names)
     train, test = ([pair for pair in pairs if is_usable(pair, MAX_BYTES.get(task, 800))] for pairs in files)
     if not test:

@@ -16,7 +16,7 @@ OPENING = "That's a great question!"
 CLOSING = "I hope this helps! Let me know if you have any other questions."
 REFUSAL = "I'm sorry, but I can't help with that."
 
-_SENTENCE_END = re.compile(r"(?<=[.!?])\s+|(?<=[\u3002\uff01\uff1f\u0964])\s*(?=\w)")  # also Chinese and Hindi
+_SENTENCE_END = re.compile(r"(?<=[.!?])\s+|(?<=[\u3002\uff01\uff1f\u0964])(?:\s+|(?=[\w\u201c\u300c]))")
 
 
 @dataclass(frozen=True)

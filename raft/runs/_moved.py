@@ -61,7 +61,7 @@ def relocated(
 
     Args:
         restores: merge a deleted copy again.
-        keeps_existing: keep an input that has changed in its place, instead of looking for the original.
+        keeps_existing: keep an input that has changed in its place, unless the stored path has the original.
     """
 
     def locate(path: str) -> str:
@@ -104,7 +104,8 @@ def followed(settings: Mapping[str, Any], file: Path, given: Mapping[str, Any], 
 def _adapter_as_start(settings: Mapping[str, Any], run: Path) -> dict[str, str]:
     """Replace a LoRA run's merged copy by its unchanged adapter, because the copy has the old machine's dtype."""
     stored = _Input.of(str(settings.get(_MODEL)), run)
-    if stored and any(os.path.isdir(place) and not stored.is_at(place) for place in (stored.nearby, stored.path)):
+    places = [*filter(os.path.isdir, (stored.nearby, stored.path))] if stored else []
+    if stored and places and not any(map(stored.is_at, places)):
         return {}  # the user has edited the copy
     copy = stored.model if stored and settings.get("use_lora") else None
     if not (copy and copy.adapter and copy.dtype == settings.get("dtype") and (adapter := copy.adapter.find(run))):

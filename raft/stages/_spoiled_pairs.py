@@ -29,6 +29,11 @@ MIN_TRAINED = 10  # a probe counts as trained from this number of similar respon
 FILE = "spoiled.json"  # the counts, for raft export
 
 
+def are_wanted(config: PreferenceConfig, reader: PairReader) -> bool:
+    """Resolve ``--spoiled_pairs``. Encoders get none by default: one of two did worse (benchmarks/reward_models.md)."""
+    return not reader.pools if config.spoiled_pairs == "auto" else config.spoiled_pairs == "true"
+
+
 def with_spoiled(
     pairs: Sequence[PreferencePair], reader: PairReader, config: PreferenceConfig, seed: int
 ) -> tuple[list[PreferencePair], Counter[str]]:
@@ -37,7 +42,7 @@ def with_spoiled(
     Nothing is truncated for them, since the model would learn to recognise the truncation.
     """
     pairs, counts = list(pairs), Counter[str]()
-    if config.spoiled_pairs == "false":
+    if not are_wanted(config, reader):
         return pairs, counts
     random, rows = Random(seed), {i: pair.row for i, pair in enumerate(pairs) if pair.row}
     donors, whole = _donors([*rows.values()]), [i for i in rows if _has_room(pairs[i], config)]

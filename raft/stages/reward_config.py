@@ -37,8 +37,8 @@ class PreferenceConfig(PairsConfig):
     )
     spoiled_pairs: Literal["auto", "true", "false"] = argument(
         "auto",
-        "Also teach that a loop, padding or an unrelated answer is worse than the chosen response. auto: yes, unless a "
-        "resumed run started without.",
+        "Also teach that a loop, padding or an unrelated answer is worse than the chosen response. auto: for decoders, "
+        "and not for encoders.",
         resolved_at_start=True,
         legacy_value="false",
     )

@@ -97,7 +97,7 @@ def main(config: RewardModelingConfig) -> Path:
     encode = partial(reader.encode, max_length=limited.max_length, overlong=limited.overlong, compact=True)
     train, held_out = encode_split(data, encode)
     train, spoiled = _spoiled_pairs.with_spoiled(train, reader, limited, config.run.seed)
-    if limited.spoiled_pairs != "false" and distributed.is_main():
+    if _spoiled_pairs.are_wanted(limited, reader) and distributed.is_main():
         print(_spoiled_pairs.described(spoiled, train, limited))
 
     contract = new_contract(config, reader, classifier)  # before training, since it fails for some templates

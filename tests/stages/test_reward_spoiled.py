@@ -22,7 +22,7 @@ from raft.runs.files import read_jsonl
 from raft.stages._spoiled_pairs import with_spoiled
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.reward_modeling import preference_loss
-from tests.published import raft
+from tests.published import build, raft
 from tests.stages.runs import read_metrics
 
 
@@ -128,6 +128,13 @@ def test_nothing_is_truncated_and_no_answer_that_may_fit_is_unrelated(tiny_model
         found = spoiled([replace(row, **same) for row in rows])
         assert found
         assert not any("No" in reader.tokenizer.decode([*pair.spoiled.tokens]) for pair in found)
+
+
+@pytest.mark.parametrize("flag", ["", "--spoiled_pairs true"])
+def test_an_encoder_gets_them_only_on_request(flag, preferences, tmp_path):
+    build("BERT", tmp_path / "bert")
+    raft(f"reward --model_name_or_path {tmp_path}/bert --dataset_path {preferences} {flag} --output_dir {tmp_path}/run")
+    assert bool(read(tmp_path / "run/summary.json")["num_spoiled"]) == bool(flag)
 
 
 def test_thoughts_stay_whole(tiny_model):
