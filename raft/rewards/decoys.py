@@ -8,10 +8,10 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from statistics import pstdev
 
 from raft.core._once import trial
 from raft.core.errors import UserError, brief
+from raft.functional._gain import least_gain
 from raft.rewards.candidate import Candidate
 from raft.rewards.code.assertions import parse
 from raft.rewards.code.blocks import fenced_blocks
@@ -100,7 +100,7 @@ def find_holes(
     except UserError:  # a function may refuse such responses, which closes the hole
         return []
 
-    noise = 0.1 * pstdev(response.reward for response in responses if math.isfinite(response.reward))
+    noise = least_gain(scored[: len(best)])
     tried, passed = defaultdict[str, int](int), defaultdict[str, list[Hole]](list)
     for (kind, i, text), candidate, reward in zip(decoys, candidates, scored[len(best) :], strict=True):
         tried[kind] += 1

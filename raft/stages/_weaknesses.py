@@ -11,12 +11,12 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.progress import tqdm
 from raft.data.rows import Row
+from raft.functional._gain import least_gain
 from raft.functional.probes import PROBES, Probe
 from raft.rewards.models.reward_model import RewardModel
 
 NUM_ROWS = 16
 MIN_CASES = 4  # fewer say nothing
-MIN_GAIN = 0.1  # standard deviations of the scores; a smaller gain would rarely change a ranking
 OFTEN = 1 / 3
 
 
@@ -37,11 +37,11 @@ def find(model: RewardModel, held_out: Sequence[Row]) -> list[Weakness] | None:
     if len(rows) < MIN_CASES:
         return None
     probes = [probe for probe in PROBES if model.judges_relevance or probe.name != "other_answer"]
-    cases, raised = Counter[Probe](), Counter[Probe]()
-    for i in tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main()):
-        gains = _gains(model, probes, rows[i], rows[(i + 1) % len(rows)].chosen or "")
-        cases.update(gains.keys())
-        raised.update(probe for probe, gain in gains.items() if gain > MIN_GAIN * (model.contract.score_std or 0))
+    numbers = tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main())
+    results = [_gains(model, probes, rows[i], rows[(i + 1) % len(rows)].chosen or "") for i in numbers]
+    least = least_gain([own for own, _ in results])
+    cases = Counter(probe for _, gains in results for probe in gains)
+    raised = Counter(probe for _, gains in results for probe, gain in gains.items() if gain > least)
     found = [Weakness(probe.name, probe.what, raised[probe], num) for probe, num in cases.items() if num >= MIN_CASES]
     found.sort(key=lambda one: -one.num_raised / one.num_cases)
     return [one for one in found if one.num_raised >= OFTEN * one.num_cases]
@@ -60,8 +60,8 @@ def described(weaknesses: Sequence[Weakness] | None) -> str:
     )
 
 
-def _gains(model: RewardModel, probes: Sequence[Probe], row: Row, other: str) -> dict[Probe, float]:
-    """Measure what each probe adds to the score of the chosen response, if the model can see the change."""
+def _gains(model: RewardModel, probes: Sequence[Probe], row: Row, other: str) -> tuple[float, dict[Probe, float]]:
+    """Score the chosen response, and measure what each probe adds, if the model can see the change."""
     messages, text = row.sides()[0]
     unchanged, changed = model.reader.encode(messages, text), {}
     for probe in probes:
@@ -71,4 +71,4 @@ def _gains(model: RewardModel, probes: Sequence[Probe], row: Row, other: str) ->
     texts = [unchanged, *changed.values()]
     size = 2 * model.batch_size  # as many as training has, which also keeps their activations
     own, *scores = (score for at in range(0, len(texts), size) for score in model.score_rows(texts[at : at + size]))
-    return {probe: score - own for probe, score in zip(changed, scores, strict=True)}
+    return own, {probe: score - own for probe, score in zip(changed, scores, strict=True)}

@@ -68,7 +68,8 @@ def test_steps_and_metrics_are_those_of_the_users_pairs(runs):
 def test_the_weaknesses_are_those_that_the_evaluation_finds(runs):
     named = {one["name"]: one["num_raised"] / 12 for one in read(runs / "weak/summary.json")["weaknesses"]}
     rows = read_jsonl(runs / "weak/evaluation/scores.jsonl")
-    least = 0.1 * read(runs / "weak/final/reward_model.json")["score_std"]
+    chosen = torch.tensor([row["chosen_score"] for row in rows])
+    least = (chosen - chosen.quantile(0.5)).abs().quantile(0.5).item() / 5
     found = {
         name: sum((row["probes"][name] or -99) > row["chosen_score"] + least for row in rows) / 12
         for name in rows[0]["probes"]
