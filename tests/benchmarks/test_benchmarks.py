@@ -162,6 +162,7 @@ RUN_ELSEWHERE = {
     "compare_commits.py": "test_compare_commits.py",
     "published.py": "test_published.py",
     "equal_time.py": "test_published.py",
+    "wikisql_data.py": "test_wikisql_data.py",
     "verdicts.py": "../reports/test_costs.py",
 }
 NOT_RUN = {
@@ -169,8 +170,8 @@ NOT_RUN = {
     "dpo.sh": "three full runs of commands that docs/dpo.md has",
     "teacher.py": "a tiny teacher writes no correct query to train on",
     "step_size.py": "each of its cases names a real model and public data",
-    "exploration.py": "its tasks name real models, public data and an earlier commit",
-    "variety.py": "its tasks name real models, public data and an earlier commit",
+    "exploration.py": "its tasks name real models and public data",
+    "variety.py": "its tasks name real models and public data",
     "anchor.py": "its tasks name real models and public data",
     "spoiled.py": "its tasks name real models and public data",
     "reward_loading.py": "it writes a model of 2 GB",
