@@ -41,7 +41,8 @@ for rule in without_rule with_rule; do
     [[ $rule == with_rule ]] && discard=(--discard_regex '\#')
     "$PYTHON" -m raft align --model_name_or_path "$RUNS/policy/final" "${SETTINGS[@]}" --reward raft:harmless \
         --eval_dataset_path raft:held_out_harmful_prompts --eval_every_n_iterations 0 --raft_batch_size 32 \
-        --num_samples_per_prompt 8 --learning_rate 1e-4 --output_dir "$RUNS/$rule" ${discard[@]+"${discard[@]}"} "$@"
+        --num_samples_per_prompt 8 --learning_rate 1e-4 --kl_loss_coefficient 0 --no_discard_unfinished \
+        --output_dir "$RUNS/$rule" ${discard[@]+"${discard[@]}"} "$@"
     "$PYTHON" -m raft drift "$RUNS/$rule" >"$RESULTS/$rule.txt"
     cp "$RUNS/$rule/metrics.jsonl" "$RESULTS/$rule-metrics.jsonl"
 done

@@ -1,6 +1,6 @@
 """Runs with a checker at equal time: how many responses, and which prompts, teach a model most?
 
-    python benchmarks/tasks/exploration.py --data DIRECTORY [--tasks svamp] [--settings 1.0.0] [--seeds 0] [--test]
+    python benchmarks/tasks/exploration.py --data DIRECTORY [--tasks svamp] [--settings model] [--seeds 0] [--test]
 
 benchmarks/exploration.md describes the method. The same command continues after an interruption.
 """
@@ -22,17 +22,19 @@ from benchmarks.learning import bits, difference, print_table
 from benchmarks.tasks.trial import NUM_TEST, ONLY_TRAINING, ROOT, TASKS, Result, Trial, raft, rows_of
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
-BASELINE = "1.0.0"
+BASELINE = "sampling"
 SKIPPING = "--sampling_strategy dynamic --num_samples_per_prompt {0} --max_samples_per_prompt {0}"
 SETTINGS = {
-    BASELINE: ("896c640c", ""),
-    "sampling": (ROOT, "--loss_distribution sampling"),
+    BASELINE: (ROOT, "--loss_distribution sampling"),
+    "model": (ROOT, "--loss_distribution model"),
+    "1.0.0": ("896c640c", ""),
     "temperature-1": (ROOT, "--temperature 1"),
     "8-skipping": (ROOT, f"{SKIPPING.format(8)} --temperature 1"),
     "sampling+sampling": (ROOT, "--loss_distribution sampling"),
     "sampling+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2 --loss_distribution sampling"),
 }
 """The version of each run, and its flags. ``A+B`` is a second run, which starts from the model of ``A``."""
+OF_THIS_TREE = [name for name, (version, _) in SETTINGS.items() if version == ROOT]
 SIZES = {"svamp": (14, 400), "wikisql": (15, 300), "banking77": (4, 160)}
 """The minutes of a run, and the number of validation rows."""
 CURVES = ("samples/accuracy", "ranking/rewards_differ_share", "step_size/learning_rate")
@@ -94,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--tasks", nargs="+", choices=SIZES, default=[*SIZES])
-    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=[*SETTINGS])
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=OF_THIS_TREE)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
     parser.add_argument("--test", action="store_true", help="answer the test rows, not those of validation")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models/exploration"))

@@ -81,16 +81,16 @@ def supervised(trial: Trial) -> Result:
     return {"minutes": round(raft(trial.folder, "sft", *flags), 2)} | trial.served(SFT, trial.folder / "sft/final")
 
 
-def aligned(trial: Trial, method: str, seed: int) -> Result:
+def aligned(trial: Trial, method: str, seed: int, further: Sequence[str] = ()) -> Result:
     """Train with RAFT or a variant, and test the model."""
     name = f"{method}-{seed}"
-    flags = [f"--seed={seed}", *OF_COMMONGEN.get(method, "").split()]
+    flags = [f"--seed={seed}", *OF_COMMONGEN.get(method, "").split(), *further]
     run = trial.once(f"training-{name}", partial(timed, train_here, trial, Clock(MARKS, trial.folder / name), *flags))
     return {"minutes": run["minutes"]} | trial.served(name, trial.folder / name / "run/final")
 
 
-def measure(trial: Trial, method: str, seeds: Sequence[int]) -> None:
-    """Measure what is missing of a method, if it applies to the task."""
+def measure(trial: Trial, method: str, seeds: Sequence[int], further: Sequence[str] = ()) -> None:
+    """Measure what is missing of a method, if it applies to the task. ``further`` has more flags for RAFT."""
     if method == UNTRAINED:
         untrained(trial)
     elif method == PROMPT:
@@ -99,7 +99,7 @@ def measure(trial: Trial, method: str, seeds: Sequence[int]) -> None:
         trial.once(SFT, partial(supervised, trial))
     elif method == RAFT or (method in OF_COMMONGEN and trial.task.name == "commongen"):
         for seed in seeds if method == RAFT else seeds[:1]:
-            trial.once(f"{method}-{seed}", partial(aligned, trial, method, seed))
+            trial.once(f"{method}-{seed}", partial(aligned, trial, method, seed, further))
 
 
 def solved(runs: Sequence[Result]) -> np.ndarray:
@@ -126,13 +126,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
     parser.add_argument("--methods", nargs="*", choices=METHODS, default=METHODS)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
+    parser.add_argument("--loss_distribution", choices=("model", "sampling"), help="default: that of raft align")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options = parser.parse_args(arguments)
+    further = [f"--loss_distribution={options.loss_distribution}"] if options.loss_distribution else []
     for name in options.tasks:
         trial = Trial.prepared(TASKS[name], options.data, options.runs_dir)
         for method in options.methods:
-            measure(trial, method, options.seeds)
+            measure(trial, method, options.seeds, further)
         write_json(options.results_dir / f"published-{name}.json", trial.results())
         print(f"\n{name}\n")
         report(trial.results())

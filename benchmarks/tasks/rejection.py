@@ -25,7 +25,7 @@ from raft.functional.statistics import mean_interval
 from raft.runs.files import read_jsonl, write_json
 
 SUMS = "--dtype fp32 --num_raft_iteration 3 --kl_num_responses 0"
-CALCULATOR = "--config raft:calculator"
+CALCULATOR = "--config raft:calculator --loss_distribution sampling"
 VARIANTS = {
     "one answer per prompt": SUMS,
     "reference answers as candidates": f"{SUMS} --candidates column:answer",

@@ -63,7 +63,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "RAFT 8e-5": {"learning_rate": 8e-5},
     "RAFT 6e-5, KL 0.2": {"learning_rate": 6e-5, "kl_coefficient": 0.2},
     "RAFT 6e-5, replay": {"learning_rate": 6e-5, **REPLAY},
-    "RAFT 6e-5, top-k 50": {"learning_rate": 6e-5, "top_k": TOP_K},
+    "RAFT 6e-5, top-k 50": {"learning_rate": 6e-5, "top_k": TOP_K, "loss_distribution": "model"},
     "RAFT 6e-5, random selection": {"learning_rate": 6e-5, "collection_strategy": "random"},
     "RAFT 1e-3, LoRA": {"learning_rate": 1e-3, "use_lora": True, "raft_batch_size": 8, "num_raft_iteration": 5}
     | {"kl_loss_coefficient": 0},
