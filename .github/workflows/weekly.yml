@@ -1,4 +1,4 @@
-# What is too slow for every commit, or changes without one: other libraries, their newest releases, and a Mac.
+# What is too slow for every commit, or changes without one: long tests, other libraries, new releases, and a Mac.
 name: Weekly
 
 on:
@@ -22,6 +22,10 @@ jobs:
             command: bash tests/task_libraries.sh
           - name: vLLM
             command: bash tests/vllm.sh
+          - name: parity with TRL
+            command: bash tests/trl.sh
+          - name: long tests
+            command: bash scripts/run_tests.sh -m long
           - name: newest allowed libraries
             command: bash scripts/set_up.sh && .venv/bin/python -m tests.installed --all_tests
           - name: oldest Python and torch
