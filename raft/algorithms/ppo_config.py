@@ -181,13 +181,13 @@ class PpoRunConfig(OnPolicyConfig):
 
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "ppo", "critic")
     common: ClassVar[tuple[str, ...]] = (
-        *(name for name in COMMON_FLAGS if name != "algorithm"),
-        *("kl_coefficient", "kl_target", "gae_lambda", "critic_learning_rate", "critic_init_path"),
+        *COMMON_FLAGS,
+        *("raft_batch_size", "num_train_epochs", "kl_coefficient", "kl_limit", "on_kl_limit"),
+        *("critic_learning_rate", "critic_init_path", "critic_warmup_iterations"),
     )
     examples: ClassVar[tuple[str, ...]] = (
-        "raft ppo",
-        "raft ppo --model_name_or_path my-model --reward_model_or_path my-reward-model --dataset_path prompts.jsonl",
-        "raft ppo --no_use_lora --deepspeed raft:zero2",
+        "raft ppo --model_name_or_path output_models/sft/final --dataset_path prompts.jsonl "
+        "--reward output_models/reward/final --max_minutes 60 --output_dir output_models/ppo",
     )
 
 

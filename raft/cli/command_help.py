@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import inspect
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from raft.cli.flag import Flag
+from raft.cli.flag import Flag, convert
 from raft.cli.help_page import Entry, Section, glued, help_page
 from raft.cli.schema import schema_of
-from raft.onpolicy._defaults import Default, Derived
+from raft.onpolicy._defaults import CHECKERS, Default, Derived, default_in
 
 METAVARS = {int: "N", float: "X", str: "TEXT"}
+_USUAL = "usual default"
+_LEGEND = {
+    _USUAL: "A usual default is that of the first example. Other flags can change it: see docs/defaults.md.",
+    CHECKERS.text: f'"{CHECKERS.text}" means --algorithm raft with only rewards that check answers, such as rule:math.',
+}
 
 
 def help_text(config_class: type, *, prog: str, is_short: bool = False) -> str:
@@ -25,38 +31,70 @@ def help_text(config_class: type, *, prog: str, is_short: bool = False) -> str:
     config = "Read settings from YAML, flat or grouped as above; later files override earlier ones, flags override all."
     general = [("--config FILE ...", config), *getattr(config_class, "also", ()), ("--help", "Show this page.")]
     if shown:
-        general.append(("--help_all", f"Show all {num_flags} flags."))
+        general.append(("--help_all", f"Show all {num_flags} flags, with all their defaults."))
     sections.append(("General", general))
     leading = f"{_values(schema.positional)} " if schema.positional else getattr(config_class, "before_flags", "")
     usage = f"{prog} {leading}[--flag value ...] [--config file.yaml ...]"
     about = config_class.__doc__ if _has_docstring(config_class) else prog
-    return help_page(about or prog, usage, getattr(config_class, "examples", ()), sections)
+    texts = " ".join(word for _, entries in sections for _, text in entries for word in text.split())
+    about = "\n\n".join([inspect.cleandoc(about or prog), *(note for term, note in _LEGEND.items() if term in texts)])
+    return help_page(about, usage, getattr(config_class, "examples", ()), sections)
 
 
 def flag_sections(config_class: type, shown: Collection[str] = ()) -> list[Section]:
     """The flags of a command by group, as --help and the documentation list them; only those in ``shown``, if any."""
     schema = schema_of(config_class)
+    rows, run = getattr(config_class, "defaults", ()), _usual_run(config_class) if shown else {}
     sections: list[Section] = []
     for name, group in schema.groups.items():
         flags = [flag for key, flag in schema.flags.items() if key == flag.name and flag.group == name]
-        if entries := [
-            _entry(flag, getattr(config_class, "defaults", ())) for flag in flags if not shown or flag.name in shown
-        ]:
-            sections.append((_title(type(group), name), entries))
+        if entries := [_entry(flag, rows, run) for flag in flags if not shown or flag.name in shown]:
+            title = _title(type(group), name)
+            sections.append((title.partition(" (")[0] if shown else title, entries))  # a remark is about all flags
     return sections
 
 
 def default_cases(flag: Flag, rows: Sequence[Default]) -> list[tuple[str, str, str]]:
     """List the value, the condition and the reason of each default of a flag. The first one that applies wins."""
     own = [row for row in reversed(rows) if row.flag == flag.name]
-    if own and all(row.when for row in own) and own[-1].value != flag.default:
+    if own and all(row.when for row in own) and own[-1].value != flag.default and not _states_default(flag):
         own.append(Default(flag.name, (), flag.default, ""))
     values = (row.value.text if isinstance(row.value, Derived) else _plain(row.value) or "none" for row in own)
     conditions = (", and ".join(condition.text for condition in row.when) for row in own)
     return [*zip(values, conditions, (row.why for row in own), strict=True)]
 
 
-def _entry(flag: Flag, rows: Sequence[Default]) -> Entry:
+def _usual_run(config_class: type) -> dict[str, Any]:
+    """Read the flags of the first example, if that is a run on the user's data. Switches that are on count as given."""
+    flags, example = schema_of(config_class).flags, next(iter(getattr(config_class, "examples", ())), "")
+    if "--dataset_path" not in example:
+        return {}
+    given = re.findall(r"--(\w+)(?: (?!--)(\S+))?", example)
+    switches = {name: True for name, flag in flags.items() if flag.default is True}
+    return switches | {name: convert(flags[name], text or "true", example) for name, text in given}
+
+
+def _states_default(flag: Flag) -> bool:
+    """Tell whether the flag's own text has its default, for which the declared value is only a placeholder."""
+    return not flag.default and "default:" in flag.options["help"].lower()
+
+
+def _default(flag: Flag, rows: Sequence[Default], run: Mapping[str, Any]) -> str:
+    """Describe the default of a flag in ``run``, or all its defaults if that is empty."""
+    cases = default_cases(flag, rows)
+    if _states_default(flag) or (not cases and flag.default == ""):
+        return ""
+    if not any(when for _, when, _ in cases):
+        return glued(f"(default: {cases[0][0] if cases else _plain(flag.default)})")
+    if run:
+        return glued(f"({_USUAL}: {_plain(default_in(run, rows, flag.name, flag.default))})")
+    texts = [f"with {when}: {value}" if when else f"otherwise {value}" for value, when, _ in cases]
+    if len(texts) > 2:
+        return "\n- ".join(["The default is the first that applies:", *texts])
+    return f"Default {'; '.join(texts)}."
+
+
+def _entry(flag: Flag, rows: Sequence[Default], run: Mapping[str, Any]) -> Entry:
     metavar = flag.options["metavar"] or METAVARS.get(flag.kind, "")
     text = flag.options["help"]
     if flag.choices and not flag.options["metavar"]:
@@ -69,13 +107,8 @@ def _entry(flag: Flag, rows: Sequence[Default]) -> Entry:
         notes.insert(0, "the flag name is optional")
     if flag.options["required"] and flag.default in (None, "", []):
         notes.insert(0, "required")
-    elif cases := default_cases(flag, rows):
-        texts = (
-            f"with {when}: {value}" if when else "otherwise " * (len(cases) > 1) + value for value, when, _ in cases
-        )
-        text += f" Default{':' * (len(cases) == 1)} {'; '.join(texts)}."
-    elif flag.default != "":
-        notes.insert(0, f"default: {_plain(flag.default)}")
+    elif default := _default(flag, rows, run):
+        text += f" {default}"
     return left, " ".join([text, *(glued(f"({note})") for note in notes)])
 
 

@@ -53,7 +53,7 @@ def _example(command: str, width: int) -> list[str]:
 
 
 def _entry(left: str, right: str, column: int, width: int) -> Iterator[str]:
-    lines = _wrap(right, width - column) or [""]
+    lines = [line for part in right.splitlines() for line in _wrap(part, width - column)] or [""]
     if len(left) + 4 > column:
         yield f"  {left}"
     else:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -84,6 +84,16 @@ def derive(rows: Iterable[Default], given: Mapping[str, Any]) -> dict[str, Any]:
     return defaults
 
 
+def default_in(run: Mapping[str, Any], rows: Sequence[Default], flag: str, declared: Any) -> Any:
+    """Return what a run with these flags gets if it omits ``flag``, or the description of a measured value."""
+    given = {name: value for name, value in run.items() if name != flag}
+    flags = ChainMap(given, derive(rows, given))
+    for row in reversed(rows):
+        if row.flag == flag and all(condition.function and condition.function(flags) for condition in row.when):
+            return row.value.text if row.is_measured else flags.get(flag, row.value)
+    return declared
+
+
 def usual(rows: Iterable[Default]) -> dict[str, Any]:
     """Return the defaults that have no condition, for the groups of a config."""
     return {row.flag: row.value for row in rows if not row.when and not isinstance(row.value, Derived)}
@@ -139,6 +149,7 @@ LEARNED = Derived(
 ANCHOR = Derived("the anchor", "kl_loss_coefficient", lambda flags: flags.get("kl_loss_coefficient"))
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
+FIXED = Derived("--target_step 0", "", lambda flags: True)  # in all other runs, the row of ADAPTING overrides it
 DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: _algorithms(flags)[0] == ONLINE_DPO)
 SWITCH = Derived("two algorithms", "algorithm", lambda flags: len(_algorithms(flags)) > 1)
 SMALL_ADAPTER = Derived(
@@ -182,21 +193,21 @@ def _evaluated_file(flags: Flags) -> Any:
 
 _HELD_OUT = Derived("the matching held-out prompts, or none", "", lambda flags: held_out_of(flags["dataset_path"]))
 _FIRST = Derived("2e-6 at first, or 1e-4 with LoRA", "", _first_rate)
-_OF_SECOND = Derived("the default rate of the second", "use_lora", _second_rate)
+_OF_SECOND = Derived("the second algorithm's default", "use_lora", _second_rate)
 _OF_SFT = Derived(
     "2e-4, or down to 2e-5 if --lora_alpha or --use_rslora enlarge the steps",
     _ADAPTER,
     lambda flags: max(2e-4 * min(1.0, rate_scale(flags)), TrainingConfig.learning_rate),
 )
 _WHOLE_FILE = Derived(
-    "that whole file, unless you set --validation_split_percentage",
+    "all your data, unless you set --validation_split_percentage",
     "",
     lambda flags: None if "validation_split_percentage" in flags else _evaluated_file(flags),
 )
-_SPLIT = Derived("5, or up to 20 to reach 200 rows if the file has 100", f"{_ROWS} model_name_or_path")
+_SPLIT = Derived("5, or more for a small file", f"{_ROWS} model_name_or_path")
 _PROMPT_LIMIT = Derived("at least 256, and enough for all but outliers", f"{_PROMPTS} output_max_length")
 _RESPONSE_LIMIT = Derived(
-    "what 16 first responses need: from 64 to 256 on a CPU, or to 1,024 on a GPU",
+    "measured on 16 trial responses",
     f"{_PROMPTS} stop sampling_system sampling_examples",
 )
 _ALL_PROMPTS = Derived("enough for all prompts", _SIZE)
@@ -207,19 +218,20 @@ _RARELY = Derived(
 _IN_BUDGET = Derived("enough that evaluations sample an eighth as much as training", f"{_SIZE} num_eval_prompts")
 _ENOUGH_STEPS = Derived("enough for 150 steps, up to 5", "per_device_train_batch_size gradient_accumulation_steps")
 _WITHIN_CONTEXT = Derived("1,024, or the model's context if that is less", "model_name_or_path")
-_OF_REWARD_MODEL = Derived("512 within the model's context, or a reward model's own limit", "model_name_or_path")
+_OF_REWARD_MODEL = Derived("512 for most models", "model_name_or_path")
 _MORE = Derived("up to 20", "")
 _REFERENCES = Derived("those that the rewards read", "reward judge")
 _OF_POLICY = Derived("that of the policy", "dtype")
 _EIGHT = Derived("8, or what --top_reward_percentage implies", "")
-_SAME = Derived("that temperature", "", lambda flags: flags["temperature"])
+_SAME = Derived("the value of --temperature", "", lambda flags: flags["temperature"])
 
 # ------------------------------------------------------------------ the table
 
-_MEASURED = "Tuned on one small model in benchmarks/equal_time.md"
-_ANCHORED = "See benchmarks/anchor.md"
+_MEASURED = "Tuned on one small model: benchmarks/equal_time.md"
+_ANCHORED = "benchmarks/anchor.md"
 _LORA_NEEDS_MORE = "Adapters need higher rates"
-_UNTUNED = "Common, and not tuned here"
+_ENOUGH_ROWS = "Few rows show only large gains. Files of at least 100 rows hold out up to 20%, aiming at 200 rows"
+_UNTUNED = "Common, but untuned"
 
 _DATA = (
     Default("dataset_path", (ENVIRONMENT,), OWN_PROMPTS, "An environment poses its own tasks"),
@@ -231,13 +243,13 @@ _DATA = (
     Default("discard_wrong", (NO_THRESHOLD,), False, "That flag asks to keep every response"),
 )
 _LIMITS = (
-    Default("validation_split_percentage", (), _SPLIT, "Fewer rows can show only large gains"),
+    Default("validation_split_percentage", (), _SPLIT, _ENOUGH_ROWS),
     Default("prompt_max_length", (), _PROMPT_LIMIT, "A longer prompt is dropped"),
-    Default("output_max_length", (), _RESPONSE_LIMIT, "Set it yourself for a model that thinks, and with tools"),
+    Default("output_max_length", (), _RESPONSE_LIMIT, "It ranges from 64 to 256 on a CPU, or to 1,024 on a GPU"),
 )
 _TIME = (
     Default("num_raft_iteration", (BUDGET,), _ALL_PROMPTS, "The time then ends the run"),
-    Default("eval_every_n_iterations", (BUDGET,), _IN_BUDGET, "Most of the time should go into training"),
+    Default("eval_every_n_iterations", (BUDGET,), _IN_BUDGET, "It leaves more time for training"),
 )
 ON_POLICY = (*_DATA, *_LIMITS, *_TIME)
 ALIGN = (
@@ -246,27 +258,27 @@ ALIGN = (
     Default("raft_batch_size", (CHECKERS,), 32, "One correct response is as good as another"),
     Default("num_samples_per_prompt", (), _EIGHT, "The smallest k of the paper"),
     Default("num_samples_per_prompt", (CHECKERS, _without("top_reward_percentage")), 4, _MEASURED),
-    Default("temperature", (CHECKERS,), 0.85, "No higher one did better in benchmarks/exploration.md"),
-    Default("loss_distribution", (CHECKERS,), "model", "The paper's loss: see benchmarks/exploration.md"),
+    Default("temperature", (CHECKERS,), 0.85, "No higher one did better: benchmarks/exploration.md"),
+    Default("loss_distribution", (CHECKERS,), "model", "The paper's loss: benchmarks/exploration.md"),
     Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
     Default("num_train_epochs", (CHECKERS,), 1, _MEASURED),
     Default("per_device_train_batch_size", (CHECKERS, _without("gradient_accumulation_steps")), 4, _MEASURED),
     Default("kl_num_responses", (CHECKERS,), 4, "Measuring takes less of a short iteration"),
     Default("eval_every_n_iterations", (CHECKERS,), 3, "The training samples show the accuracy, too"),
-    Default("eval_every_n_iterations", (CHECKERS, MANY), _RARELY, "Not with early stopping or limits for best/"),
+    Default("eval_every_n_iterations", (CHECKERS, MANY), _RARELY, "Early stopping and limits for best/ disable this"),
     Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
     Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
     Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _ANCHORED),
     Default("num_train_epochs", (LEARNED, ANCHOR), 1, _ANCHORED),
     Default("per_device_train_batch_size", (LEARNED, ANCHOR, _without("gradient_accumulation_steps")), 4, _ANCHORED),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),
-    Default("target_step", (ADAPTING,), TARGET_STEP, "No fixed rate suits every model: see benchmarks/step_size.md"),
+    Default("target_step", (ADAPTING,), TARGET_STEP, "No fixed rate suits every model: benchmarks/step_size.md"),
     Default("learning_rate", (), 1e-5, "A fixed rate for full fine-tuning"),
     Default("learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
     Default("learning_rate", (DPO_FIRST,), 5e-7, "The rate of RLHFlow's recipe (arXiv 2405.07863)"),
     Default("learning_rate", (DPO_FIRST, LORA), 5e-6, _LORA_NEEDS_MORE),
-    Default("learning_rate", (CHECKERS,), 2e-5, "For --target_step 0"),
-    Default("learning_rate", (CHECKERS, LORA), 1e-4, "For --target_step 0. At 5e-4, some models got worse"),
+    Default("learning_rate", (CHECKERS, FIXED), 2e-5, "A fixed rate for full fine-tuning"),
+    Default("learning_rate", (CHECKERS, FIXED, LORA), 1e-4, "At 5e-4, some models got worse"),
     Default("learning_rate", (ADAPTING,), _FIRST, "Scaled by --target_step / 4, and by LoRA's effective scale"),
     Default("switch_learning_rate", (SWITCH, _without("learning_rate")), _OF_SECOND, "Each algorithm has its own"),
     *_TIME,
@@ -279,15 +291,15 @@ PPO_RATES = (
 )
 SFT = (
     Default("learning_rate", (), TrainingConfig.learning_rate, _UNTUNED),
-    Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, "See benchmarks/step_size.md"),
+    Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, "benchmarks/step_size.md"),
     Default("num_train_epochs", (LABELS,), _ENOUGH_STEPS, "One pass over a small set does not teach them"),
     Default("validation_split_percentage", (TASK,), 5.0, "As in raft align"),
     Default("validation_split_percentage", (TASK, Derived("a small file", _ROWS)), _MORE, "As in raft align"),
     Default("max_length", (), _WITHIN_CONTEXT, "A model cannot read more"),
 )
 REWARD = (
-    Default("learning_rate", (), 3e-4, "It suits LoRA, which is the default here. Set a lower one with --no_use_lora"),
-    Default("max_length", (), _OF_REWARD_MODEL, "A reward model should read texts as it did in training"),
+    Default("learning_rate", (), 3e-4, "It suits LoRA. Lower it with --no_use_lora"),
+    Default("max_length", (), _OF_REWARD_MODEL, "A shorter context lowers it. A trained reward model keeps its limit"),
 )
 DPO = (
     Default("learning_rate", (), 5e-7, _UNTUNED),

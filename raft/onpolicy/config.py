@@ -50,7 +50,7 @@ class RaftConfig:
     dataset_path: str = argument(
         "raft:prompts",
         "Prompts: file, directory or hub name in any format of docs/data.md. Responses in the data are ignored. If "
-        "neither prompts nor a reward are given, the settings of raft:default apply.",
+        "neither prompts nor a reward are given, a small demo runs (raft:default).",
         reads="data",
     )
     num_raft_iteration: int = argument(
@@ -126,8 +126,9 @@ class RaftConfig:
     )
     max_minutes: float | None = argument(
         None,
-        "Train on as many prompts as fit into this time, with loading and evaluations. The learning rate's schedule "
-        "ends with it. A run takes at least one iteration.",
+        "Train on as many prompts as fit into this time, with loading and evaluations. Set it for every real run, "
+        "which otherwise ends after a few iterations. The learning rate's schedule ends with it. A run takes at least "
+        "one iteration.",
         on_resume="next_iteration",
     )
     loss_distribution: Literal["sampling", "model"] = loss_distribution_argument()
@@ -190,7 +191,9 @@ class SamplingConfig:
     top_k: int = argument(0, "Sample from the top_k most likely tokens; 0 disables top-k.")
     output_min_length: int = argument(1, "Minimum response length in tokens; EOS is masked until then.")
     output_max_length: int = argument(
-        64, "Maximum response length in tokens, EOS included.", aliases=("max_new_tokens",)
+        64,
+        "Maximum response length in tokens, EOS included. Set it for a model that thinks, and with tools.",
+        aliases=("max_new_tokens",),
     )
     output_max_length_from: int | None = argument(
         None,
@@ -314,14 +317,9 @@ ONLY_FOR_RAFT = {
 """Settings of the default run that apply only to raft and raft++: other algorithms learn from wrong answers, too."""
 
 COMMON_FLAGS = (
-    *("model_name_or_path", "dtype", "dataset_path", "prompt_template", "system", "prompt_max_length"),
-    *("num_raft_iteration", "max_minutes", "raft_batch_size", "num_samples_per_prompt"),
-    *("collection_strategy", "algorithm"),
-    *("temperature", "output_max_length", "reward_model_or_path", "reward"),
-    *("eval_dataset_path", "eval_temperature", "eval_every_n_iterations"),
-    *("learning_rate", "num_train_epochs", "per_device_train_batch_size", "gradient_accumulation_steps"),
-    *("gradient_checkpointing", "deepspeed", "use_lora", "columns"),
-    *("output_dir", "overwrite_output_dir", "resume", "seed"),
+    *("model_name_or_path", "dataset_path", "columns", "prompt_template", "system", "reward_model_or_path", "reward"),
+    *("num_raft_iteration", "max_minutes", "output_max_length", "eval_dataset_path", "validation_split_percentage"),
+    *("learning_rate", "use_lora", "output_dir", "resume"),
 )
 """The flags that a first run needs, for the short ``--help``."""
 
@@ -437,13 +435,19 @@ class AlignTrainingConfig(OnPolicyTrainingConfig):
     """Training"""
 
     learning_rate: float = argument(
-        usual(ALIGN)["learning_rate"], "Peak learning rate of AdamW. Without it, RAFT finds its own: see --target_step."
+        usual(ALIGN)["learning_rate"],
+        "Peak learning rate of AdamW. Leave it unset for RAFT, which then starts at the default and adapts the rate: "
+        "see --target_step.",
     )
 
 
 @dataclass(frozen=True)
 class AlignConfig(OnPolicyConfig):
-    """Align a language model by reward-ranked fine-tuning (RAFT, arXiv 2304.06767)."""
+    """Align a language model by reward-ranked fine-tuning (RAFT, arXiv 2304.06767).
+
+    Give it a model, prompts, a reward and a time limit. It chooses the other settings for your task, such as the batch
+    size, the responses per prompt and the temperature.
+    """
 
     training: AlignTrainingConfig = field(default_factory=lambda: as_defaults(AlignTrainingConfig(**usual(ALIGN))))
     algorithm: AlgorithmConfig = field(default_factory=AlgorithmConfig)
@@ -521,10 +525,10 @@ class AlignConfig(OnPolicyConfig):
         return OnPolicyConfig.ignored_in_files(given) | overruled_in_files(given)
 
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "algorithm", "dpo")
-    common: ClassVar[tuple[str, ...]] = COMMON_FLAGS
+    common: ClassVar[tuple[str, ...]] = (*COMMON_FLAGS, "algorithm", "target_step")
     examples: ClassVar[tuple[str, ...]] = (
-        "raft align",
-        "raft align --model_name_or_path my-model --reward_model_or_path my-reward-model --dataset_path prompts.jsonl",
-        "raft align --raft_batch_size 1024 --top_reward_percentage 0.125 --collection_strategy top --use_lora "
-        "--deepspeed raft:zero2",
+        "raft align --model_name_or_path my-model --dataset_path questions.jsonl --reward rule:math --max_minutes 60 "
+        "--output_dir output_models/math",
+        "raft align --model_name_or_path output_models/sft/final --dataset_path prompts.jsonl "
+        "--reward output_models/reward/final --max_minutes 60 --output_dir output_models/raft",
     )

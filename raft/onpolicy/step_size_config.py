@@ -19,9 +19,9 @@ class StepSizeConfig:
 
     target_step: float = argument(
         0.0,
-        "Adapt RAFT's learning rate, so that an iteration moves the policy up to this many times as far as its "
-        "selection justifies (docs/rejection_sampling.md). --learning_rate is then only the first rate. "
-        "0: a fixed rate, as with --learning_rate alone, and in raft:default for its own model.",
+        "How far an iteration may move the model. RAFT adapts its learning rate to this (docs/rejection_sampling.md). "
+        "Try 2 if the model gets worse, and 8 if it learns too slowly. 0: a fixed rate. --learning_rate alone also "
+        "fixes the rate, and with this flag it sets the first rate.",
         on_resume="next_iteration",
     )
 

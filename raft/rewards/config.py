@@ -23,17 +23,15 @@ class RewardConfig:
 
     reward_model_or_path: str = argument(
         DEFAULT_MODEL,
-        "Reward model: a sequence classifier (directory or hub name) or a LoRA adapter with score head (directory).",
+        "Reward model to use without --reward: a sequence classifier (directory or hub name) or a LoRA adapter with "
+        "score head (directory).",
         aliases=("reward_model_name_or_path",),
     )
     reward: list[str] = argument(
         [],
-        "Reward sources, instead of reward_model_or_path; repeat the flag to combine several. "
-        "[NAME=]PATH[,label=positive][,template=pair][,function_to_apply=softmax][,base=MODEL][,contract=FILE] is a "
-        "classifier or adapter, package.module:function a Python function, http://host:port a remote scorer (both "
-        "with ,correct=SCORE if they check answers), "
-        "llm:http://host:port/v1,model=NAME a language model as a judge, "
-        "rule:NAME[,option=value] a built-in rule (docs/rewards.md).",
+        "What scores the responses: a built-in rule such as rule:math, your own FILE.py:function, the directory or hub "
+        "name of a reward model, a server at http://host:port, or an LLM judge at llm:http://host:port/v1,model=NAME. "
+        "Repeat the flag to combine several. docs/rewards.md has their options.",
         metavar="SPEC",
         commas=False,
     )

@@ -76,10 +76,15 @@ class DPOConfig(HasInputs):
         return Inputs(self.run)
 
     also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
+    common: ClassVar[tuple[str, ...]] = (
+        *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
+        *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),
+        *("eval_steps", "save_steps", "output_dir", "resume", "loss_type", "beta", "sft_coef"),
+    )
     examples: ClassVar[tuple[str, ...]] = (
-        "raft dpo --dataset_path pairs.jsonl",
-        "raft dpo --model_name_or_path output_models/sft/final --dataset_path pairs.jsonl --use_lora --eval_steps 100",
-        "raft dpo --dataset_path pairs.jsonl --loss_type simpo --sft_coef 0.1",
+        "raft dpo --model_name_or_path output_models/sft/final --dataset_path pairs.jsonl --eval_steps 50 "
+        "--output_dir output_models/dpo",
+        "raft dpo --model_name_or_path my-model --dataset_path pairs.jsonl --use_lora --sft_coef 0.1",
     )
 
     defaults: ClassVar[tuple[Default, ...]] = DPO

@@ -88,8 +88,13 @@ class RewardModelingConfig(HasInputs):
 
     defaults: ClassVar[tuple[Default, ...]] = REWARD
     also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
+    common: ClassVar[tuple[str, ...]] = (
+        *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
+        *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),
+        *("eval_steps", "save_steps", "output_dir", "resume", "lora_r"),
+    )
     examples: ClassVar[tuple[str, ...]] = (
-        "raft reward --dataset_path pairs.jsonl",
-        "raft reward --model_name_or_path output_models/sft/final --dataset_path Anthropic/hh-rlhf --eval_steps 100",
-        "raft reward --dataset_path pairs.jsonl --no_use_lora --learning_rate 1e-5 --dtype fp32",
+        "raft reward --model_name_or_path output_models/sft/final --dataset_path pairs.jsonl --num_train_epochs 2 "
+        "--output_dir output_models/reward",
+        "raft reward --model_name_or_path my-model --dataset_path Anthropic/hh-rlhf --no_use_lora --learning_rate 1e-5",
     )

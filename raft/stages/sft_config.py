@@ -76,8 +76,13 @@ class SFTConfig(HasInputs):
         return implied_settings(cls, files, values, trains=True)
 
     also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
+    common: ClassVar[tuple[str, ...]] = (
+        *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
+        *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),
+        *("eval_steps", "save_steps", "output_dir", "resume", "prompt_template", "system"),
+    )
     examples: ClassVar[tuple[str, ...]] = (
-        "raft sft --dataset_path conversations.jsonl",
-        "raft sft --dataset_path alpaca.json --use_lora --validation_split_percentage 5",
-        "raft sft --model_name_or_path my-7b --dataset_path data/ --deepspeed raft:zero3",
+        "raft sft --model_name_or_path my-model --dataset_path chats.jsonl --validation_split_percentage 20 "
+        "--output_dir output_models/sft",
+        "raft sft --model_name_or_path my-7b --dataset_path data/ --use_lora --max_length 4096 --save_steps 500",
     )

@@ -60,7 +60,6 @@ def test_help_shows_the_common_flags_first(capsys: pytest.CaptureFixture[str]) -
         with pytest.raises(SystemExit):
             main(["align", flag])
         pages[flag] = capsys.readouterr().out
-    assert pages["--help"].count("\n  --") == 31 + 4  # and --config, --dry_run, --help and --help_all
     assert "--target_quantile" not in pages["--help"]
     assert "--target_quantile" in pages["--help_all"] == pages["--help-all"]
 

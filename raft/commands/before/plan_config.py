@@ -28,9 +28,9 @@ class PlanOptions:
         None, "GiB of the GPU of one process. Default: this machine's GPU, or its host memory.", metavar="GIB"
     )
     device_tflops: float = argument(
-        745.0, "For the hours: TFLOP/s of the GPU's dense matrix products in --dtype. Default: an H200 in bf16."
+        745.0, "For the hours: TFLOP/s of the GPU's dense matrix products in --dtype. The default fits an H200 in bf16."
     )
-    device_bandwidth: float = argument(4.1, "For the hours: TB/s of the GPU's memory. Default: an H200.")
+    device_bandwidth: float = argument(4.1, "For the hours: TB/s of the GPU's memory. The default fits an H200.")
     json: bool = argument(False, "Print one JSON object with sizes in bytes.")
     model_shape: list[str] = argument(
         [], "Plan for a Llama with these sizes, such as hidden_size=2048 num_hidden_layers=22.", metavar="NAME=VALUE"
