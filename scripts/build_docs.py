@@ -4,7 +4,7 @@
     python scripts/build_docs.py site
 
 The pages are those of the repository, in the same folders, so that the links between them work here as on GitHub. Two
-are generated: all flags, from the commands' configs, and the Python API, from its docstrings.
+are generated: all flags, from the commands' configs, and the names that docs/python.md lists, from their docstrings.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from raft.cli.commands import COMMANDS  # noqa: E402
 PLACES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/*.md", "data/**/*.md", "benchmarks/*.md")
 LINK = re.compile(r"\]\(([^)#\s:]+)\)")
 FENCE_LABEL = re.compile(r"(?m)^(```\w+) \w+$")  # a word for the tests, with which mkdocs would not see the fence
-REFERENCE = "# Python reference\n\n::: raft.api.commands\n\n::: raft.api.run\n\n::: raft.core.errors.UserError\n"
 WHOLE_NAMES = "<style>td code { white-space: nowrap } td wbr { white-space: normal }</style>"  # breaks only at <wbr>
 
 
@@ -46,7 +45,7 @@ def main(site: Path) -> None:
                 shutil.copyfile(file, copy)
             (pages / page.relative_to(ROOT)).write_text(FENCE_LABEL.sub(r"\1", text), encoding="utf-8")
         (pages / "docs/flags.md").write_text("\n".join(flags_page()), encoding="utf-8")
-        (pages / "docs/reference.md").write_text(REFERENCE, encoding="utf-8")
+        (pages / "docs/reference.md").write_text("\n\n".join(reference_page()), encoding="utf-8")
         shutil.copyfile(ROOT / "docs/mkdocs.yml", Path(folder) / "mkdocs.yml")
         path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])  # mkdocstrings reads the source there
         command = [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(site.resolve())]
@@ -55,9 +54,23 @@ def main(site: Path) -> None:
         )
 
 
+def names_for_users() -> list[str]:
+    """Read the full names in the table "Names to use" of docs/python.md, which is the only list of them."""
+    section = (ROOT / "docs/python.md").read_text(encoding="utf-8").partition("## Names to use\n")[2]
+    rows = re.findall(r"(?m)^\| `([\w.]+)` \|([^|]+)", section)
+    return [f"{module}.{name}" for module, names in rows for name in re.findall(r"\w+", names)]
+
+
+def reference_page() -> Iterator[str]:
+    """Yield an entry of mkdocstrings for every name for users, under the path from which to import it."""
+    yield "# Python reference"
+    for name in names_for_users():
+        yield f"::: {name}\n    options: {{heading: {name}, toc_label: {name}, separate_signature: true}}"
+
+
 def flags_page() -> Iterator[str]:
     """A heading for every command, and a table for every group of its flags."""
-    yield f"# Flags\n\nAll flags of all commands, as `raft COMMAND --help` prints them.\n\n{WHOLE_NAMES}"
+    yield f"# Flags\n\nAll flags of all commands, as `raft COMMAND --help_all` prints them.\n\n{WHOLE_NAMES}"
     for command in COMMANDS.values():
         config_class, _ = command.load(["--help"])
         yield f"\n## raft {command.name}\n\n{command.summary[0].upper()}{command.summary[1:]}."
@@ -74,7 +87,7 @@ def breakable(flag: str) -> str:
 
 def plain(text: str) -> str:
     """Escape what Markdown would interpret in the cell of a table, and link the pages that the text names."""
-    text = re.sub(r"([|<*\[\]])", r"\\\1", text).replace("\N{NO-BREAK SPACE}", " ")
+    text = re.sub(r"([|<*\[\]])", r"\\\1", text).replace("\N{NO-BREAK SPACE}", " ").replace("\n", "<br>")
     return re.sub(r"\bdocs/(\w+\.md)", r"[\1](\1)", text)
 
 

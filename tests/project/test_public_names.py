@@ -1,0 +1,88 @@
+"""The public names of the package, and the imports of private ones, do not grow by accident."""
+
+import ast
+import pkgutil
+import runpy
+from collections import Counter, defaultdict
+from pathlib import Path
+
+import raft
+
+ROOT = Path(__file__).parents[2]
+FOR_USERS = runpy.run_path(str(ROOT / "scripts/build_docs.py"))["names_for_users"]()
+MODULES = {
+    ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
+    for file in (ROOT / "raft").rglob("*.py")
+}
+OLDER_THAN_THE_RULE = {  # delete this set once tests/releases has the signatures of 1.2.0
+    "raft.algorithms.ppo_config.PpoRunConfig.of_file",
+    "raft.data.chat.thoughts.with_escaped_marks",
+    "raft.data.earlier.keeps_split",
+    "raft.data.tokens.preferences.PreferencePair.all_rows",
+    "raft.onpolicy.config.AlignConfig.is_anchored",
+    "raft.onpolicy.config.OnPolicyConfig.is_anchored",
+    "raft.rewards.models.contract_tokenizer.ContractTokenizer.system_messages",
+    "raft.rewards.models.earlier",
+    "raft.rewards.models.earlier.assumes_bos",
+    "raft.stages.earlier.narrows_reward_base",
+}
+PRIVATE_IMPORTS = "tests/project/private_imports.txt"
+
+
+def released_names():
+    for file in ROOT.glob("tests/releases/*/signatures.txt"):
+        for line in file.read_text().splitlines():
+            if not line.startswith(" "):
+                yield (module := line)
+            else:
+                yield f"{module}.{line.strip().partition('(')[0]}"
+
+
+def public_names(name, node, for_users):
+    """Yield a module, class or function and its members, except private ones and those for users."""
+    if "._" in name or name in for_users:
+        return
+    yield name
+    for child in node.body if isinstance(node, ast.Module | ast.ClassDef) else ():
+        if isinstance(child, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            yield from public_names(f"{name}.{child.name}", child, for_users)
+
+
+def private_imports(tree):
+    """Yield the imported ``_names``. Any module may import a private module."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module in MODULES:
+            names = (f"{node.module}.{alias.name}" for alias in node.names if alias.name.startswith("_"))
+            yield from (name for name in names if name not in MODULES and not name.endswith("__"))
+
+
+def test_the_list_for_users_has_all_exports_and_only_existing_names():
+    assert {f"raft.{name}" for name in raft.__all__} <= set(FOR_USERS)
+    for name in FOR_USERS:
+        pkgutil.resolve_name(name)
+
+
+def test_no_new_public_name_and_no_new_import_of_a_private_one():
+    for_users = {*FOR_USERS, *(f"{getattr(raft, name).__module__}.{name}" for name in raft.__all__)}
+    known = {*released_names(), *OLDER_THAN_THE_RULE, *(name.rpartition(".")[0] for name in for_users)}
+    faults, importers = [], defaultdict(list)
+    for module, file in MODULES.items():
+        tree = ast.parse(file.read_bytes())
+        faults += [
+            f"{name} is a new public name, which every later release would have to keep. Start its name or its "
+            'module\'s with an underscore. If it is meant for users, add it to "Names to use" in docs/python.md.'
+            for name in public_names(module, tree, for_users)
+            if name not in known
+        ]
+        for name in set(private_imports(tree)):
+            importers[name].append(module)
+    lines = (line.split() for line in (ROOT / PRIVATE_IMPORTS).read_text().splitlines() if not line.startswith("#"))
+    allowed = Counter(f"{module}.{name}" for module, *names in lines for name in names)
+    imported = Counter({name: len(modules) for name, modules in importers.items()})
+    faults += [
+        f"{name} is private to its module, but has a new import in {' or '.join(importers[name])}. To share it, "
+        "define it without the underscore in a module whose name starts with one."
+        for name in imported - allowed
+    ]
+    faults += [f"{name} has lost an import. Remove it once from {PRIVATE_IMPORTS}." for name in allowed - imported]
+    assert not faults, "\n".join(faults)
