@@ -71,6 +71,7 @@ from raft.stages.reward_setup import (
 from raft.stages.supervised import SupervisedTrainer, _seen_in_run, encode_split, load_data_set
 
 REMEDY = "Train it on more pairs, for more epochs or at a higher --learning_rate, and hold out at least 100 pairs."
+_LEAST_MARGIN = 0.03  # a calibrated model that ranks 55% of the pairs correctly has about this mean margin
 
 
 @follows_its_rules
@@ -146,7 +147,7 @@ def main(config: RewardModelingConfig) -> Path:
     finish_run(run, engine, summary | overlap, has_card=True)
     if caveat := seen_caveat(overlap):
         warn_once(caveat)
-    _warn_of_chance(contract)
+    _warn_of_chance(contract, metrics.get("margin"))
     return run.path
 
 
@@ -164,12 +165,18 @@ def _announce_reading(reader: PairReader, contract: RewardContract, model: Model
         print(f"continuing the reward model with {reading}")
 
 
-def _warn_of_chance(contract: RewardContract) -> None:
+def _warn_of_chance(contract: RewardContract, margin: float | None) -> None:
     if doubt := contract.chance_warning():
         warn_once(f"this reward model is {doubt}. {REMEDY}")
     elif contract.accuracy is None:
         warn_once(
             "no pairs were held out, so this reward model may be no better than chance. Run raft evaluate-reward."
+        )
+    elif margin is not None and margin < _LEAST_MARGIN:
+        warn_once(
+            f"this reward model has hardly learned: a chosen held-out response leads by only {margin:.2g} on average, "
+            f"expected at least {_LEAST_MARGIN}. RAFT may then learn its quirks. Train it on more pairs, or with a "
+            "higher --num_train_epochs."
         )
 
 

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from raft import Run
 from raft.cli.main import main
@@ -102,6 +103,20 @@ def test_preview_and_plan_know_encoders(encoder, capsys):
 def test_chance_level(accuracy, num_pairs, is_doubtful):
     """Wilson's interval starts above 0.5 from 0.5 + 1.96 * 0.5 / sqrt(n) on: 59.8% of 100."""
     assert bool(RewardContract(accuracy=accuracy, num_pairs=num_pairs).chance_warning()) == is_doubtful
+
+
+@pytest.mark.parametrize(("rate", "warns"), [(1e-7, True), (1e-2, False)])
+def test_a_model_that_ranks_well_by_a_hair_says_so(tiny_model, capsys, rate, warns):
+    model = AutoModelForSequenceClassification.from_pretrained(tiny_model, num_labels=1)
+    model.score.weight.data.zero_()  # any step in the right direction then ranks every pair correctly
+    model.save_pretrained("start")
+    AutoTokenizer.from_pretrained(tiny_model).save_pretrained("start")
+    write_jsonl(Path("pairs.jsonl"), [{"prompt": f"Is {i} odd?", "chosen": "Yes", "rejected": "No"} for i in range(64)])
+    flags = "--validation_split_percentage 25 --spoiled_pairs false --output_dir run"
+    raft(f"reward --model_name_or_path start --dataset_path pairs.jsonl --learning_rate {rate} {flags}")
+    printed = capsys.readouterr()
+    assert "held-out accuracy 100.0%" in printed.out
+    assert ("has hardly learned" in printed.err) == warns
 
 
 def test_a_model_at_chance_level_says_so_wherever_it_is_used(tiny_model, prompts, capsys):
