@@ -234,8 +234,8 @@ def _seen_in_run(
     if count := sum(_seen.were_seen(prompts, template, earlier)):
         print(
             f"warning: {count} of {len(prompts)} held-out rows have a prompt from the model's earlier training. "
-            "To measure new prompts, pass --eval_dataset_path with other rows, or repeat that training with "
-            "--validation_split_percentage 20"
+            "To measure new prompts, pass --eval_dataset_path with other rows. If that training read the same file, "
+            "you can instead repeat it with --validation_split_percentage 20"
         )
         summary["num_held_out_seen"] = count
     return _seen.union(earlier, own), summary
