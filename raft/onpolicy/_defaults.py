@@ -258,7 +258,7 @@ ALIGN = (
     Default("raft_batch_size", (CHECKERS,), 32, "One correct response is as good as another"),
     Default("num_samples_per_prompt", (), _EIGHT, "The smallest k of the paper"),
     Default("num_samples_per_prompt", (CHECKERS, _without("top_reward_percentage")), 4, _MEASURED),
-    Default("temperature", (CHECKERS,), 0.85, "No higher one did better: benchmarks/exploration.md"),
+    Default("temperature", (CHECKERS,), 0.85, "No higher one did measurably better: benchmarks/exploration.md"),
     Default("loss_distribution", (CHECKERS,), "model", "The paper's loss: benchmarks/exploration.md"),
     Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
     Default("num_train_epochs", (CHECKERS,), 1, _MEASURED),
@@ -298,7 +298,7 @@ SFT = (
     Default("max_length", (), _WITHIN_CONTEXT, "A model cannot read more"),
 )
 REWARD = (
-    Default("learning_rate", (), 3e-4, "It suits LoRA. Lower it with --no_use_lora"),
+    Default("learning_rate", (), 3e-4, "It suits LoRA. Without LoRA, set a lower one"),
     Default("max_length", (), _OF_REWARD_MODEL, "A shorter context lowers it. A trained reward model keeps its limit"),
 )
 DPO = (

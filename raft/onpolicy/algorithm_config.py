@@ -26,7 +26,7 @@ class AlgorithmConfig:
         "raft",
         "How samples update the policy. raft: fine-tune on the best. raft++: the same, importance-weighted and "
         "clipped. reinforce, reinforce-rej, rloo, grpo, dr-grpo: policy gradient on all responses. online-dpo: DPO on "
-        "the best and the worst response to each prompt. FIRST,SECOND: see --switch_when (docs/algorithms.md).",
+        "the best and the worst response to each prompt. FIRST,SECOND: see --switch_when (docs/variants.md).",
         metavar="NAME",
         legacy_value="raft",
     )

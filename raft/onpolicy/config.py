@@ -318,7 +318,7 @@ ONLY_FOR_RAFT = {
 
 COMMON_FLAGS = (
     *("model_name_or_path", "dataset_path", "columns", "prompt_template", "system", "reward_model_or_path", "reward"),
-    *("num_raft_iteration", "max_minutes", "output_max_length", "eval_dataset_path", "validation_split_percentage"),
+    *("max_minutes", "output_max_length", "eval_dataset_path", "validation_split_percentage"),
     *("learning_rate", "use_lora", "output_dir", "resume"),
 )
 """The flags that a first run needs, for the short ``--help``."""

@@ -31,7 +31,7 @@ class RewardConfig:
         [],
         "What scores the responses: a built-in rule such as rule:math, your own FILE.py:function, the directory or hub "
         "name of a reward model, a server at http://host:port, or an LLM judge at llm:http://host:port/v1,model=NAME. "
-        "Repeat the flag to combine several. docs/rewards.md has their options.",
+        "Repeat the flag to combine several. docs/rewards.md and docs/reward_models.md have their options.",
         metavar="SPEC",
         commas=False,
     )

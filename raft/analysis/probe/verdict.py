@@ -1,6 +1,6 @@
 """The conclusion of a probe: whether RAFT will help, and what would.
 
-The figures are measured. The thresholds are rules of thumb, which docs/probe.md lists beside real runs.
+The figures are measured. The thresholds are rules of thumb, which benchmarks/examples.md compares with real runs.
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ def instructions_of(candidate: Candidate) -> list[tuple[str, partial[bool | None
 
 def _bound(name: str, given: object) -> partial[bool | None]:
     if name not in CHECKS:
-        raise ValueError(f"{IDS}: found {name}, expected a kind in docs/checkers.md.{nearest(name, CHECKS)}")
+        raise ValueError(f"{IDS}: found {name}, expected one of {', '.join(CHECKS)}.{nearest(name, CHECKS)}")
     if not isinstance(given, Mapping):
         raise ValueError(f"{ARGUMENTS} of {name}: found {brief(given)}, expected an object")
     check = CHECKS[name]
