@@ -15,7 +15,7 @@ from raft.onpolicy._defaults import CHECKERS, Default, Derived, default_in
 METAVARS = {int: "N", float: "X", str: "TEXT"}
 _USUAL = "usual default"
 _LEGEND = {
-    _USUAL: "A usual default is that of the first example. Other flags can change it: see docs/defaults.md.",
+    _USUAL: "A usual default applies to runs like the first example. For other runs, see docs/defaults.md.",
     CHECKERS.text: f'"{CHECKERS.text}" means --algorithm raft with only rewards that check answers, such as rule:math.',
 }
 

@@ -204,7 +204,7 @@ _WHOLE_FILE = Derived(
     "",
     lambda flags: None if "validation_split_percentage" in flags else _evaluated_file(flags),
 )
-_SPLIT = Derived("5, or more for a small file", f"{_ROWS} model_name_or_path")
+_SPLIT = Derived("5, or more for 100 to 4,000 rows", f"{_ROWS} model_name_or_path")
 _PROMPT_LIMIT = Derived("at least 256, and enough for all but outliers", f"{_PROMPTS} output_max_length")
 _RESPONSE_LIMIT = Derived(
     "measured on 16 trial responses",

@@ -246,7 +246,8 @@ def _visible_gain(samples: Sequence[Sample]) -> str:
     rewards = per_prompt(samples, lambda sample: sample.reward)
     count = len(rewards)
     if count < MIN_PAIRS:
-        return f"a verdict needs {MIN_PAIRS} held-out prompts, and this run has {count}: see --eval_dataset_path"
+        flags = "--validation_split_percentage and --eval_dataset_path"
+        return f"a verdict needs {MIN_PAIRS} held-out prompts, and this run has {count}: see {flags}"
     margin = 1.96 / math.sqrt(count)
     if any(sample.correct is not None for sample in samples):
         points = 100 * margin * 0.5

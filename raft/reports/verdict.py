@@ -228,7 +228,7 @@ def _limitations(result: Balance) -> list[str]:
         return [f"{num_lost} of {count + num_lost} held-out responses have no score after training."]
     if count < MIN_PAIRS:
         needed = f"A verdict needs {MIN_PAIRS} held-out prompts with scores"
-        return [f"{needed}, and this run has {count}: see --eval_dataset_path."]
+        return [f"{needed}, and this run has {count}: see --validation_split_percentage and --eval_dataset_path."]
     if result.outcome != UNCHANGED:
         return []
     gain = _smallest_gain(result)

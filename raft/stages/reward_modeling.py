@@ -97,6 +97,8 @@ def main(config: RewardModelingConfig) -> Path:
     config = replace(config, data=limited)
     encode = partial(reader.encode, max_length=limited.max_length, overlong=limited.overlong, compact=True)
     train, held_out = encode_split(data, encode)
+    if not reader.pools:
+        _warn_of_lost_prompts(train, limited.max_length)
     train, spoiled = _spoiled_pairs.with_spoiled(train, reader, limited, config.run.seed)
     if _spoiled_pairs.are_wanted(limited, reader) and distributed.is_main():
         print(_spoiled_pairs.described(spoiled, train, limited))
@@ -163,6 +165,19 @@ def _announce_reading(reader: PairReader, contract: RewardContract, model: Model
         warn_once(f"{name} has no reward_model.json; assuming {reading}")
     elif distributed.is_main():
         print(f"continuing the reward model with {reading}")
+
+
+def _warn_of_lost_prompts(pairs: Sequence[PreferencePair], max_length: int) -> None:
+    def is_lost(pair: PreferencePair) -> bool:
+        return any(
+            not start and len(row.tokens) >= max_length for row, start in zip(pair.rows, pair.starts, strict=True)
+        )
+
+    if count := sum(map(is_lost, pairs)):
+        warn_once(
+            f"{count} of {len(pairs)} training pairs lose their whole prompt, because a response alone fills "
+            f"--max_length {max_length}. Raise that limit, or pass --overlong drop."
+        )
 
 
 def _warn_of_chance(contract: RewardContract, margin: float | None) -> None:

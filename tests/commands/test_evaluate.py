@@ -70,6 +70,12 @@ def responses(name, directory="out"):
     return [row for row in read_jsonl(Path(directory, "responses.jsonl")) if row["model"] == name]
 
 
+def test_flags_of_training_are_named_unless_they_come_from_a_file(capsys):
+    Path("task.yaml").write_text(yaml.safe_dump(TASK))
+    evaluate("--config task.yaml --perplexity_dataset_path rows.jsonl --seed 1")
+    assert "raft evaluate ignores --perplexity_dataset_path, which" in capsys.readouterr().err
+
+
 def assert_as_in_the_run(model, iteration):
     """Responses, scores and metrics equal those that the run recorded."""
     keys = ("prompt_id", "prompt", "response_tokens", "finish_reason", "scores", "judges", "reward", "verdict")

@@ -119,6 +119,14 @@ def test_a_model_that_ranks_well_by_a_hair_says_so(tiny_model, capsys, rate, war
     assert ("has hardly learned" in printed.err) == warns
 
 
+def test_pairs_that_lose_their_whole_prompt_are_counted(tiny_model, capsys):
+    rows = [PAIRS[0], PAIRS[1] | {"prompt": "Why " * 200}, PAIRS[2] | {"rejected": "dull " * 200}]
+    write_jsonl(Path("pairs.jsonl"), rows)
+    flags = "--validation_split_percentage 0 --max_length 64 --output_dir run"
+    raft(f"reward --model_name_or_path {tiny_model} --dataset_path pairs.jsonl {flags}")
+    assert "1 of 3 training pairs lose their whole prompt" in capsys.readouterr().err
+
+
 def test_a_model_at_chance_level_says_so_wherever_it_is_used(tiny_model, prompts, capsys):
     contradictions = [{"prompt": "Hi", "chosen": a, "rejected": b} for a, b in (("Yes", "No"), ("No", "Yes"))]
     write_jsonl(Path("pairs.jsonl"), contradictions * 8)

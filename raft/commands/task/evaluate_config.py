@@ -18,7 +18,7 @@ from raft.core.inputs import Inputs
 from raft.core.origins import Given, origin_of
 from raft.core.resources import located
 from raft.core.shared_files import flags_of, flattened, own_settings
-from raft.core.terminal import note
+from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import load_yaml
 from raft.onpolicy._defaults import ANY_LENGTH as ANY_LENGTH
 from raft.onpolicy._defaults import EVALUATE, Default, derive
@@ -132,6 +132,7 @@ class EvaluateConfig(AlignConfig):
     @staticmethod
     def completed(files: Sequence[str], flags: Mapping[str, Any]) -> tuple[Sequence[str], Mapping[str, Any]]:
         """Compare a single run with the model that it started from. Measure a run of SFT on the task that it had."""
+        _warn_of_unused(flags)
         models = flags.get("models", ())
         run = next(filter(None, map(run_of, models)), None)
         if run is None:
@@ -260,6 +261,13 @@ def _derived_limits(files: Sequence[str | Path]) -> dict[str, Any]:
             settings = {**settings, "output_max_length": settings["max_new_tokens"], KEY: ""}
         values.add(as_recorded({name: settings[name] for name in plain if name in settings}, plain, "file"))
     return {name: values[name] for name in _LIMITS if values.is_inherited(name)}
+
+
+def _warn_of_unused(flags: Mapping[str, Any]) -> None:
+    """Name the flags of training on the command line. A config file is expected to have some."""
+    unused = {name for group, name in flags_of(EvaluateConfig) if group not in (*_GROUPS, "run")} - {*_FLAGS}
+    if names := ", ".join(f"--{name}" for name in flags if name in unused):
+        warn_once(f"raft evaluate ignores {names}, which only a training run uses")
 
 
 def _limit_suits(config: EvaluateConfig, model: str) -> bool:
