@@ -48,6 +48,12 @@ PENALTIES = (
     "--reward_weights=1,1.7,3",  # in the first samples of training, the reward rises by about 1.7 per 128 tokens
     "--temperature=0.7",  # at 1, hardly a sample repeats itself
 )
+SHORT_PPO = (  # with four epochs of 64 prompts, the time would be over after two iterations
+    "--raft_batch_size=16",
+    "--num_train_epochs=1",
+    "--per_device_train_batch_size=8",
+    "--gae_lambda=1",
+)
 RUNS = {
     "local-0": ("run_raft_align", "--seed=0"),
     "local-1": ("run_raft_align", "--seed=1"),
@@ -55,6 +61,7 @@ RUNS = {
     "ppo": ("run_ppo", "--raft_batch_size=16"),  # as RAFT; a single iteration of the default 64 takes half the time
     "random": ("run_raft_align", "--collection_strategy=random"),
     "penalised": ("run_raft_align", *PENALTIES),
+    **{f"ppo-{rate}": ("run_ppo", *SHORT_PPO, f"--learning_rate={rate}") for rate in ("5e-4", "2e-4")},
 }
 """The script of each aligned model, and its own flags."""
 ROWS = (SFT, PROMPTED, BEST_OF_8, *RUNS)
@@ -81,6 +88,11 @@ def split(data: Path) -> dict[str, list[Row]]:
     return parts
 
 
+def shares(train: Sequence[Row]) -> dict[str, list[Row]]:
+    """Give a quarter of the training pairs to SFT, and the others to the reward models."""
+    return {"demonstrations": [*train[: len(train) // 4]], "preferences": [*train[len(train) // 4 :]]}
+
+
 @dataclass(frozen=True)
 class Experiment:
     """The models and responses in a folder. Each step makes what it needs, unless that is there already."""
@@ -99,7 +111,8 @@ class Experiment:
         """Run a stage, and return its model."""
         run, data = self.folder / name, self.folder / "data"
         if not (run / "summary.json").is_file():
-            rows = [f"--dataset_path={data}/train.jsonl", f"--eval_dataset_path={data}/validation.jsonl"]
+            part = "demonstrations" if name == SFT else "preferences" if name in SCORERS else "train"
+            rows = [f"--dataset_path={data}/{part}.jsonl", f"--eval_dataset_path={data}/validation.jsonl"]
             before = os.times().children_user + os.times().children_system
             self.script(script, *rows, *flags, f"--output_dir={run}", "--resume=auto")
             seconds = os.times().children_user + os.times().children_system - before
@@ -156,18 +169,27 @@ class Experiment:
         """The folder of the responses and their figures."""
         return self.folder / f"{self.options.part}-{self.options.num_prompts}"
 
+    def sampled(self, name: str, model: Path, *own: str, k: int = 1) -> list[Row]:
+        """A model's k responses to each held-out prompt."""
+        if not (file := self.held_out / f"sampled-{name}.jsonl").is_file():
+            write_jsonl(self.held_out / "prompts.jsonl", [{"prompt": chat[:-1]} for chat in self.dialogues()])
+            flags = [f"--model_name_or_path={model}", f"--num_samples_per_prompt={k}", f"--output_file={file.name}"]
+            flags += [f"--temperature={TEMPERATURE}", f"--output_max_length={MAX_RESPONSE}", *own]
+            raft(self.held_out, "sample", "--dataset_path=prompts.jsonl", *flags)
+        return read_jsonl(file)
+
+    def rival(self, row: str) -> list[Row]:
+        """Responses of the SFT model for this row's sheet alone, so that one unlucky draw cannot flatter every row."""
+        return self.sampled(f"rival-of-{row}", self.sft(), f"--seed={1 + ROWS.index(row)}")
+
     def responses(self, row: str) -> Path:
         """A file with a response to each held-out prompt, its ``reward`` and its ``judge``."""
         folder = self.held_out
         if (file := folder / f"{row}.jsonl").is_file():
             return file
-        write_jsonl(folder / "prompts.jsonl", [{"prompt": chat[:-1]} for chat in self.dialogues()])
-        k = 8 if row == BEST_OF_8 else 1
-        flags = [f"--num_samples_per_prompt={k}", f"--temperature={TEMPERATURE}", f"--output_max_length={MAX_RESPONSE}"]
-        flags += [f"--model_name_or_path={self.model(row)}", f"--output_file=sampled-{row}.jsonl"]
-        flags += [f"--sampling_system={ADVICE}"] * (row == PROMPTED)
-        raft(folder, "sample", "--dataset_path=prompts.jsonl", *flags)
-        samples = _scored(read_jsonl(folder / f"sampled-{row}.jsonl"), "reward", self.reward(), folder / row)
+        advice = [f"--sampling_system={ADVICE}"] * (row == PROMPTED)
+        samples = self.sampled(row, self.model(row), *advice, k=8 if row == BEST_OF_8 else 1)
+        samples = _scored(samples, "reward", self.reward(), folder / row)
         best = [max(group, key=itemgetter("reward")) for _, group in groupby(samples, itemgetter("prompt_id"))]
         write_jsonl(file, _scored(best, "judge", self.judge(), folder / row))
         return file
@@ -193,7 +215,7 @@ class Experiment:
     def reading(self, row: str) -> str:
         """Count the verdicts on a blind sheet that pairs a row's responses with the SFT model's. It starts empty."""
         if not (sheet := self.held_out / "blind" / f"{row}.csv").is_file():
-            pairs = {name: read_jsonl(self.responses(name)) for name in (SFT, row)}
+            pairs = {SFT: self.rival(row), "itself" if row == SFT else row: read_jsonl(self.responses(row))}
             for first, second in zip(*pairs.values(), strict=True):
                 shorter, longer = sorted(len(one["response"]) for one in (first, second))
                 first["columns"] = {"lengths": "similar" if longer <= SIMILAR * shorter else "different"}
@@ -255,16 +277,17 @@ def print_results(results: dict[str, Row]) -> None:
 
 def _prepare(folder: Path, settings: Row, data: Path) -> None:
     """Store the settings and the data. Once a stage has started in the folder, refuse a change of either."""
-    parts = {folder / f"data/{part}.jsonl": rows for part, rows in split(data).items()}
+    divided = split(data)
+    parts = {folder / f"data/{part}.jsonl": rows for part, rows in (divided | shares(divided["train"])).items()}
     stored = folder / "settings.json"
     has_runs = any((folder / name).is_dir() for name in (SFT, *SCORERS, *RUNS))
     if has_runs and stored.is_file() and _read(stored) != settings:
         raise UserError(f"{folder} has runs with {_read(stored)}; choose another --runs_dir")
-    if has_runs and any(file.is_file() and read_jsonl(file) != rows for file, rows in parts.items()):
+    if has_runs and any(not file.is_file() or read_jsonl(file) != rows for file, rows in parts.items()):
         raise UserError(f"{folder} has runs on other data than {data}; choose another --runs_dir")
     write_json(stored, settings)
     for file, rows in parts.items():
-        if not (has_runs and file.is_file()):
+        if not has_runs:
             write_jsonl(file, rows)
 
 
@@ -290,7 +313,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     finished = [file.stem for file in experiment.held_out.glob("*.json")]
     results = {row: experiment.result(row) for row in ROWS if row in (SFT, *options.rows, *finished)}
     accuracies = {name: _read(experiment.folder / name / "final/reward_model.json")["accuracy"] for name in SCORERS}
-    readings = {row: experiment.reading(row).splitlines() for row in results if row != SFT}
+    readings = {row: experiment.reading(row).splitlines() for row in results}
     record = {"settings": settings, "accuracy on the validation pairs": accuracies, "rows": results, "read": readings}
     write_json(options.results_dir / f"paper-{experiment.held_out.name}.json", record)
     print_results(results)

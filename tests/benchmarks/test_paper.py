@@ -26,9 +26,10 @@ def test_dialogues_with_the_same_opening_stay_in_one_part(tmp_path):
     assert len(parts["train"]) + len(parts["validation"]) == 198
 
 
-def test_a_reading_keeps_its_verdicts_and_counts_them_by_length(tmp_path):
+def test_a_reading_keeps_its_verdicts_and_counts_them_by_length(tmp_path, monkeypatch):
+    monkeypatch.setattr(Experiment, "sft", lambda self: "unused")
     experiment = Experiment(tmp_path, Namespace(part="test", num_prompts=3))
-    for name, responses in {"sft": ["aaaa"] * 3, "top": ["b" * 6, "b" * 7, "b" * 2]}.items():
+    for name, responses in {"sampled-rival-of-top": ["aaaa"] * 3, "top": ["b" * 6, "b" * 7, "b" * 2]}.items():
         rows = [{"prompt": [{"role": "user", "content": "Hi"}], "response": one} for one in responses]
         write_jsonl(experiment.held_out / f"{name}.jsonl", rows)
     assert experiment.reading("top").startswith("0 of 3 verdicts")
@@ -41,6 +42,14 @@ def test_a_reading_keeps_its_verdicts_and_counts_them_by_length(tmp_path):
         csv.writer(file).writerows([header, *rows])
     counts = [line.split()[-3:] for line in experiment.reading("top").splitlines()]
     assert counts == [["sft", "top", "tie"], ["1", "2", "0"], ["0", "1", "0"], ["1", "1", "0"]]  # all, similar, others
+
+
+def test_each_sheet_has_its_own_draw_of_the_sft_model(tmp_path, tiny_model, monkeypatch):
+    monkeypatch.setattr(Experiment, "sft", lambda self: tiny_model)
+    write_jsonl(tmp_path / "data/test.jsonl", [pair("Why?")])
+    experiment = Experiment(tmp_path, Namespace(part="test", num_prompts=1))
+    draws = experiment.sampled("sft", tiny_model), experiment.rival("sft"), experiment.rival("top")
+    assert len({rows[0]["response"] for rows in draws}) == 3
 
 
 def test_a_missing_file_is_named_before_anything_is_written(tmp_path, capsys):
