@@ -248,7 +248,8 @@ def furnish(shell: Shell, model: str, preferences: str, conversations: str, prom
     from tests.adapters import build_adapter
 
     root = shell.root
-    for name in (MODEL, MODEL.replace("135M", "360M"), "my-model", "my-7b", "distilbert/distilgpt2"):
+    relatives = MODEL.replace("135M", "360M"), MODEL.removesuffix("-Instruct")
+    for name in (MODEL, *relatives, "my-model", "my-7b", "distilbert/distilgpt2"):
         shutil.copytree(model, root / name)
     write_encoders(root / "distilbert", model)
     with working_directory(root):

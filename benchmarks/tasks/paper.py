@@ -61,7 +61,7 @@ RUNS = {
     "ppo": ("run_ppo", "--raft_batch_size=16"),  # as RAFT; a single iteration of the default 64 takes half the time
     "random": ("run_raft_align", "--collection_strategy=random"),
     "penalised": ("run_raft_align", *PENALTIES),
-    **{f"ppo-{rate}": ("run_ppo", *SHORT_PPO, f"--learning_rate={rate}") for rate in ("5e-4", "2e-4")},
+    "ppo-5e-4": ("run_ppo", *SHORT_PPO, "--learning_rate=5e-4"),
 }
 """The script of each aligned model, and its own flags."""
 ROWS = (SFT, PROMPTED, BEST_OF_8, *RUNS)

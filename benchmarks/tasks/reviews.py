@@ -36,16 +36,22 @@ from raft.runs.files import read_jsonl, write_json
 
 JUDGE = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 MODELS = {"sft": "after SFT", "raft": "RAFT", "random": "random selection"}
+FLAGS = {
+    "sft": "--model_name_or_path=HuggingFaceTB/SmolLM2-135M "
+    "--dataset_path=raft:reviews --validation_split_percentage=20",
+    "reward": "--dataset_path=raft:review_pairs",
+    "align": "--dataset_path=raft:openings --output_max_length=24",
+}
 NUM_PAIRS = 40
 Rows = Sequence[dict[str, Any]]
 
 
 def train(runs: Path, name: str, seed: int, further: Sequence[str]) -> dict[str, Any]:
     """Run a stage as the README does, and return its summary with its CPU minutes."""
-    command, config = (name, name) if name in ("sft", "reward") else ("align", "raft")
-    flags = [f"--config=raft:reviews_{config}", f"--seed={seed}", f"--output_dir={runs / name}"]
+    command = name if name in ("sft", "reward") else "align"
+    flags = [*FLAGS[command].split(), f"--seed={seed}", f"--output_dir={runs / name}"]
     flags += [f"--model_name_or_path={runs}/sft/final"] * (name != "sft")
-    flags += [f"--reward_model_or_path={runs}/reward/final", *further] * (command == "align")
+    flags += [f"--reward={runs}/reward/final", *further] * (command == "align")
     run_raft(command, *flags, *["--collection_strategy=random"] * (name == "random"), "--overwrite_output_dir")
     for folder in ("best", "checkpoints", "final/exact"):
         shutil.rmtree(runs / name / folder, ignore_errors=True)
@@ -64,7 +70,8 @@ def completed(model: Path, openings: Sequence[str], seed: int) -> Rows:
         tokens = policy.generate(**inputs, do_sample=True, temperature=0.8, top_k=40, max_new_tokens=24)
     endings = tokenizer.batch_decode(tokens[:, inputs["input_ids"].shape[1] :], skip_special_tokens=True)
     judge = pipeline("text-classification", JUDGE, device="cpu", top_k=None)
-    verdicts = judge([opening + ending for opening, ending in zip(openings, endings, strict=True)], batch_size=32)
+    sentences = [f"{opening} {ending.strip()}" for opening, ending in zip(openings, endings, strict=True)]
+    verdicts = judge(sentences, batch_size=32)
     scores = [next(one["score"] for one in labels if one["label"] == "POSITIVE") for labels in verdicts]
     return [
         {"prompt_id": i, "prompt": chat, "response": ending.strip(), "judge": score}

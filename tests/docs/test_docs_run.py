@@ -26,6 +26,10 @@ from tests.shell import MODEL, Result, Shell, furnish, write_dialogues
 ROOT = Path(__file__).parents[2]
 WITH_CURVES = ("--output_dir output_models/first_run", "raft plot")
 WITH_OWN_TESTS = ("docs/first_model.md", "docs/tasks.md")
+RELEASED = [
+    Printed("scripts/configs/reviews", f"raft {command} --config raft:reviews_{name}")
+    for command, name in (("sft", "sft"), ("reward", "reward"), ("align", "raft"))
+]
 
 
 @dataclass
@@ -60,7 +64,7 @@ def session(
     shell = Shell(tmp_path_factory.mktemp("docs"))
     furnish(shell, tiny_model, preferences, conversations, prompts)
     shell.adapt = documented.tiny
-    items = commands()
+    items = [*RELEASED, *commands()]  # the README's commands then replace those runs
     for item in items:
         if name := re.match(r"# (\w+\.py)\n", item.text):
             (shell.root / name[1]).write_text(item.text)
@@ -95,6 +99,10 @@ def test_the_first_model_needs_only_the_files_of_its_page(tmp_path, tiny_model):
         assert result.code == 0, f"{item.text}\n{result.errors[-3000:]}"
     assert (shell.root / "output_models/shop_model/model.safetensors").is_file()
     shell.close()
+
+
+def test_the_released_configs_of_the_three_stages_run(session):
+    assert all(session.result_of(f"--config raft:reviews_{name}").code == 0 for name in ("sft", "reward", "raft"))
 
 
 def test_the_three_scripts_lead_from_a_file_of_hh_rlhf_to_a_merged_model(tmp_path, tiny_model):
@@ -205,4 +213,4 @@ def test_comparisons_are_written(session: Session, name: str) -> None:
 
 def test_the_model_card_has_the_evaluation(session: Session) -> None:
     card = (session.root / "output_models/reviews_reward/final/README.md").read_text()
-    assert "on the held-out 25% of" in card
+    assert "on the held-out 10% of" in card

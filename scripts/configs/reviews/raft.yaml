@@ -1,4 +1,5 @@
-# Stage 3 of 3: RAFT against that reward model, watched by a sentiment classifier (README.md).
+# Stage 3 of 3: RAFT against that reward model, watched by a sentiment classifier.
+# These settings suit only this example. For your own task, start from the commands in README.md.
 # bash scripts/run_raft_align.sh --config raft:reviews_raft
 model_name_or_path: output_models/reviews_sft/final
 reward_model_or_path: output_models/reviews_reward/final

@@ -1,4 +1,5 @@
-# Stage 1 of 3: distilgpt2 learns to complete sentences of film reviews (README.md).
+# Stage 1 of 3: distilgpt2 learns to complete sentences of film reviews.
+# These settings suit only this example. For your own task, start from the commands in README.md.
 # bash scripts/run_finetune.sh --config raft:reviews_sft
 model_name_or_path: distilbert/distilgpt2
 template: raw # a response continues its prompt; the later stages take the template from the model
