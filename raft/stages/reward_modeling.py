@@ -176,7 +176,7 @@ def _warn_of_lost_prompts(pairs: Sequence[PreferencePair], max_length: int) -> N
     if count := sum(map(is_lost, pairs)):
         warn_once(
             f"{count} of {len(pairs)} training pairs lose their whole prompt, because a response alone fills "
-            f"--max_length {max_length}. Raise that limit, or pass --overlong drop."
+            f"--max_length {max_length}. Raise that limit if the model's context allows, or pass --overlong drop."
         )
 
 
