@@ -24,6 +24,7 @@ from raft.data.reading import ReadingConfig
 from raft.data.tokens.encoding import encode_rows
 from raft.rewards.judges.rubrics import criteria_in
 from raft.runs.files import write_jsonl
+from tests.rewards.test_code_rule import starts
 from tests.thinkers import thinker
 
 
@@ -168,6 +169,8 @@ def test_every_container_gives_the_same_tokens(kind, row, flags, template):
 
 @pytest.mark.parametrize(("rule", "columns", "correct", "wrong"), REFERENCES)
 def test_every_container_gives_the_same_rewards(rule, columns, correct, wrong):
+    if rule == "code" and not starts():
+        pytest.skip("bubblewrap cannot start here")
     Path("shop.sql").write_text("CREATE TABLE rugs (size); INSERT INTO rugs VALUES (12), (30);")
     rows = [{"question": "Which?", "response": response, **columns} for response in (correct, wrong)]
     saved = containers(rows)

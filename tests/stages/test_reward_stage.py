@@ -42,7 +42,7 @@ def encoder(made_once):
     [
         *((family, "") for family in ("BERT", "DistilBERT", "RoBERTa", "DeBERTa", "ModernBERT")),
         ("BERT", "--no_use_lora --gradient_checkpointing"),
-        ("RoBERTa", "--template raw --score_head_init zero"),
+        ("RoBERTa", "--template raw --score_head_init zero --lr_scheduler_type constant"),
     ],
 )
 def test_an_encoder_learns_and_scores_as_in_training_and_as_its_card(encoder, family, flags, capsys):
