@@ -26,6 +26,8 @@ def _names(old: str, new: str, names: str) -> dict[str, str]:
 
 _HELPERS, _STEPS = "api.released_helpers", "api.released_steps"
 MOVES = {
+    # From 44c89816
+    **_names("models.weights", "models._weight_files", "MAX_HEADER_BYTES"),
     # From 896c640c
     **_names("algorithms.raft", _STEPS, "earlier_rows"),
     **_names("cli.command_line", _STEPS, "read_script"),

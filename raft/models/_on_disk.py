@@ -24,15 +24,14 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from raft.core import hub, json_file, memory
+from raft.core import memory
 from raft.functional.rounding import narrow
 from raft.internals._on_demand import OnDemand, Source, set_source, set_values, source_of
 from raft.internals.of_transformers import _as_in_files, _saved_weights
-from raft.models.weights import INDEX, _read_header
+from raft.models._weight_files import INDEX, SINGLE_FILE, read_header, weight_files
 
 SHARD_BYTES = 2 * 10**9
 _SINGLE_BYTES = 50 * 10**9  # the limit of save_pretrained
-_SINGLE_FILE = "model.safetensors"
 _HALF = {"BF16": torch.bfloat16, "F16": torch.float16}
 
 
@@ -43,8 +42,8 @@ def as_stored(name: str) -> Iterator[None]:
     transformers loads a weight in the dtype of its placeholder on the meta device.
     """
     stored: dict[tuple[int, ...], set[str]] = {}
-    for file in _weight_files(name):
-        for entry in _read_header(file, str(file))[0].values():
+    for file in weight_files(name):
+        for entry in read_header(file, str(file))[0].values():
             if len(entry.get("shape", ())) > 1:
                 stored.setdefault(tuple(entry["shape"]), set()).add(entry["dtype"])
     everywhere = set().union(*stored.values())
@@ -58,13 +57,6 @@ def as_stored(name: str) -> Iterator[None]:
 
     with nn.modules.module.register_module_parameter_registration_hook(placeholder):
         yield
-
-
-def _weight_files(name: str) -> list[Path]:
-    """List the weight files of a model, and download those of one on the hub."""
-    index = None if hub.file_in(name, _SINGLE_FILE) else hub.file_in(name, INDEX)
-    names = set(json_file.read_object(index)["weight_map"].values()) if index else {_SINGLE_FILE}
-    return [file for one in sorted(names) if (file := hub.file_in(name, one))]
 
 
 @dataclass(frozen=True)
@@ -139,7 +131,7 @@ def into_memory(model: nn.Module, dtype: torch.dtype) -> None:
 def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
     """Write the files of ``save_pretrained``, with the weights rounded to a dtype without bias."""
     model.save_pretrained(directory, state_dict={})
-    (directory / _SINGLE_FILE).unlink(missing_ok=True)
+    (directory / SINGLE_FILE).unlink(missing_ok=True)
     model.config.dtype = dtype
     model.config.save_pretrained(directory)
 
@@ -150,7 +142,7 @@ def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
     if sum(map(torch.numel, weights.values())) * dtype.itemsize <= min(_SINGLE_BYTES, 0.9 * memory.host_memory()):
         shards = [list(weights)]
     for number, names in enumerate(shards, 1):
-        file = _SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
+        file = SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
         layers = [{name: weights[name] for name in group} for _, group in groupby(names, _layer_of)]
         sizes = _write(model, layers, dtype, directory / file)
         files |= dict.fromkeys(sizes, file)

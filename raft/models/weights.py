@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import math
 import shlex
-import struct
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -17,9 +16,8 @@ from typing import Any
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.folders import entries
+from raft.models._weight_files import INDEX, read_header
 
-INDEX = "model.safetensors.index.json"
-MAX_HEADER_BYTES = 100_000_000  # the limit of safetensors itself
 _NUM_PIECES, _PIECE_BYTES = 16, 4096  # of each tensor, in a sampled digest
 
 
@@ -67,7 +65,7 @@ def shapes(file: Path, *, flag: str = "") -> dict[str, list[int]]:
     """
     where = f"{flag}: {file}".removeprefix(": ")
     try:
-        header, num_bytes = _read_header(file, where)
+        header, num_bytes = read_header(file, where)
     except OSError as error:
         raise UserError(f"{where}: cannot be read ({error.strerror}).") from None
     by_name, ends = {}, [0]
@@ -86,7 +84,7 @@ def shapes(file: Path, *, flag: str = "") -> dict[str, list[int]]:
 
 def _sampled_digest(file: Path) -> str:
     """Digest evenly spaced pieces of every tensor in a safetensors file, because reading it all can take minutes."""
-    names, (header, num_bytes) = shapes(file), _read_header(file, str(file))
+    names, (header, num_bytes) = shapes(file), read_header(file, str(file))
     result, start = hashlib.sha256(repr(names).encode()), file.stat().st_size - num_bytes
     with file.open("rb") as stream:
         for first, last in (header[name]["data_offsets"] for name in names):
@@ -100,22 +98,10 @@ def main_dtype(directory: Path, *, flag: str = "") -> str | None:
     """Return the dtype of most weights in a model directory, such as ``F32`` or ``BF16``; None without weights."""
     counts: Counter[str] = Counter()
     for file in entries(directory, "*.safetensors"):
-        checked, (header, _) = shapes(file, flag=flag), _read_header(file, str(file))
+        checked, (header, _) = shapes(file, flag=flag), read_header(file, str(file))
         for name, shape in checked.items():
             counts[str(header[name].get("dtype"))] += math.prod(shape)
     return counts.most_common(1)[0][0] if counts else None
-
-
-def _read_header(file: Path, where: str) -> tuple[dict[str, Any], int]:
-    """Read the header; return it with the number of bytes that follow."""
-    size = file.stat().st_size
-    with open(file, "rb") as stream:
-        start = stream.read(8)
-        length = struct.unpack("<Q", start)[0] if len(start) == 8 else MAX_HEADER_BYTES
-        if length > min(size - 8, MAX_HEADER_BYTES):
-            raise UserError(f"{where}: invalid or truncated safetensors file ({size} bytes).")
-        header = json_file.parse_object(stream.read(length), f"{where}: invalid safetensors file: its header")
-    return header, size - 8 - length
 
 
 def _is_valid(entry: Any) -> bool:
