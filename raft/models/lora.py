@@ -50,7 +50,8 @@ from raft.models.sharding import full_weights, is_sharded, layer_by_layer
 from raft.models.usage import GENERATION
 from raft.models.weights import refuse_pickled, shapes
 
-TOLERANCE = 1e-4  # by which merging may change logits or scores, relative to the largest of them (or to 1, if larger)
+TOLERANCE = 1e-4  # by which merging may change logits, relative to the largest of them (or to 1, if larger)
+_SCORE_TOLERANCE = 3e-3  # a score is a small difference of large terms, so its own size understates its rounding
 
 
 def needs_merged_copy(name: str, lora: LoraConfig) -> bool:
@@ -391,7 +392,8 @@ def _merge_and_compare(
             raise
         raise UserError(f"{adapter}: peft cannot merge this adapter: {str(error).splitlines()[0]}") from error
     problem = f"{adapter}: the merged model differs from base and adapter"
-    return merged, actual, refuse_difference(expected, actual, problem)
+    tolerance = _SCORE_TOLERANCE if "SequenceClassification" in type(merged).__name__ else TOLERANCE
+    return merged, actual, refuse_difference(expected, actual, problem, tolerance)
 
 
 def _merge_on_demand(adapted: Any) -> None:
@@ -429,17 +431,19 @@ def _logits(model: Any) -> torch.Tensor:
     return logits
 
 
-def refuse_difference(expected: torch.Tensor, actual: torch.Tensor, problem: str) -> float:
+def refuse_difference(
+    expected: torch.Tensor, actual: torch.Tensor, problem: str, tolerance: float = TOLERANCE
+) -> float:
     """Return the largest absolute difference of logits or scores.
 
     Raises:
-        UserError: starting with ``problem``, if the difference exceeds TOLERANCE or is NaN.
+        UserError: starting with ``problem``, if the difference exceeds ``tolerance`` or is NaN.
     """
     difference, largest = float((expected - actual).abs().max()), float(expected.abs().max())
-    if not difference <= TOLERANCE * max(1.0, largest):
+    if not difference <= tolerance * max(1.0, largest):
         raise UserError(
             f"{problem}: by {difference:.2e} for values up to {largest:.2e}, expected a relative difference of at most "
-            f"{TOLERANCE:g}."
+            f"{tolerance:g}."
         )
     return difference
 
