@@ -112,6 +112,7 @@ def measured(run: Path, data: Path) -> Result:
     write_jsonl(run / "train.jsonl", train)
     flags = [f"--model_name_or_path={MODELS[model]}", f"--seed={seed}", f"--spoiled_pairs={spoiled}", "--dtype=fp32"]
     flags += ["--validation_split_percentage=0", "--output_dir=run", "--overwrite_output_dir"]
+    flags += ["--score_head_init=transformers"]  # as in the recorded runs
     minutes = raft(run, "reward", "--dataset_path=train.jsonl", *flags, *FLAGS.get(task, "").split())
 
     texts = [(row, row[side]) for side in ("chosen", "rejected") for row in test]

@@ -109,7 +109,7 @@ class _RewardData(TypedDict, total=False):
     margin_weight: float
     label_smoothing: float
     centering: float
-    score_head_init: Literal["transformers", "zero", "small"]
+    score_head_init: Literal["transformers", "zero", "small", "fitted"]
     num_stored_examples: int
     spoiled_pairs: Literal["auto", "true", "false"] | bool
 

@@ -25,6 +25,13 @@ from raft.core.errors import UserError, reason_of
 from raft.core.terminal import visible
 from raft.core.yaml_file import load_yaml
 
+_OF_TRAINER = dict.fromkeys(("sft", "reward", "dpo", "ppo"), 5e-5)  # transformers.TrainingArguments
+_DEFAULT_RATES = {
+    "TRL": {"sft": 2e-5, "reward": 1e-4, "dpo": 1e-6},  # in version 1.21
+    "LLaMA-Factory": _OF_TRAINER,
+    "LMFlow": {"sft": 5e-5, "reward": 5e-5},
+}
+
 
 @dataclass(frozen=True)
 class MigrateOptions:
@@ -207,7 +214,23 @@ def translate(
         translation.settings.setdefault("output_max_length", max(128, shortest))  # LMFlow's default
     if translation.tool == "LMFlow" and job.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}:
         _add_lmflow_constants(translation)
+    _add_default_rate(translation)
+    if translation.command == "reward" and "score_head_init" not in translation.settings:
+        translation.settings["score_head_init"] = "transformers"
+        translation.origins["score_head_init"] = "remove this line for a fitted head, which learns more from few pairs"
     return translation
+
+
+def _add_default_rate(translation: Translation) -> None:
+    """Keep the rate that a script has without naming it, because a run here would choose its own."""
+    is_named = "learning_rate" in translation.settings or translation.unmatched.keys() & {"learning_rate", "lr"}
+    if is_named or translation.command not in _OF_TRAINER:
+        return
+    if rate := _DEFAULT_RATES.get(translation.tool, {}).get(translation.command):
+        translation.settings["learning_rate"] = rate
+        translation.origins["learning_rate"] = f"the default of {translation.tool}"
+    else:
+        translation.notes.append("set learning_rate to train as before: the defaults here depend on model and data")
 
 
 def _add_lmflow_constants(translation: Translation) -> None:

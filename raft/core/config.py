@@ -10,7 +10,7 @@ from raft.core.errors import UserError
 from raft.core.precision import Dtype
 
 Template = Literal["auto", "chat", "human_assistant", "raw", "lmflow"]
-HeadInit = Literal["transformers", "zero", "small"]
+HeadInit = Literal["transformers", "zero", "small", "fitted"]
 DDP_TIMEOUT = 3600  # seconds
 
 

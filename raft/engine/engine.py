@@ -95,7 +95,7 @@ class Engine:
         batch_limits: the size of its micro-batches. The training loop lowers it after an OOM.
         recomputes: whether gradient checkpointing is on.
         skipped_in_a_row: the number of non-finite steps since the last step that was taken.
-        snapshot: earlier trained weights that an algorithm wants to keep: see ``raft.engine.snapshot``.
+        snapshot: tensors that an algorithm keeps in the checkpoints, such as those of ``raft.engine.snapshot``.
     """
 
     def __init__(

@@ -58,7 +58,7 @@ def head_modules(classifier: Any) -> list[str]:
 
 @torch.no_grad()
 def initialize_head(classifier: Any, how: HeadInit) -> None:
-    """Initialise a new output layer: ``zero``, ``small``, or ``transformers`` to leave it as it is.
+    """Initialise a new output layer: ``zero``, ``small`` (also for ``fitted``), or ``transformers`` to leave it.
 
     ``small`` is normal with std 1 / (hidden size + 1): the initial scores are small compared with the differences of
     about 1 after training. ``transformers`` uses the std of all new weights (0.02 or 0.04).

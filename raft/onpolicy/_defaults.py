@@ -162,6 +162,10 @@ TEMPERATURE = Derived("--temperature", "temperature", lambda flags: "temperature
 FILE = Derived("your data", _ROWS, lambda flags: _evaluated_file(flags))
 BUDGET, MANY = _given("max_minutes"), Derived("many held-out prompts", "")
 LABELS = Derived("a task of labels or JSON objects", f"task {_ROWS}")
+FEW_LABELS = Derived("a small set of labels, and no flag for the rate or the steps", _ROWS)
+LARGE_WEIGHTS = Derived("a model that has unusually large weights", "model_name_or_path")
+MANY_PAIRS = Derived("over 1,000 pairs", _ROWS)
+ALL_WEIGHTS = Derived("--no_use_lora", "use_lora", lambda flags: flags.get("use_lora") is False)
 
 # ------------------------------------------------------------------ values
 
@@ -219,6 +223,7 @@ _IN_BUDGET = Derived("enough that evaluations sample an eighth as much as traini
 _ENOUGH_STEPS = Derived("enough for 150 steps, up to 5", "per_device_train_batch_size gradient_accumulation_steps")
 _WITHIN_CONTEXT = Derived("1,024, or the model's context if that is less", "model_name_or_path")
 _OF_REWARD_MODEL = Derived("512 for most models", "model_name_or_path")
+_SCALED = Derived("up to 6 times the usual rate", "")
 _MORE = Derived("up to 20", "")
 _REFERENCES = Derived("those that the rewards read", "reward judge")
 _OF_POLICY = Derived("that of the policy", "dtype")
@@ -229,6 +234,7 @@ _SAME = Derived("the value of --temperature", "", lambda flags: flags["temperatu
 
 _MEASURED = "Tuned on one small model: benchmarks/equal_time.md"
 _ANCHORED = "benchmarks/anchor.md"
+_RATES = "benchmarks/rates.md"
 _LORA_NEEDS_MORE = "Adapters need higher rates"
 _ENOUGH_ROWS = "Few rows show only large gains. Files of at least 100 rows hold out up to 20%, aiming at 200 rows"
 _UNTUNED = "Common, but untuned"
@@ -292,13 +298,20 @@ PPO_RATES = (
 SFT = (
     Default("learning_rate", (), TrainingConfig.learning_rate, _UNTUNED),
     Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, "benchmarks/step_size.md"),
+    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _RATES),
+    Default("per_device_train_batch_size", (FEW_LABELS,), Derived("4", ""), _RATES),
+    Default("num_train_epochs", (FEW_LABELS,), _ENOUGH_STEPS, _RATES),
     Default("num_train_epochs", (LABELS,), _ENOUGH_STEPS, "One pass over a small set does not teach them"),
     Default("validation_split_percentage", (TASK,), 5.0, "As in raft align"),
     Default("validation_split_percentage", (TASK, Derived("a small file", _ROWS)), _MORE, "As in raft align"),
     Default("max_length", (), _WITHIN_CONTEXT, "A model cannot read more"),
 )
 REWARD = (
-    Default("learning_rate", (), 3e-4, "It suits LoRA. Without LoRA, set a lower one"),
+    Default("learning_rate", (), 3e-4, "With few pairs, a higher one gained nothing"),
+    Default("learning_rate", (MANY_PAIRS, LARGE_WEIGHTS), Derived("9e-4", ""), "benchmarks/reward_models.md"),
+    Default("learning_rate", (ALL_WEIGHTS,), 1e-5, _UNTUNED),
+    Default("learning_rate", (ALL_WEIGHTS, LARGE_WEIGHTS), _SCALED, "As in raft sft"),
+    Default("score_head_init", (), Derived("fitted", ""), "benchmarks/reward_models.md"),
     Default("max_length", (), _OF_REWARD_MODEL, "A shorter context lowers it. A trained reward model keeps its limit"),
 )
 DPO = (

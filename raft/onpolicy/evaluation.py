@@ -36,6 +36,7 @@ from raft.onpolicy.reporter import say
 from raft.onpolicy.scoring import Scorer, assign_rewards
 from raft.onpolicy.skills import Benchmarks
 from raft.onpolicy.stopping import EvaluationDecision
+from raft.rewards.models._doubt import doubt_about
 from raft.rewards.rewards import Rewards
 from raft.rollout._evidence import per_prompt
 from raft.rollout.parameters import SamplingParams
@@ -337,6 +338,9 @@ class Evaluator:
                 metrics["held_out/unknown_training"] = self.seen.unknown
         if self.num_seen:
             metrics["held_out/num_seen"] = self.num_seen
+        doubts = {one.name: doubt_about(one.source.contract) for one in self.scorer.rewards.sources}
+        if weak := [f"The reward model '{name}' {doubt}." for name, doubt in doubts.items() if doubt]:
+            metrics["held_out/weak_reward"] = " ".join(weak)
         if isinstance(self.config, AlignConfig) and self.config.is_anchored:  # --resume may change the budget
             metrics["held_out/kl_budget"] = self.config.algorithm.kl_budget
         metrics |= token_usage.new_metrics("held_out_")

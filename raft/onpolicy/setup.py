@@ -55,6 +55,7 @@ from raft.onpolicy.task_setup import load_run_agent as load_run_agent
 from raft.onpolicy.until_correct import check_until_correct
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.loading import describe_default, load_judges, load_rewards
+from raft.rewards.models._doubt import doubt_about
 from raft.rewards.rewards import Rewards
 from raft.runs.journal import Journal
 from raft.runs.provenance import recorded_digests
@@ -238,9 +239,8 @@ def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rew
     for scorer in (*rewards.sources, *judges.sources):
         if config.sharing.offload_reward_model:
             scorer.source.offload()
-        contract = scorer.source.contract
-        if contract and (doubt := contract.chance_warning()):
-            warn_once(f"{scorer.flag}: this reward model is {doubt}. Its scores may be noise: train it on more pairs.")
+        if doubt := doubt_about(scorer.source.contract):
+            warn_once(f"{scorer.flag}: this reward model {doubt}. Its scores may be noise: train it on more pairs.")
     if distributed.is_main():
         names = ", ".join(spec.flag.partition(" ")[2] or named(spec.target) for spec in config.reward.specs())
         print(describe_default(config.reward, rewards) or f"reward: {names}")

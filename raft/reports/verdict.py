@@ -72,7 +72,7 @@ def decide_verdict(
     # With too few prompts for a verdict, the plain difference is the only evidence.
     seems_fine = outcome == UNKNOWN and not result.num_lost and not main.difference < 0
     use = "final" if outcome == BETTER or seems_fine else "initial"
-    notes = [*_overlap(metrics, len(initial), main.key), *result.notes, *_limitations(result)]
+    notes = [*_weak_reward(metrics), *_overlap(metrics, len(initial), main.key), *result.notes, *_limitations(result)]
     broken_limit = _broken_limit(metrics, settings or {}) if use == "final" else None
     if broken_limit:
         use = "initial"
@@ -209,6 +209,12 @@ def _smallest_gain(result: Balance) -> float | None:
         return None
     margin = main.difference - main.ci95[0] if main.ci95 else None
     return max(margin or 0.0, _FEWEST_GAINED / main.num_prompts) if main.key == "accuracy" else margin
+
+
+def _weak_reward(metrics: _Metrics) -> list[str]:
+    """Say if a reward model has learned too little for its scores to mean much."""
+    doubt = metrics[max(metrics)].get("held_out/weak_reward") if metrics else None
+    return [f"{doubt} A higher reward may not mean better responses, so read them."] if doubt else []
 
 
 def _overlap(metrics: _Metrics, num_prompts: int, metric: str) -> list[str]:

@@ -19,7 +19,7 @@ C = TypeVar("C")
 LATER_DEFAULTS = {"num_eval_prompts": (None, 512)}
 """The default of 0.2.0, which its runs keep, and that of today."""
 _CHOSEN_BY_THE_RUN = (
-    *("max_length", "num_train_epochs"),
+    *("max_length", "num_train_epochs", "score_head_init"),
     *("learning_rate", "target_step", "prompt_max_length", "output_max_length", "validation_split_percentage"),
     *("discard_unfinished", "sampling_strategy", "num_raft_iteration", "eval_every_n_iterations"),
     *("loss_distribution", "temperature", "kl_loss_coefficient", "kl_budget"),

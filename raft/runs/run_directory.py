@@ -75,6 +75,7 @@ class RunDirectory:
         self.resumes = False  # whether an earlier run is continued
         self.started_with: dict[str, int] = {}  # batch settings of its optimizer steps: see raft.runs.resume_policy
         self.chosen: dict[str, Any] = {}  # flags that this start chose by its memory: see raft.stages.fitting
+        self.learning_rate_reason = ""  # see raft.stages._learning_rate
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.provenance
         self.records: dict[str, bytes] = {}  # files to write at the start, by name
         self.paths: dict[str, Any] = {}  # where the inputs are: see raft.runs._moved
@@ -155,6 +156,8 @@ class RunDirectory:
         provenance |= {"paths": self.paths, "first_paths": self.first_paths}
         provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
         provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
+        if self.learning_rate_reason:
+            provenance["learning_rate_reason"] = self.learning_rate_reason
         write_json(self.path / ENVIRONMENT, environment() | provenance)
         write_text(self.path / "config.yaml", config_yaml)
         for name, contents in self.records.items():

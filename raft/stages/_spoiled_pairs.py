@@ -54,7 +54,7 @@ def with_spoiled(
         assert pair.row is not None
         assert pair.row.number is not None
         i = pair.row.number
-        extended = replace(pairs[i], spoiled=pair.rejected)
+        extended = replace(pairs[i], spoiled=pair.rejected, damage=kinds[i])
         left -= cost(extended) - cost(pairs[i])
         if left < 0:
             break

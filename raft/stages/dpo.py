@@ -40,6 +40,7 @@ from raft.runs.files import naming
 from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
+from raft.stages._learning_rate import with_learning_rate
 from raft.stages.common import finish_run, open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit
@@ -68,6 +69,7 @@ def main(config: DPOConfig) -> Path:
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     end = partial(end_to_train, lora=config.lora, template=template, has_turns=run.exports_template)
     config = fit(config, run, train)
+    config = with_learning_rate(config, run)
     engine = build_engine(config, train, held_out, end)
     measure_kl = kl_metrics(config, engine, tokenizer, held_out)
 

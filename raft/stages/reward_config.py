@@ -30,6 +30,7 @@ class PreferenceConfig(PairsConfig):
     score_head_init: HeadInit = argument(
         "transformers",
         "Initialisation of a new score head. zero: all weights 0. small: normal with std 1 / (hidden size + 1). "
+        "fitted: small, and after training without dropout, the head is fitted to the pairs by regression. "
         "transformers: normal with std initializer_range. An existing head is kept.",
     )
     num_stored_examples: int = argument(
@@ -94,7 +95,7 @@ class RewardModelingConfig(HasInputs):
         *("eval_steps", "save_steps", "output_dir", "resume", "lora_r"),
     )
     examples: ClassVar[tuple[str, ...]] = (
-        "raft reward --model_name_or_path output_models/sft/final --dataset_path pairs.jsonl --num_train_epochs 2 "
+        "raft reward --model_name_or_path output_models/sft/final --dataset_path pairs.jsonl "
         "--output_dir output_models/reward",
-        "raft reward --model_name_or_path my-model --dataset_path Anthropic/hh-rlhf --no_use_lora --learning_rate 1e-5",
+        "raft reward --model_name_or_path my-model --dataset_path Anthropic/hh-rlhf --no_use_lora",
     )

@@ -1,7 +1,8 @@
 """`raft reward`: train a Bradley-Terry reward model on preference pairs (arXiv 2304.06767, section 2).
 
 The model is the base model with a linear score head, applied at the EOS that closes the response; an encoder has
-the head of its classifier. By default, LoRA adapters of all linear layers and the full head are trained.
+the head of its classifier. By default, LoRA adapters of all linear layers and the full head are trained, and a new
+head is then fitted to the pairs: see ``raft.stages._fitted_head``.
 
     raft reward --dataset_path data/hh_rlhf.jsonl --output_dir output_models/reward
 """
@@ -18,7 +19,7 @@ from typing import Any
 from raft.core import distributed
 from raft.core.config import ModelConfig, TrainingConfig
 from raft.core.errors import UserError
-from raft.core.terminal import warn_once
+from raft.core.terminal import note, warn_once
 from raft.data import _seen
 from raft.data.tokens.batching import (
     PACKED,
@@ -38,6 +39,7 @@ from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.losses import bradley_terry_loss
 from raft.internals.of_deepspeed import full_shape
 from raft.models._rope_batching import split_at_rope_switch
+from raft.models.dropout import disable_dropout
 from raft.models.forward import row_scores
 from raft.models.loading import fingerprint
 from raft.models.pretrained import MODEL_FLAG
@@ -46,6 +48,7 @@ from raft.models.scoring import (
 )
 from raft.reports._supervised import seen_caveat
 from raft.rewards import earlier
+from raft.rewards.models._doubt import doubt_about
 from raft.rewards.models._reading import described
 from raft.rewards.models.compatibility import context_length, second_text_after
 from raft.rewards.models.contract import RewardContract
@@ -54,6 +57,8 @@ from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.models.self_test import choose_examples
 from raft.runs.formats import follows_its_rules
 from raft.stages import _spoiled_pairs, _weaknesses
+from raft.stages._fitted_head import FittedHead, is_fitted, with_default_head
+from raft.stages._learning_rate import with_learning_rate
 from raft.stages.common import finish_run, open_run
 from raft.stages.fitting import fit
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
@@ -70,8 +75,7 @@ from raft.stages.reward_setup import (
 )
 from raft.stages.supervised import SupervisedTrainer, _seen_in_run, encode_split, load_data_set
 
-REMEDY = "Train it on more pairs, for more epochs or at a higher --learning_rate, and hold out at least 100 pairs."
-_LEAST_MARGIN = 0.03  # a calibrated model that ranks 55% of the pairs correctly has about this mean margin
+REMEDY = "Train it on more or cleaner pairs, or at a higher --learning_rate, and hold out at least 100 pairs."
 
 
 @follows_its_rules
@@ -89,7 +93,7 @@ def main(config: RewardModelingConfig) -> Path:
         weight, path = config.data.margin_weight, config.data.dataset_path
         raise UserError(f"--margin_weight: got {weight:g}, expected 0: no row of {path} has a margin.")
     seen, overlap = _seen_in_run(config, run, data.rows, data.held_out)
-    config = fit(config, run, data.rows)
+    config = fit(config if run.resumes else with_default_head(config), run, data.rows)
     classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     limited = config.data.within(context_length(classifier))
     if limited != config.data and distributed.is_main():
@@ -108,6 +112,7 @@ def main(config: RewardModelingConfig) -> Path:
     separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
     _announce_reading(reader, contract, config.model)
     total_steps = count_steps(len(train), config.training)
+    config = with_learning_rate(config, run, num_pairs=len(train))
     engine, base, sharing = build(config, classifier, total_steps, separator, contract=contract)
     loss_fn = preference_loss(config.data, sign=contract.sign)
     batching = of_pairs(split_at_rope_switch(PACKED if sharing else padded(tokenizer.pad_token_id), classifier))
@@ -127,30 +132,37 @@ def main(config: RewardModelingConfig) -> Path:
         _seen.save(seen, folder)
 
     training = SupervisedTrainer("reward", train, held_out, loss_fn, batching, describe, complete, card_for, seen)
+    if is_fitted(classifier, config):
+        training = _with_fitted_head(training, config, engine)
     training.claim(run, config, engine, tokenizer)
     if spoiled:
         run.write_json(_spoiled_pairs.FILE, dict(spoiled))
     metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
-    contract = measured_contract(contract, config, engine, tokenizer, held_out, metrics, base)
     final, name = run.path / "final", config.model.model_name_or_path
-    export(engine, tokenizer, final, base_model=name, card=card_for(final), complete=complete)
-    summary: dict[str, Any] = {
-        "accuracy": contract.accuracy,
-        "loss": metrics.get("loss"),
-        "num_train_pairs": len(train),
-    }
-    summary |= {"num_held_out_pairs": len(held_out), "num_trained_parameters": num_trained_parameters(engine)}
-    with _scoring(engine, tokenizer, contract) as scorer:
-        weaknesses = _weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
-    summary["num_spoiled"] = spoiled.total()
+    with training.as_finished():
+        contract = measured_contract(contract, config, engine, tokenizer, held_out, metrics, base)
+        export(engine, tokenizer, final, base_model=name, card=card_for(final), complete=complete)
+        with _scoring(engine, tokenizer, contract) as scorer:
+            weaknesses = _weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
+    summary: dict[str, Any] = {"accuracy": contract.accuracy, "loss": metrics.get("loss")}
+    summary |= {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
+    summary |= {"num_trained_parameters": num_trained_parameters(engine), "num_spoiled": spoiled.total()}
     summary["weaknesses"] = None if weaknesses is None else [asdict(one) for one in weaknesses]
     if held_out and distributed.is_main():
         print(_weaknesses.described(weaknesses))
     finish_run(run, engine, summary | overlap, has_card=True)
     if caveat := seen_caveat(overlap):
         warn_once(caveat)
-    _warn_of_chance(contract, metrics.get("margin"))
+    _warn_of_chance(contract)
     return run.path
+
+
+def _with_fitted_head(training: SupervisedTrainer, config: RewardModelingConfig, engine: Engine) -> SupervisedTrainer:
+    note("evaluations and exports fit the score head to the training pairs, so the training loss can stay higher")
+    head = FittedHead(engine, training.rows, config.data)
+    disable_dropout(engine.module, keep_lora=True)  # the fit needs the states that scoring will see
+    loss_fn, batching = head.recording(training.loss_fn), head.numbering(training.batching)
+    return replace(training, loss_fn=loss_fn, batching=batching, after_step=head.end_step, as_finished=head.applied)
 
 
 def _announce_reading(reader: PairReader, contract: RewardContract, model: ModelConfig) -> None:
@@ -180,18 +192,12 @@ def _warn_of_lost_prompts(pairs: Sequence[PreferencePair], max_length: int) -> N
         )
 
 
-def _warn_of_chance(contract: RewardContract, margin: float | None) -> None:
-    if doubt := contract.chance_warning():
-        warn_once(f"this reward model is {doubt}. {REMEDY}")
+def _warn_of_chance(contract: RewardContract) -> None:
+    if doubt := doubt_about(contract):
+        warn_once(f"this reward model {doubt}. {REMEDY}")
     elif contract.accuracy is None:
         warn_once(
             "no pairs were held out, so this reward model may be no better than chance. Run raft evaluate-reward."
-        )
-    elif margin is not None and margin < _LEAST_MARGIN:
-        warn_once(
-            f"this reward model has hardly learned: a chosen held-out response leads by only {margin:.2g} on average, "
-            f"expected at least {_LEAST_MARGIN}. RAFT may then learn its quirks. Train it on more pairs, or with a "
-            "higher --num_train_epochs."
         )
 
 

@@ -35,6 +35,7 @@ from raft.models.scoring import (
 )
 from raft.models.usage import public
 from raft.reports.model_card import front_matter, public_settings
+from raft.rewards.models._doubt import LEAST_MARGIN, doubt_about
 from raft.rewards.models.compatibility import check_tokenizer_matches_classifier
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
@@ -117,7 +118,8 @@ def with_metrics(contract: RewardContract, metrics: Sums, num_pairs: int) -> Rew
         return contract
     std = math.sqrt(max(0.0, metrics["score_squared"] - metrics["score"] ** 2))
     accuracy, mean = metrics["accuracy"], metrics["score"]
-    return replace(contract, accuracy=accuracy, num_pairs=num_pairs, score_mean=mean, score_std=std)
+    margin = metrics["margin"] if metrics.get("margin", math.inf) < LEAST_MARGIN else None
+    return replace(contract, accuracy=accuracy, num_pairs=num_pairs, score_mean=mean, score_std=std, margin=margin)
 
 
 def save_contract(contract: RewardContract, folder: Path) -> None:
@@ -137,6 +139,7 @@ def card(contract: RewardContract, config: RewardModelingConfig, usage: str = ""
     """README.md of the reward model."""
     accuracy = "not measured" if contract.accuracy is None else f"{contract.accuracy:.1%} of {contract.num_pairs} pairs"
     doubt = " **That is not measurably above chance.**" if contract.chance_warning() else ""
+    doubt = doubt or (f" **This model {weak}.**" if (weak := doubt_about(contract)) else "")
     doubt += f" {caveat}".rstrip()
     metadata = front_matter(
         config.model.model_name_or_path, tags=["reward-model"], datasets=config.data.dataset_path.split(","),

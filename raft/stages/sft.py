@@ -27,7 +27,7 @@ from raft.data.tokens._sampled import KEY, SampledWith, fitted_as_sampled
 from raft.data.tokens.encoding import Tally, TokenRow, encode_rows, is_as_sampled, refuse_unknown_ids, unpack
 from raft.engine.build import build_policy, isolates_documents, num_embeddings, text_batching
 from raft.engine.export import adopt_template, export
-from raft.engine.loop import count_steps, rows_per_step
+from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
 from raft.engine.sums import Sums
 from raft.models.auto import check_fits_context
@@ -35,9 +35,11 @@ from raft.models.end_token import end_to_train
 from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer, model_in
 from raft.onpolicy.config import SamplingConfig
-from raft.onpolicy.task_file import _decoding_in, _matches_references
+from raft.onpolicy.task_file import _decoding_in
 from raft.runs.formats import follows_its_rules
 from raft.runs.run_directory import RunDirectory
+from raft.stages._enough_steps import with_enough_steps
+from raft.stages._learning_rate import with_learning_rate
 from raft.stages.common import finish_run, open_run
 from raft.stages.data_config import PairsConfig
 from raft.stages.fitting import fit
@@ -51,7 +53,6 @@ from raft.stages.supervised import (
 )
 
 KINDS = {"conversation", "text"}
-_ENOUGH_STEPS, _MOST_EPOCHS = 150, 5  # benchmarks/step_size.md
 
 
 @dataclass(frozen=True)
@@ -86,7 +87,8 @@ def _train(config: SFTConfig) -> _Trained:
     if data.held_out_percentage is not None:
         config = with_derived(config, validation_split_percentage=data.held_out_percentage)
     del data
-    config = fit(config if run.resumes else _with_enough_epochs(config, len(train)), run, train)
+    config = fit(config if run.resumes else with_enough_steps(config, run, train), run, train)
+    config = with_learning_rate(config, run)
 
     def total_steps(module: Any) -> int:
         nonlocal train, held_out
@@ -130,14 +132,6 @@ def _advise_holding_out(config: SFTConfig, data: Dataset) -> None:
         f"has seen. If one of them follows, pass --validation_split_percentage {percentage:g} here, or give every "
         "stage an --eval_dataset_path."
     )
-
-
-def _with_enough_epochs(config: SFTConfig, num_rows: int) -> SFTConfig:
-    """Repeat a small set of labels or objects, which one pass does not teach. Free text would be learned by heart."""
-    if is_given(config, "num_train_epochs") or not _matches_references(config.data.task):
-        return config
-    epochs = math.ceil(_ENOUGH_STEPS / math.ceil(num_rows / rows_per_step(config.training)))
-    return with_derived(config, num_train_epochs=min(epochs, _MOST_EPOCHS))
 
 
 def _limit_for(train: Sequence[TokenRow], held_out: Sequence[TokenRow], context: int) -> int:

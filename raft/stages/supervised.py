@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
@@ -59,6 +60,8 @@ class SupervisedTrainer:
         complete_export: adds further files to a model in ``exports/``, given its folder.
         card_for: returns the model card for such a folder. An empty text chooses the card of a language model.
         seen: digests of the prompts that the trained model has seen, which the run records for ``raft export``.
+        after_step: called on all ranks after each optimizer step.
+        as_finished: returns a context in which the model is as it would be if training ended now.
     """
 
     name: str
@@ -70,6 +73,8 @@ class SupervisedTrainer:
     complete_export: Callable[[Path], object] = lambda directory: None
     card_for: Callable[[Path], str] = lambda directory: ""
     seen: _seen.Digests = field(default_factory=_seen.union)
+    after_step: Callable[[], None] = lambda: None
+    as_finished: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def run(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, *, save_steps: int) -> Sums:
         """Claim the run directory and train."""
@@ -125,6 +130,7 @@ class SupervisedTrainer:
         hidden, losses = not distributed.is_main(), []
         with tqdm(desc=self.name, initial=num_done, total=engine.total_steps, unit="step", disable=hidden) as bar:
             for step_metrics in steps:
+                self.after_step()
                 if engine.num_steps % config.training.logging_steps == 0:
                     _log(run, engine.num_steps, "train", step_metrics)
                 bar.set_postfix(loss=f"{step_metrics['loss']:.4f}", refresh=False)
@@ -149,7 +155,7 @@ class SupervisedTrainer:
     def evaluate(self, run: RunDirectory, engine: Engine) -> Sums:
         """Measure, log and print the held-out metrics."""
         batches = evaluation_batches(self.held_out, self.batching, **engine.batch_limits)
-        with engine.as_exported():  # an export may round the weights, and the metrics must be those of the export
+        with self.as_finished(), engine.as_exported():  # the metrics must be those of an export, which may be rounded
             metrics = engine.evaluate(batches, self.loss_fn)
             text = self.describe(metrics)
         _log(run, engine.num_steps, "eval", metrics)
@@ -162,7 +168,8 @@ class SupervisedTrainer:
         folder = run.path / f"exports/{engine.num_steps:06d}"
         base_model = config.model.model_name_or_path
         card = self.card_for(folder)
-        export(engine, tokenizer, folder, base_model=base_model, card=card, complete=self.complete_export)
+        with self.as_finished():
+            export(engine, tokenizer, folder, base_model=base_model, card=card, complete=self.complete_export)
 
 
 def _log(run: RunDirectory, step: int, group: str, metrics: Sums) -> None:
@@ -183,7 +190,7 @@ def _print_notes(run: RunDirectory, config: Any, engine: Engine, num_done: int) 
     training: TrainingConfig = config.training
     print(
         f"model: {config.model.model_name_or_path}; steps: {engine.total_steps} "
-        f"(--num_train_epochs {training.num_train_epochs}); learning rate: {training.learning_rate:g}"
+        f"(--num_train_epochs {training.num_train_epochs})"
     )
     if run.resumes and num_done == 0:
         print("there is no checkpoint yet (--save_steps): training starts again")

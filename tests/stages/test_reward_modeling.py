@@ -107,6 +107,7 @@ def others(flags: list[object], adapter: Path, tmp_path_factory: pytest.TempPath
             [*flags, "--output_dir", root / "unshared", "--no_share_prompts", "--save_steps", 0],
             [*flags, "--output_dir", root / "zero", "--score_head_init", "zero", "--max_steps", 3],
             [*flags, "--output_dir", root / "small", "--score_head_init", "small", "--max_steps", 1],
+            [*flags, "--output_dir", root / "large", "--score_head_init", "transformers", "--max_steps", 1],
             [*flags, "--output_dir", root / "again", *from_the_full_one(root), "--max_steps", 1],
         ],
     )
@@ -172,7 +173,7 @@ def test_metrics_are_written_for_every_step_and_evaluation(adapter: Path) -> Non
 def test_training_learns_to_tell_polite_from_impolite(adapter: Path, on_two: Path, others: Path, name: str) -> None:
     run = {"adapter": adapter, "on_two": on_two, "full": others / "full"}[name]
     trained, evaluated = read_metrics(run, "train"), read_metrics(run, "eval")
-    assert sum(row["train/loss"] for row in trained[-5:]) < 0.5 * sum(row["train/loss"] for row in trained[:5])
+    assert sum(row["train/loss"] for row in trained[-5:]) < 0.6 * sum(row["train/loss"] for row in trained[:5])
     assert evaluated[-1]["eval/accuracy"] >= 5 / 6
     assert evaluated[-1]["eval/loss"] < 0.5 * evaluated[0]["eval/loss"]
 
@@ -319,10 +320,10 @@ def test_a_zero_head_ties_all_pairs_and_ties_count_as_wrong(others: Path) -> Non
     assert last["eval/score_squared"] > 0  # and it learns
 
 
-def test_a_small_head_starts_near_zero(adapter: Path, others: Path) -> None:
-    default, small = (read_metrics(run, "eval")[0]["eval/score_squared"] for run in (adapter, others / "small"))
+def test_a_small_head_starts_near_zero(others: Path) -> None:
+    large, small = (read_metrics(others / name, "eval")[0]["eval/score_squared"] for name in ("large", "small"))
     # Standard deviation 0.2 (initializer_range) instead of 1/33: a factor of 6.6, or 44 squared, up to chance.
-    assert 0 < small < default / 5
+    assert 0 < small < large / 5
 
 
 def test_an_existing_head_is_kept(others: Path) -> None:

@@ -9,6 +9,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from safetensors.torch import load_file
+
 from raft.commands.models.export_config import ExportConfig
 from raft.core import distributed, json_file
 from raft.core.argument import with_settings
@@ -27,6 +29,7 @@ from raft.engine.build import load_trainable
 from raft.engine.engine import initial_weights_of
 from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
+from raft.engine.state import SNAPSHOT
 from raft.internals.of_deepspeed import read_trained_weights
 from raft.models._task import record_task
 from raft.models.end_token import end_to_train
@@ -38,7 +41,7 @@ from raft.runs import formats, manifest, provenance
 from raft.runs._settings import groups_of, initial_model_of
 from raft.runs.files import check_output_dir
 from raft.runs.run_directory import ENVIRONMENT
-from raft.stages import _spoiled_pairs, reward_setup
+from raft.stages import _fitted_head, _spoiled_pairs, reward_setup
 from raft.stages.reward_config import RewardModelingConfig
 
 
@@ -118,6 +121,9 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
         _seen.save(seen, folder)
 
     rounding = saved.restore(module, source)
+    if (records := saved.checkpoint / "model" / SNAPSHOT).is_file():
+        weight = _fitted_head.head_of(module).weight.data
+        weight.copy_(_fitted_head.fitted(weight, load_file(records), config.data))
     export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
 
 

@@ -40,6 +40,7 @@ class PreferencePair:
         margin: by which a reward model should prefer the chosen response; None for a policy's pair.
         starts: of the responses in a reward model's rows.
         spoiled: a damaged copy of the chosen response, which a reward model should also score lower.
+        damage: the kind of that copy, such as "a loop".
     """
 
     chosen: TokenRow
@@ -49,6 +50,7 @@ class PreferencePair:
     margin: float | None = None
     starts: tuple[int, int] = (0, 0)
     spoiled: TokenRow | None = None
+    damage: str = field(default="", compare=False)
 
     def __post_init__(self) -> None:
         if not any(True in row.loss_mask for row in self.rows):  # no target marks the end of the prompt

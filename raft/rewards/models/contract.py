@@ -35,7 +35,7 @@ CHOICES: dict[str, tuple[object, ...]] = {
     "data_rules": (None, *range(1, FORMAT + 1)),
 }
 TEXTS = ("chat_template", "default_system_prompt", "rendered_example", "time", "base_model", "base_model_fingerprint")
-NUMBERS = ("accuracy", "num_pairs", "score_mean", "score_std")
+NUMBERS = ("accuracy", "num_pairs", "score_mean", "score_std", "margin")
 _ASSUMED = ("template", "score_token", "max_length", "truncation_side", "format")  # for a model without a contract
 
 
@@ -86,6 +86,7 @@ class RewardContract:
         bias: added to the outputs before ``function_to_apply``; that of the value head which training started from.
         data_rules: the ``--data_rules`` by which training held out its pairs; null: those of ``format``.
         trained_probes: names of the probes that resemble the spoiled responses which it was trained on.
+        margin: mean lead of the chosen response in the held-out pairs, if it is so small that runs must warn.
 
     An invalid value raises UserError with the name of its field.
     """
@@ -116,6 +117,7 @@ class RewardContract:
     bias: float = 0.0
     data_rules: int | None = None
     trained_probes: tuple[str, ...] = ()
+    margin: float | None = None
 
     def __post_init__(self) -> None:
         for name, choices in CHOICES.items():
@@ -154,6 +156,8 @@ class RewardContract:
         values = asdict(self)
         if not self.trained_probes:  # so that a resumed run of an earlier format writes the same file
             del values["trained_probes"]
+        if self.margin is None:
+            del values["margin"]
         write_json(directory / FILE, values)
 
     @classmethod

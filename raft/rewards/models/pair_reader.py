@@ -31,6 +31,7 @@ _OF_OLD_WEIGHTS = (
     "num_pairs",
     "score_mean",
     "score_std",
+    "margin",
     "data_rules",
 )
 

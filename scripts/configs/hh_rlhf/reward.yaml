@@ -4,6 +4,7 @@ max_length: 512
 num_train_epochs: 1
 learning_rate: 3.0e-5
 spoiled_pairs: false # the paper has none
+score_head_init: transformers # and it does not fit the head
 lora_r: 8
 lora_alpha: 16
 per_device_train_batch_size: 8

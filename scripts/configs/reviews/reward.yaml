@@ -8,3 +8,4 @@ num_train_epochs: 2
 learning_rate: 1.0e-3
 output_dir: output_models/reviews_reward
 spoiled_pairs: false
+score_head_init: transformers

@@ -6,4 +6,6 @@ learning_rate: 5.0e-4
 per_device_train_batch_size: 4
 gradient_accumulation_steps: 2
 validation_split_percentage: 10
-spoiled_pairs: false # as in the recorded runs; remove this line for your own data
+# As in the recorded runs. Remove these lines for your own data.
+spoiled_pairs: false
+score_head_init: transformers

@@ -1,0 +1,100 @@
+"""Fit a linear score head to comparisons: Bradley-Terry regression with a ridge penalty that cross-validation chooses.
+
+Shapes: N comparisons, H features of the head's input, F fits that are solved together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch.nn.functional import normalize, softplus
+
+NUM_FOLDS = 5
+PENALTIES = tuple(10 ** (exponent / 4) for exponent in range(8, -9, -1))  # per feature, from 100 down to 0.01
+PATIENCE = 3  # penalties in a row that are no better than the best one
+_SHARPNESS = 8  # a synthetic response only has to lose: pushing it far down costs accuracy on the labelled ones
+_RESOLUTION = 2**-7  # of bf16: a feature that varies less than this, relative to its size, is noise in serving
+
+
+@dataclass(frozen=True)
+class Comparisons:
+    """Pairs of inputs of the head, of which the first should score higher.
+
+    Attributes:
+        better, worse: (N, H).
+        margins: (N,), by which it should.
+        groups: (N,) integers. Cross-validation keeps a group together, because its comparisons may share a response.
+        is_labelled: (N,), false for synthetic ones. Those are easy, and would choose too low a penalty for the others.
+    """
+
+    better: torch.Tensor
+    worse: torch.Tensor
+    margins: torch.Tensor
+    groups: torch.Tensor
+    is_labelled: torch.Tensor
+
+
+def fit_head(
+    head: torch.Tensor, comparisons: Comparisons, *, label_smoothing: float = 0.0, centering: float = 0.0
+) -> torch.Tensor:
+    """Correct a head (H,) as far as that helps on comparisons outside the fit. The mean score stays the same.
+
+    The options are those of ``raft.functional.losses.bradley_terry_loss``, and apply to the labelled comparisons.
+    """
+    better, worse = comparisons.better.double(), comparisons.worse.double()
+    differences, sums, is_labelled = better - worse, better + worse, comparisons.is_labelled
+    folds = comparisons.groups.unique(return_inverse=True)[1] % NUM_FOLDS
+
+    mean = sums[is_labelled].mean(0) / 2
+    scale = (differences[is_labelled].square().mean(0) + (_RESOLUTION * mean).square()).sqrt()
+    scale = scale.where(scale > 0, torch.inf)
+    level = normalize(mean / scale, dim=0)
+
+    def heads(corrections: torch.Tensor) -> torch.Tensor:
+        levelled = corrections - torch.outer(level, level @ corrections)  # far from 0, scores in bf16 would tie
+        return head[:, None] + levelled / scale[:, None]
+
+    def losses(corrections: torch.Tensor) -> torch.Tensor:
+        leads = differences @ heads(corrections) - comparisons.margins[:, None]
+        off_centre = centering * (sums @ heads(corrections)).square() if centering else 0.0
+        of_labelled = softplus(-leads) + label_smoothing * leads + off_centre
+        return of_labelled.where(is_labelled[:, None], softplus(-leads, beta=_SHARPNESS))
+
+    is_left_out = folds[:, None] == torch.arange(NUM_FOLDS + 1)  # the last fit has all comparisons
+    validates = is_left_out & is_labelled[:, None]
+    fits = [mean.new_zeros(len(head), NUM_FOLDS + 1)]
+    results, best = [losses(fits[0])[validates]], 0
+    for number, penalty in enumerate(PENALTIES, 1):
+        fits.append(_minimised(losses, ~is_left_out, penalty * len(head), fits[-1]))
+        results.append(losses(fits[-1])[validates])
+        if results[-1].sum() < results[best].sum():
+            best = number
+        elif best and number - best == PATIENCE:  # at first, synthetic comparisons can make the loss rise
+            break
+    # Inputs from early in training vary less than the final ones, so the best penalty for them is too low.
+    cautious = next((i for i in range(1, best) if _is_within_error(results[i] - results[best])), best)
+    return heads(fits[cautious])[:, -1].to(head.dtype)
+
+
+def _is_within_error(excess: torch.Tensor) -> bool:
+    """Whether the mean of these differences in loss is at most its standard error."""
+    return bool(excess.mean() <= excess.std(correction=0) / len(excess) ** 0.5)
+
+
+def _minimised(
+    losses: Callable[[torch.Tensor], torch.Tensor], counts: torch.Tensor, penalty: float, start: torch.Tensor
+) -> torch.Tensor:
+    """Find the weights (H, F) with the lowest sum of the ridge penalty and of the losses (N, F) where ``counts``."""
+    weights = start.clone().requires_grad_()
+    solver = torch.optim.LBFGS([weights], max_iter=200, history_size=10, line_search_fn="strong_wolfe")
+
+    def objective() -> torch.Tensor:
+        solver.zero_grad()
+        total = (losses(weights)[counts].sum() + penalty / 2 * weights.square().sum()) / len(counts)
+        total.backward()
+        return total.detach()
+
+    solver.step(objective)
+    return weights.detach()

@@ -1,0 +1,58 @@
+"""Give SFT more steps for a small set of labels or objects, which one pass does not teach.
+
+A higher rate would teach them too, but the model would forget more (benchmarks/rates.md). Free text gets one pass,
+because the model would learn it by heart.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from itertools import compress
+
+from raft.core.origins import is_given, with_derived
+from raft.core.terminal import note
+from raft.data.tokens.encoding import TokenRow
+from raft.engine.loop import rows_per_step
+from raft.onpolicy.task_file import _matches_references
+from raft.runs.resume_policy import step_size
+from raft.runs.run_directory import RunDirectory
+from raft.stages.sft_config import SFTConfig
+
+ENOUGH_STEPS, MOST_EPOCHS, SMALL_BATCH = 150, 5, 4
+LONGEST_LABEL, REPEATED = 32, 0.9  # tokens, and the fraction of rows whose label another row has too
+_OF_THE_STEPS = (
+    *("learning_rate", "num_train_epochs", "max_steps"),
+    *("per_device_train_batch_size", "gradient_accumulation_steps"),
+)
+
+
+def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[TokenRow]) -> SFTConfig:
+    """Choose the batch size and the epochs of a new run, unless its user has tuned the steps."""
+    given = [flag for flag in _OF_THE_STEPS if is_given(config, flag)]
+    needs_more = math.ceil(len(rows) / rows_per_step(config.training)) < ENOUGH_STEPS and _are_labels(rows)
+    longer = _with_epochs(with_derived(config, per_device_train_batch_size=SMALL_BATCH), len(rows))
+    flags = f"--per_device_train_batch_size {SMALL_BATCH} --num_train_epochs {longer.training.num_train_epochs}"
+    if needs_more and not given:
+        note(f"a small set of labels needs more steps, so this run has {flags}")
+        run.started_with |= step_size(longer.training)  # which a resumed run keeps
+        return longer
+    if "num_train_epochs" not in given and _matches_references(config.data.task):
+        return _with_epochs(config, len(rows))
+    if needs_more and {"num_train_epochs", "max_steps"}.isdisjoint(given):
+        note(f"with --{given[0]}, this run takes one pass. A small set of labels often needs more steps: {flags}")
+    return config
+
+
+def _with_epochs(config: SFTConfig, num_rows: int) -> SFTConfig:
+    epochs = math.ceil(ENOUGH_STEPS / math.ceil(num_rows / rows_per_step(config.training)))
+    return with_derived(config, num_train_epochs=min(epochs, MOST_EPOCHS))
+
+
+def _are_labels(rows: Sequence[TokenRow]) -> bool:
+    """Whether nearly all responses are short, and answer several prompts. Copies of a row count once."""
+    distinct = {tuple(row.tokens): row.loss_mask for row in rows}
+    counts = Counter(tuple(compress(tokens, loss_mask)) for tokens, loss_mask in distinct.items())
+    labels = [count for response, count in counts.items() if count > 1 and len(response) <= LONGEST_LABEL]
+    return len(labels) > 1 and sum(labels) >= REPEATED * len(distinct)

@@ -1,0 +1,59 @@
+"""Scale the usual learning rate to the model, for the updates that do not measure their steps as RAFT does.
+
+Adam moves each weight by about the rate, however large the weight is. The usual rates come from models whose weights
+are near 0.02, so they hardly change a model whose weights are ten times that. benchmarks/rates.md has the measurements.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from raft.core import distributed, json_file
+from raft.core.config import StageConfig
+from raft.core.origins import given_settings, with_derived
+from raft.models._weight_size import weight_size
+from raft.onpolicy._defaults import derive, usual
+from raft.runs.formats import ENVIRONMENT
+from raft.runs.run_directory import RunDirectory
+
+C = TypeVar("C", bound=StageConfig)
+USUAL_SIZE, LARGEST_USUAL_SIZE = 0.02, 0.06
+MANY_PAIRS = 1000
+
+
+def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0) -> C:
+    """Settle a run's learning rate, print it with its reason, and have the run store that reason; on all ranks."""
+    rate, reason = distributed.broadcast(_choose(config, run, num_pairs))
+    run.learning_rate_reason = reason
+    if distributed.is_main():
+        print(f"learning rate: {rate:g}, {reason}")
+    return with_derived(config, learning_rate=rate)
+
+
+def _highest_factor(command: str, *, use_lora: bool, num_pairs: int) -> float:
+    """Bound the factor on a command's usual rate. It is 1 wherever no gain was measured."""
+    if command == "reward" and use_lora:
+        return 3.0 if num_pairs > MANY_PAIRS else 1.0  # a few pairs are better left to the fitted head
+    return 6.0 if command in ("sft", "reward") else 1.0
+
+
+def _choose(config: Any, run: RunDirectory, num_pairs: int) -> tuple[float, str]:
+    rate = config.training.learning_rate
+    if run.resumes:
+        stored = json_file.read_object(run.path / ENVIRONMENT) if (run.path / ENVIRONMENT).exists() else {}
+        return rate, stored.get("learning_rate_reason") or "as at the run's first start"
+    if rate is not None and "learning_rate" in given_settings(config):
+        return rate, "as given"
+    flags, rows = vars(config.lora), [row for row in config.defaults if row.flag == "learning_rate"]
+    rate = (usual(rows) | derive(rows, flags))["learning_rate"]
+    reason = f"the usual rate {'with' if config.lora.use_lora else 'without'} LoRA"
+    if (highest := _highest_factor(run.command, use_lora=config.lora.use_lora, num_pairs=num_pairs)) == 1:
+        return rate, reason
+    size = weight_size(config.model.model_name_or_path)
+    if size is None:
+        return rate, f"{reason}, because the model's files do not show how large its weights are"
+    if size <= LARGEST_USUAL_SIZE:
+        return rate, f"{reason}, because the model's weights are not unusually large (RMS {size:.2g})"
+    factor = min(size / USUAL_SIZE, highest)
+    because = f"the model's weights are large (RMS {size:.2g}, usually {USUAL_SIZE})"
+    return float(f"{rate * factor:.2g}"), f"{factor:.2g} times {reason}, because {because}"
