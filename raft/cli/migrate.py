@@ -106,6 +106,7 @@ def main(config: MigrateConfig) -> None:
         raise UserError(f"{str(path) if str(path) not in str(error) else ''}: {error}".removeprefix(": ")) from error
     if translation.tool == "another tool" and re.search(r"\braft_align\.py\b", read_text(path)):
         _add_lmflow_constants(translation)  # no flag has shown that the script is LMFlow's
+    _add_default_rate(translation, read_text(path))
     translation.notes += _first_steps(translation, path)
     print("\n".join(lines_of(translation, path)))
     for note in translation.notes:
@@ -214,19 +215,19 @@ def translate(
         translation.settings.setdefault("output_max_length", max(128, shortest))  # LMFlow's default
     if translation.tool == "LMFlow" and job.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}:
         _add_lmflow_constants(translation)
-    _add_default_rate(translation)
     if translation.command == "reward" and "score_head_init" not in translation.settings:
         translation.settings["score_head_init"] = "transformers"
         translation.origins["score_head_init"] = "remove this line for a fitted head, which learns more from few pairs"
     return translation
 
 
-def _add_default_rate(translation: Translation) -> None:
+def _add_default_rate(translation: Translation, script: str) -> None:
     """Keep the rate that a script has without naming it, because a run here would choose its own."""
     is_named = "learning_rate" in translation.settings or translation.unmatched.keys() & {"learning_rate", "lr"}
     if is_named or translation.command not in _OF_TRAINER:
         return
-    if rate := _DEFAULT_RATES.get(translation.tool, {}).get(translation.command):
+    may_have_another = any(word in script for word in ("learning_rate", "TrainingArguments", "**", "--config ", "$@"))
+    if (rate := _DEFAULT_RATES.get(translation.tool, {}).get(translation.command)) and not may_have_another:
         translation.settings["learning_rate"] = rate
         translation.origins["learning_rate"] = f"the default of {translation.tool}"
     else:

@@ -14,13 +14,14 @@ from torch.nn.functional import normalize, softplus
 NUM_FOLDS = 5
 PENALTIES = tuple(10 ** (exponent / 4) for exponent in range(8, -9, -1))  # per feature, from 100 down to 0.01
 PATIENCE = 3  # penalties in a row that are no better than the best one
+HIGHEST_LEAD = 8.0  # odds of 3,000 to 1
 _SHARPNESS = 8  # a synthetic response only has to lose: pushing it far down costs accuracy on the labelled ones
 _RESOLUTION = 2**-7  # of bf16: a feature that varies less than this, relative to its size, is noise in serving
 
 
 @dataclass(frozen=True)
 class Comparisons:
-    """Pairs of inputs of the head, of which the first should score higher.
+    """Pairs of inputs of the head, of which the first should score higher, in the order of training.
 
     Attributes:
         better, worse: (N, H).
@@ -75,7 +76,19 @@ def fit_head(
             break
     # Inputs from early in training vary less than the final ones, so the best penalty for them is too low.
     cautious = next((i for i in range(1, best) if _is_within_error(results[i] - results[best])), best)
-    return heads(fits[cautious])[:, -1].to(head.dtype)
+    return _bounded(head.double(), heads(fits[cautious])[:, -1], comparisons).to(head.dtype)
+
+
+def _bounded(head: torch.Tensor, fitted: torch.Tensor, comparisons: Comparisons) -> torch.Tensor:
+    """Go from a head towards the fitted one, until the mean lead in the latest comparisons is ``HIGHEST_LEAD``.
+
+    Pairs without a wrong label would otherwise give scores that drown any penalty which a run adds to them.
+    """
+    latest = comparisons.is_labelled.nonzero()[:, 0].chunk(4)[-1]
+    difference = (comparisons.better[latest].double() - comparisons.worse[latest]).mean(0)
+    room = max(0.0, float(HIGHEST_LEAD + comparisons.margins[latest].mean() - difference @ head))
+    growth = float(difference @ (fitted - head))
+    return head.lerp(fitted, room / growth) if growth > room else fitted
 
 
 def _is_within_error(excess: torch.Tensor) -> bool:

@@ -21,7 +21,8 @@ from raft.runs.run_directory import RunDirectory
 from raft.stages.sft_config import SFTConfig
 
 ENOUGH_STEPS, MOST_EPOCHS, SMALL_BATCH = 150, 5, 4
-LONGEST_LABEL, REPEATED = 32, 0.9  # tokens, and the fraction of rows whose label another row has too
+LONGEST_LABEL = 32  # tokens
+SHORT, REPEATED = 0.9, 0.5  # least fractions of the rows
 _OF_THE_STEPS = (
     *("learning_rate", "num_train_epochs", "max_steps"),
     *("per_device_train_batch_size", "gradient_accumulation_steps"),
@@ -51,8 +52,9 @@ def _with_epochs(config: SFTConfig, num_rows: int) -> SFTConfig:
 
 
 def _are_labels(rows: Sequence[TokenRow]) -> bool:
-    """Whether nearly all responses are short, and answer several prompts. Copies of a row count once."""
+    """Whether nearly all responses are short, and most answer several prompts. Copies of a row count once."""
     distinct = {tuple(row.tokens): row.loss_mask for row in rows}
     counts = Counter(tuple(compress(tokens, loss_mask)) for tokens, loss_mask in distinct.items())
-    labels = [count for response, count in counts.items() if count > 1 and len(response) <= LONGEST_LABEL]
-    return len(labels) > 1 and sum(labels) >= REPEATED * len(distinct)
+    short = [count for response, count in counts.items() if len(response) <= LONGEST_LABEL]
+    repeated = [count for count in short if count > 1]
+    return len(repeated) > 1 and sum(short) >= SHORT * len(distinct) and sum(repeated) >= REPEATED * len(distinct)

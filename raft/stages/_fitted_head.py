@@ -34,8 +34,8 @@ Records = Mapping[str, torch.Tensor]
 """A table with a row for each of P pairs, as a checkpoint stores it.
 
 ``states`` (P, 3, hidden size) has the head's inputs for the chosen, the rejected and the spoiled response, or NaN.
-``pair`` is the index among the training pairs, and ``margin`` that of the data. ``prompt`` and ``damage``, the kind of
-the spoiled response, are checksums.
+``pair`` is the index among the training pairs, and ``margin`` that of the data. ``prompt``, ``chosen`` and ``damage``,
+the kind of the spoiled response, are checksums.
 """
 
 
@@ -84,6 +84,7 @@ class FittedHead:
             "states": torch.stack([states[i] for i in numbers]),
             "pair": torch.tensor(numbers),
             "prompt": _checksums(pair.row and pair.row.messages for pair in pairs),
+            "chosen": _checksums(pair.row and pair.row.chosen for pair in pairs),
             "damage": _checksums(pair.damage for pair in pairs),
             "margin": torch.tensor([pair.margin or 0.0 for pair in pairs]),
         }
@@ -144,8 +145,8 @@ def fitted(
     if not (is_labelled := others == 0).any():
         return weight
     margins = config.margin_weight * records["margin"][pairs] * is_labelled
-    has_prompts = len(records["prompt"].unique()) >= NUM_FOLDS
-    groups = records["prompt" if has_prompts else "pair"][pairs]
+    key = next((name for name in ("prompt", "chosen") if len(records[name].unique()) >= NUM_FOLDS), "pair")
+    groups = records[key][pairs]
     comparisons = Comparisons(states[pairs, 0], states[pairs, 1 + others], margins, groups, is_labelled)
     return fit_head(weight[0], comparisons, label_smoothing=config.label_smoothing, centering=config.centering)[None]
 

@@ -75,7 +75,7 @@ from raft.stages.reward_setup import (
 )
 from raft.stages.supervised import SupervisedTrainer, _seen_in_run, encode_split, load_data_set
 
-REMEDY = "Train it on more or cleaner pairs, or at a higher --learning_rate, and hold out at least 100 pairs."
+REMEDY = "Check the labels, train it on more pairs or for more epochs, and hold out at least 100 pairs."
 
 
 @follows_its_rules

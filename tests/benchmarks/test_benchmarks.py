@@ -173,6 +173,8 @@ NOT_RUN = {
     "exploration.py": "its tasks name real models and public data",
     "variety.py": "its tasks name real models and public data",
     "anchor.py": "its tasks name real models and public data",
+    "rates.py": "its tasks name real models and public data",
+    "reward_head.py": "its tasks name real models and public data",
     "spoiled.py": "its tasks name real models and public data",
     "reward_loading.py": "it writes a model of 2 GB",
     "losses.py": "its tasks name real models and public data",

@@ -53,7 +53,8 @@ FILES = {
         'top=$(cd "$(dirname $0)"/..; pwd)\nmodel=$1\nmodel=${MODEL:-tiny}\nargs="--master_port=1"\n'
         "deepspeed ${args} examples/finetune.py --model_name_or_path $model --dataset_path ${top}/chats.jsonl "
         "--block_size 64 --use_lora 1 --lora_r 4 --save_aggregated_lora 0\\\n --output_dir out | tee log",
-        "sft", TUNED | {"dataset_path": "./chats.jsonl", "max_length": 64, "use_lora": True, "lora_r": 4},
+        "sft", TUNED | {"dataset_path": "./chats.jsonl", "max_length": 64, "use_lora": True, "lora_r": 4,
+                        "learning_rate": 5e-5},
     ),
     "job.YAML": (
         "apiVersion: kubeflow.org/v1\nkind: PyTorchJob\nspec:\n  pytorchReplicaSpecs:\n    Master: &node\n"
@@ -65,12 +66,12 @@ FILES = {
     "handbook.json": (
         '{\n\t"model_name_or_path": "tiny", "dataset_mixer": {"pairs.jsonl": 1.0}, "dataset_splits": ["train"],\n'
         '\t"beta": "0.01", "output_dir": "out"}',
-        "dpo", TUNED | {"dataset_path": "pairs.jsonl", "beta": 0.01},
+        "dpo", TUNED | {"dataset_path": "pairs.jsonl", "beta": 0.01, "learning_rate": 1e-6},
     ),
     "mixture.yaml": (
         "model_name_or_path: tiny\noutput_dir: out\ndataset_mixture:\n  datasets: [{id: chats.jsonl, split: train}]\n"
         "  test_split_size: 0.25",
-        "sft", TUNED | {"validation_split_percentage": 25},
+        "sft", TUNED | {"validation_split_percentage": 25, "learning_rate": 2e-5},
     ),
     "train.py": (
         "rate = 1e-4\nrows = load_dataset('json', data_files='chats.jsonl')\n"
@@ -84,7 +85,7 @@ FILES = {
         "    use_gradient_checkpointing='unsloth')\nloop = loop + 1\n"
         "SFTTrainer(model=model, args=SFTConfig(output_dir='out', seed=loop), train_dataset='chats.jsonl')",
         "sft", TUNED | {"use_lora": True, "lora_r": 4, "lora_alpha": 11, "load_in_8bit": True,
-                        "gradient_checkpointing": True},
+                        "gradient_checkpointing": True, "learning_rate": 2e-5},
     ),
 }  # fmt: skip
 

@@ -51,6 +51,11 @@ def test_centering_holds_the_head_back():
     assert head.item() == pytest.approx(math.log(3), abs=2e-3)
 
 
+def test_clean_pairs_do_not_inflate_the_scores():
+    growing = torch.tensor([0.1, 1.0]).repeat_interleave(200)[:, None]
+    assert fit_head(torch.zeros(1), comparisons(growing)).item() == pytest.approx(8)
+
+
 def test_noise_is_not_learned_even_if_a_prompt_repeats_it():
     noise = torch.randn(50, 200, generator=torch.Generator().manual_seed(0)).repeat_interleave(4, 0)
     head = fit_head(torch.zeros(200), comparisons(noise, torch.arange(200) // 4))

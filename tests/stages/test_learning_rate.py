@@ -9,7 +9,6 @@ import torch
 import yaml
 from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
-from raft.cli.migrate import translate
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
 from tests.published import raft
@@ -132,9 +131,21 @@ def test_a_run_on_labels_resumes_with_its_steps(tiny_model):
     assert Path("resumed/final/model.safetensors").read_bytes() == Path("run/final/model.safetensors").read_bytes()
 
 
+OF_TRL = "args = SFTConfig(max_steps=5)\n{}\nSFTTrainer('m', args=args, peft_config=LoraConfig(r=8))"
+
+
 @pytest.mark.parametrize(
-    ("keys", "rate"),
-    [({"use_peft": True}, 2e-5), ({"cutoff_len": 64}, 5e-5), ({"cutoff_len": 64, "learning_rate": 3e-6}, 3e-6)],
+    ("name", "text", "rate"),
+    [
+        ("job.yaml", "stage: sft", 5e-5),
+        ("job.yaml", "stage: sft\nlearning_rate: 3.0e-6", 3e-6),
+        ("train.py", OF_TRL.format(""), 2e-5),
+        ("train.py", OF_TRL.format("args.learning_rate = 3e-6"), None),
+    ],
 )
-def test_a_migrated_script_keeps_the_rate_of_its_tool(keys, rate):
-    assert translate(keys, Path(), command="sft").settings["learning_rate"] == rate
+def test_a_migrated_script_keeps_the_rate_of_its_tool(capsys, name, text, rate):
+    Path(name).write_text(text)
+    raft(f"migrate {name}")
+    printed = capsys.readouterr()
+    assert yaml.safe_load(printed.out).get("learning_rate") == rate
+    assert ("set learning_rate" in printed.err) == (rate is None)
