@@ -226,7 +226,7 @@ def _add_default_rate(translation: Translation, script: str) -> None:
     is_named = "learning_rate" in translation.settings or translation.unmatched.keys() & {"learning_rate", "lr"}
     if is_named or translation.command not in _OF_TRAINER:
         return
-    may_have_another = any(word in script for word in ("learning_rate", "TrainingArguments", "**", "--config ", "$@"))
+    may_have_another = re.search(r"learning_rate|TrainingArguments|\*\*|--config\b|\$\{?[@*]", script)
     if (rate := _DEFAULT_RATES.get(translation.tool, {}).get(translation.command)) and not may_have_another:
         translation.settings["learning_rate"] = rate
         translation.origins["learning_rate"] = f"the default of {translation.tool}"

@@ -46,7 +46,7 @@ def fit_head(
     """
     better, worse = comparisons.better.double(), comparisons.worse.double()
     differences, sums, is_labelled = better - worse, better + worse, comparisons.is_labelled
-    folds = comparisons.groups.unique(return_inverse=True)[1] % NUM_FOLDS
+    folds = comparisons.groups.unique(return_inverse=True)[1] % NUM_FOLDS  # type: ignore[no-untyped-call]
 
     mean = sums[is_labelled].mean(0) / 2
     scale = (differences[is_labelled].square().mean(0) + (_RESOLUTION * mean).square()).sqrt()
@@ -106,8 +106,8 @@ def _minimised(
     def objective() -> torch.Tensor:
         solver.zero_grad()
         total = (losses(weights)[counts].sum() + penalty / 2 * weights.square().sum()) / len(counts)
-        total.backward()
+        total.backward()  # type: ignore[no-untyped-call]
         return total.detach()
 
-    solver.step(objective)
+    solver.step(objective)  # type: ignore[no-untyped-call]
     return weights.detach()

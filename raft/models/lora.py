@@ -377,6 +377,7 @@ def _merge_and_compare(
 ) -> tuple[Any, torch.Tensor, float]:
     """Do what :func:`merge` does. Return the merged model, its ``outputs``, and their largest change."""
     expected = outputs(adapted.eval())
+    tolerance = _SCORE_TOLERANCE if adapted.active_peft_config.task_type == "SEQ_CLS" else TOLERANCE
     untie(adapted, adapter)
     try:
         with warnings.catch_warnings():
@@ -392,7 +393,6 @@ def _merge_and_compare(
             raise
         raise UserError(f"{adapter}: peft cannot merge this adapter: {str(error).splitlines()[0]}") from error
     problem = f"{adapter}: the merged model differs from base and adapter"
-    tolerance = _SCORE_TOLERANCE if "SequenceClassification" in type(merged).__name__ else TOLERANCE
     return merged, actual, refuse_difference(expected, actual, problem, tolerance)
 
 

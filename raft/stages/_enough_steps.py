@@ -32,16 +32,18 @@ _OF_THE_STEPS = (
 def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[TokenRow]) -> SFTConfig:
     """Choose the batch size and the epochs of a new run, unless its user has tuned the steps."""
     given = [flag for flag in _OF_THE_STEPS if is_given(config, flag)]
-    needs_more = math.ceil(len(rows) / rows_per_step(config.training)) < ENOUGH_STEPS and _are_labels(rows)
+    if config.data.task:  # its reward says whether only the data's own response is right
+        repeats = "num_train_epochs" not in given and _matches_references(config.data.task)
+        return _with_epochs(config, len(rows)) if repeats else config
+    if math.ceil(len(rows) / rows_per_step(config.training)) >= ENOUGH_STEPS or not _are_labels(rows):
+        return config
     longer = _with_epochs(with_derived(config, per_device_train_batch_size=SMALL_BATCH), len(rows))
     flags = f"--per_device_train_batch_size {SMALL_BATCH} --num_train_epochs {longer.training.num_train_epochs}"
-    if needs_more and not given:
+    if not given:
         note(f"a small set of labels needs more steps, so this run has {flags}")
         run.started_with |= step_size(longer.training)  # which a resumed run keeps
         return longer
-    if "num_train_epochs" not in given and _matches_references(config.data.task):
-        return _with_epochs(config, len(rows))
-    if needs_more and {"num_train_epochs", "max_steps"}.isdisjoint(given):
+    if {"num_train_epochs", "max_steps"}.isdisjoint(given):
         note(f"with --{given[0]}, this run takes one pass. A small set of labels often needs more steps: {flags}")
     return config
 

@@ -158,7 +158,7 @@ def main(config: RewardModelingConfig) -> Path:
 
 
 def _with_fitted_head(training: SupervisedTrainer, config: RewardModelingConfig, engine: Engine) -> SupervisedTrainer:
-    note("evaluations and exports fit the score head to the training pairs, so the training loss can stay higher")
+    note("evaluations and exports fit the score head to the training pairs, so the steps can show a higher loss")
     head = FittedHead(engine, training.rows, config.data)
     disable_dropout(engine.module, keep_lora=True)  # the fit needs the states that scoring will see
     loss_fn, batching = head.recording(training.loss_fn), head.numbering(training.batching)
