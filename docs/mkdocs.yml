@@ -90,6 +90,7 @@ nav:
       - benchmarks/published.md
       - benchmarks/examples.md
       - benchmarks/algorithms.md
+      - benchmarks/rates.md
       - benchmarks/step_size.md
       - benchmarks/paper.md
       - benchmarks/anchor.md

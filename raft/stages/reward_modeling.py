@@ -19,7 +19,7 @@ from typing import Any
 from raft.core import distributed
 from raft.core.config import ModelConfig, TrainingConfig
 from raft.core.errors import UserError
-from raft.core.terminal import note, warn_once
+from raft.core.terminal import warn_once
 from raft.data import _seen
 from raft.data.tokens.batching import (
     PACKED,
@@ -158,7 +158,8 @@ def main(config: RewardModelingConfig) -> Path:
 
 
 def _with_fitted_head(training: SupervisedTrainer, config: RewardModelingConfig, engine: Engine) -> SupervisedTrainer:
-    note("evaluations and exports fit the score head to the training pairs, so the steps can show a higher loss")
+    if distributed.is_main():
+        print("evaluations and exports fit the score head to the training pairs, so the steps can show a higher loss")
     head = FittedHead(engine, training.rows, config.data)
     disable_dropout(engine.module, keep_lora=True)  # the fit needs the states that scoring will see
     loss_fn, batching = head.recording(training.loss_fn), head.numbering(training.batching)
