@@ -1,8 +1,8 @@
-"""Reward models beside a linear head on the frozen model, and what each kind of spoiled response costs.
+"""Reward models before and after the fit of their head, and what each kind of spoiled response costs.
 
     python benchmarks/tasks/reward_head.py --data DIRECTORY "harmless smol --seed=0" ...
 
-A run is a task, a model, and flags of `raft reward`. `--learning_rate=0 --spoiled_pairs=false` gives the linear head.
+A run is a task, a model, and flags of `raft reward`.
 benchmarks/reward_models.md describes the method. The same command continues after an interruption.
 """
 

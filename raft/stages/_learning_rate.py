@@ -31,7 +31,7 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0) -> C
 
 
 def _highest_factor(command: str, *, use_lora: bool, num_pairs: int) -> float:
-    """Bound the factor on a command's usual rate. It is 1 wherever no gain was measured."""
+    """Bound the factor on a command's usual rate. DPO and PPO keep theirs, since no gain was measured for them."""
     if command == "reward" and use_lora:
         return 3.0 if num_pairs > MANY_PAIRS else 1.0  # a few pairs are better left to the fitted head
     return 6.0 if command in ("sft", "reward") else 1.0
