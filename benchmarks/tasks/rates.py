@@ -8,8 +8,6 @@ after an interruption.
 
 from __future__ import annotations
 
-import argparse
-import json
 import math
 import sys
 import time
@@ -29,15 +27,14 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
     sys.path.insert(0, root)
 
 from benchmarks.common import run_raft
-from benchmarks.learning import answers, conversation, once, print_table
+from benchmarks.learning import answers, conversation, once
+from benchmarks.tasks.named_runs import MODELS, measure_runs
 from benchmarks.tasks.spoiled import dialogue, is_usable
-from benchmarks.tasks.trial import GRANITE, LABELS, SMOL_135M, Result, Rows, rows_of
+from benchmarks.tasks.trial import LABELS, Result, Rows, rows_of
 from raft.data.files.values import iter_values
 from raft.models.pretrained import silence_libraries
-from raft.runs.files import write_json, write_jsonl
+from raft.runs.files import write_jsonl
 
-MODELS = {"smol": SMOL_135M, "distilgpt2": "distilbert/distilgpt2", "granite": GRANITE}
-MODELS |= {"neo": "EleutherAI/gpt-neo-125m", "pythia": "EleutherAI/pythia-70m"}
 SIMILAR_LABELS = (
     *("declined_cash_withdrawal", "pending_transfer", "reverted_card_payment?", "transfer_fee_charged"),
     *("top_up_reverted", "automatic_top_up", "passcode_forgotten", "exchange_rate", "get_disposable_virtual_card"),
@@ -126,19 +123,5 @@ def result_of(name: str, data: Path, folder: Path) -> Result:
     return result | {"forgetting": round(result["perplexity"] / before["perplexity"], 2)}
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure the runs, and print their table."""
-    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("runs", nargs="*", help="default: the recorded ones")
-    parser.add_argument("--data", type=Path, required=True)
-    parser.add_argument("--results_dir", type=Path, default=Path("output_models/rates"))
-    options = parser.parse_args(arguments)
-    names = options.runs or json.loads(Path(root, "benchmarks/results/rates.json").read_bytes())
-    results = {name: result_of(name, options.data, options.results_dir) for name in names}
-    write_json(options.results_dir / "rates.json", results)
-    columns = ("rate", "accuracy", "loss", "forgetting", "minutes")
-    print_table(("run", *columns), *((name, *(one.get(key, "") for key in columns)) for name, one in results.items()))
-
-
 if __name__ == "__main__":
-    main()
+    measure_runs("rates", __doc__, result_of, ("rate", "accuracy", "loss", "forgetting", "minutes"))

@@ -8,13 +8,10 @@ benchmarks/reward_models.md describes the method. The same command continues aft
 
 from __future__ import annotations
 
-import argparse
-import json
 import math
 import sys
 import time
 import zlib
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +23,9 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
     sys.path.insert(0, root)
 
 from benchmarks.common import run_raft
-from benchmarks.learning import once, print_table
+from benchmarks.learning import once
+from benchmarks.tasks.named_runs import MODELS, measure_runs
 from benchmarks.tasks.precision import bf16_products
-from benchmarks.tasks.rates import MODELS
 from benchmarks.tasks.spoiled import DAMAGE, dialogue, is_usable, pairs_of
 from benchmarks.tasks.trial import SMOL_135M, Result, Rows, rows_of
 from raft.core.config import Dtype
@@ -37,7 +34,7 @@ from raft.functional._spoiling import KINDS
 from raft.internals.of_deepspeed import read_trained_weights
 from raft.models.scoring import output_layer
 from raft.rewards.models.reward_model import load_reward_model
-from raft.runs.files import write_json, write_jsonl
+from raft.runs.files import write_jsonl
 from raft.stages._fitted_head import fitted
 from raft.stages.reward_config import PreferenceConfig
 
@@ -115,20 +112,12 @@ def other_heads(file: Path, found: dict[str, torch.Tensor]) -> Result:
     return results
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure the runs, and print their table."""
-    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("runs", nargs="*", help="default: the recorded ones")
-    parser.add_argument("--data", type=Path, required=True)
-    parser.add_argument("--results_dir", type=Path, default=Path("output_models/reward_head"))
-    options, results = parser.parse_args(arguments), {}
-    for name in options.runs or json.loads(Path(root, "benchmarks/results/reward_head.json").read_bytes()):
-        folder = options.results_dir / name.replace("/", "-").replace(" ", "_")
-        results[name] = once(folder / "result.json", measured, name, options.data, folder)
-    write_json(options.results_dir / "reward_head.json", results)
-    columns = ("pairs", "accuracy", "loss", "twice", "minutes")
-    print_table(("run", *columns), *((name, *(one[key] for key in columns)) for name, one in results.items()))
+def result_of(name: str, data: Path, folder: Path) -> Result:
+    """Measure a run unless ``folder`` has its result."""
+    folder /= name.replace("/", "-").replace(" ", "_")
+    result: Result = once(folder / "result.json", measured, name, data, folder)
+    return result
 
 
 if __name__ == "__main__":
-    main()
+    measure_runs("reward_head", __doc__, result_of, ("pairs", "accuracy", "loss", "twice", "minutes"))

@@ -174,6 +174,7 @@ NOT_RUN = {
     "variety.py": "its tasks name real models and public data",
     "anchor.py": "its tasks name real models and public data",
     "rates.py": "its tasks name real models and public data",
+    "update_rates.py": "its tasks name real models and public data",
     "reward_head.py": "its tasks name real models and public data",
     "spoiled.py": "its tasks name real models and public data",
     "reward_loading.py": "it writes a model of 2 GB",
