@@ -28,6 +28,11 @@ _HELPERS, _STEPS = "api.released_helpers", "api.released_steps"
 MOVES = {
     # From 44c89816
     **_names("models.weights", "models._weight_files", "MAX_HEADER_BYTES"),
+    **_names("onpolicy.checkpoints", "engine._keeping", "MAX_MINUTES"),
+    **_names("stages.supervised", "stages._data_set", "R load_data_set encode_split"),
+    **_names("stages.reward_modeling", "stages._reward_export", "measured_contract"),
+    **_names("stages.reward_modeling", "stages._reward_pairs", "padding_fraction"),
+    **_names("stages.reward_modeling", "stages.reward_config", "PreferenceConfig"),
     # From 896c640c
     **_names("algorithms.raft", _STEPS, "earlier_rows"),
     **_names("cli.command_line", _STEPS, "read_script"),

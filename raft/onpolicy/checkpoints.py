@@ -9,7 +9,6 @@ Resuming depends on the order of the writes. All of them go through the director
 
 from __future__ import annotations
 
-import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -21,7 +20,15 @@ from typing import Any
 from raft.core import distributed, signals
 from raft.core.memory import device_memory
 from raft.data import _seen
-from raft.engine.checkpoint import latest_states, load_latest, remove_unfinished, save_checkpoint
+from raft.engine._keeping import (
+    SAVED_PER_WEIGHT,
+    delete_earlier_best,
+    is_overdue,
+    restore_best,
+    set_best_aside,
+    usual_minutes,
+)
+from raft.engine.checkpoint import load_latest, remove_unfinished, save_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.export import export_again, export_later
 from raft.internals.of_deepspeed import full_shape
@@ -35,9 +42,6 @@ from raft.runs.run_directory import RunDirectory
 # On a CPU, a run writes in the background by default only if it meets both of these limits.
 LARGE_ON_CPU = 50_000_000  # from this number of trained weights on, a checkpoint keeps a disk busy for seconds
 BYTES_PER_WEIGHT = 100  # the memory needed per trained weight; training and the copies to write take nearly half of it
-
-SAVED_PER_WEIGHT = 14  # bytes of a trained weight in a checkpoint: itself in bf16 and in fp32, and Adam's moments
-MAX_MINUTES = 30
 
 
 def writes_in_background(flags: RaftConfig, num_trained: int, memory: int, *, on_gpu: bool) -> bool:
@@ -56,7 +60,7 @@ def minutes_between_checkpoints(flags: RaftConfig, num_trained: int) -> float | 
         return flags.save_every_minutes
     if flags.save_every_n_iterations is not None:
         return None
-    return min(SAVED_PER_WEIGHT * num_trained // 2**30, MAX_MINUTES)
+    return usual_minutes(num_trained)
 
 
 @dataclass
@@ -136,8 +140,8 @@ class Checkpoints:
         self.journal.complete = is_within_iteration
         if distributed.is_main():
             self.directory.forget_after(progress.iteration)
-            _restore_best(self.directory.path, progress.best_iteration)
-            _delete_earlier_best(self.directory.path, progress.best_iteration)
+            restore_best(self.directory.path, progress.best_iteration)
+            delete_earlier_best(self.directory.path, progress.best_iteration)
         self.exported_best = progress.best_iteration
         self.recorded = progress.iteration
         self.saved_steps = self.engines["policy"].num_steps
@@ -156,7 +160,7 @@ class Checkpoints:
     def _is_due(self, is_last: bool) -> bool:
         """Whether to write a checkpoint after the current iteration. All ranks must call this together."""
         every, minutes = self.config.raft.save_every_n_iterations, self._minutes
-        if minutes is not None and distributed.broadcast(time.monotonic() - self.saved_at >= 60 * minutes):
+        if is_overdue(self.saved_at, minutes):
             return True
         if every and self.progress.iteration % every == 0:
             return True
@@ -177,7 +181,7 @@ class Checkpoints:
                 self._seen_writer()(self.directory.path)
             save_checkpoint(self.engines, self.directory, number, state, keep=keep, within=within, needs=journal_files)
         if distributed.is_main():
-            self.directory.backlog.add(_delete_earlier_best, self.directory.path, self.exported_best)
+            self.directory.backlog.add(delete_earlier_best, self.directory.path, self.exported_best)
             self.directory.backlog.mark()
         self.saved_steps = self.engines["policy"].num_steps
         if not within:  # only a whole checkpoint clears the journal, and allows other flags
@@ -189,7 +193,7 @@ class Checkpoints:
         if iteration == 0 or iteration != self.progress.best_iteration:
             return
         if self.exported_best not in (0, iteration) and distributed.is_main():
-            self.directory.backlog.add(_set_best_aside, self.directory.path, self.exported_best)
+            self.directory.backlog.add(set_best_aside, self.directory.path, self.exported_best)
             self.directory.backlog.mark()
         self.export("best")
         self.exported_best = iteration
@@ -243,34 +247,3 @@ class Checkpoints:
                 backlog.add(path.unlink)
         backlog.mark()  # the next checkpoint waits for these deletions
         distributed.barrier()
-
-
-# A new best policy replaces best/ without waiting for a checkpoint. A run that resumes from a checkpoint expects
-# the best policy of that time, so checkpoints/ITERATION.best keeps it while a run may resume from that checkpoint.
-
-
-def _earlier_best(run: Path, iteration: int) -> Path:
-    return run / "checkpoints" / f"{iteration:06d}.best"
-
-
-def _expected_bests(run: Path) -> set[int]:
-    return {state.get("best_iteration", 0) for state in latest_states(run)}
-
-
-def _set_best_aside(run: Path, iteration: int) -> None:
-    if iteration in _expected_bests(run) and (run / "best").is_dir() and not _earlier_best(run, iteration).exists():
-        export_again(run / "best", _earlier_best(run, iteration))
-
-
-def _restore_best(run: Path, iteration: int) -> None:
-    """Make ``best/`` the policy of this iteration again, if a later one has replaced it; 0 means that none was best."""
-    if _earlier_best(run, iteration).exists():
-        export_again(_earlier_best(run, iteration), run / "best")
-    elif iteration == 0 and (run / "best").is_dir():
-        shutil.rmtree(run / "best")
-
-
-def _delete_earlier_best(run: Path, exported: int) -> None:
-    expected = {_earlier_best(run, iteration) for iteration in _expected_bests(run) - {exported}}
-    for path in set(run.glob("checkpoints/*.best")) - expected:
-        shutil.rmtree(path.rename(path.with_name(f"{path.name}.part")))  # a half-deleted one must not be restored

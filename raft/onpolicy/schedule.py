@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import replace
 
+from raft.engine._time_limit import place_on_schedule
 from raft.engine.engine import Engine
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.phases import Plan
@@ -79,10 +80,7 @@ class Schedule:
         if is_plain and peak == self.config.training.learning_rate:  # the engines' schedulers have set it
             return
         for name, engine in self.engines.items():
-            scheduler = engine.scheduler
-            parts = zip(scheduler.optimizer.param_groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
-            for group, base, factor in parts:
-                group["lr"] = (peak if name == "policy" else base) * factor(position)
+            place_on_schedule(engine, position, peak if name == "policy" else None)
 
     def _planned(self, num_iterations: int) -> int:
         training = replace(self.config.training, max_steps=-1)

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import math
-
 from raft.core import distributed
+from raft.engine._time_limit import num_that_fit
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.progress import Progress
 
 _MEMORY = "last_iteration"  # its key in the run's progress, so that a resumed iteration keeps its learning rates
-_USABLE = 0.98  # of the time; the rest is for the export
-_REPORT_SECONDS = 8.0
 
 
 def last_iteration(config: OnPolicyConfig, progress: Progress) -> int:
@@ -33,8 +30,7 @@ def estimate_last_iteration(config: OnPolicyConfig, progress: Progress) -> None:
     if every := config.held_out.eval_every_n_iterations:
         per_iteration += per_evaluation / every
 
-    left = _USABLE * 60 * minutes - used - per_evaluation - _REPORT_SECONDS  # the run ends with an evaluation
-    num_more = max(0, math.floor(left / max(per_iteration, 1e-3)))
+    num_more = num_that_fit(minutes, taken=used + per_evaluation, each=per_iteration)  # it ends with an evaluation
     progress.memory[_MEMORY] = distributed.broadcast(progress.iteration + num_more)
 
 

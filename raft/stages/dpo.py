@@ -40,17 +40,12 @@ from raft.runs.files import naming
 from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
+from raft.stages._data_set import encode_split, load_data_set, seen_in_run, within_context
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages.common import finish_run, open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit
-from raft.stages.supervised import (
-    SupervisedTrainer,
-    _seen_in_run,
-    _within_context,
-    encode_split,
-    load_data_set,
-)
+from raft.stages.supervised import SupervisedTrainer
 
 
 @follows_its_rules
@@ -63,7 +58,7 @@ def main(config: DPOConfig) -> Path:
     config, run = open_run(config, "dpo")
     tokenizer = load_tokenizer(config.model)
     template = ConversationTemplate(tokenizer, config.model.template)
-    config = _within_context(config, resumes=run.resumes)
+    config = within_context(config, resumes=run.resumes)
     train, held_out = load_pairs(config, template, run)
     adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
@@ -81,7 +76,7 @@ def main(config: DPOConfig) -> Path:
     loss = preference_loss(config.loss)
     batching = preference_batching(engine, share_prompts=config.data.share_prompts)
     rows = ([pair.row for pair in pairs if pair.row] for pairs in (train, held_out))
-    seen, overlap = _seen_in_run(config, run, *rows)
+    seen, overlap = seen_in_run(config, run, *rows)
     write_seen = partial(_seen.save, seen)
     trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe, write_seen, seen=seen)
     trainer.claim(run, config, engine, tokenizer)

@@ -38,6 +38,7 @@ from raft.data.tokens.batching import (
 )
 from raft.data.tokens.encoding import TokenRow, encode_rows
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
+from raft.engine._keeping import SAVED_PER_WEIGHT
 from raft.engine.losses import next_token_loss
 from raft.engine.preferences import preference_loss
 from raft.functional._anchor import NUM_COMPARED
@@ -51,7 +52,7 @@ from raft.models.packed_attention import may_pack
 from raft.models.pretrained import is_adapter, load_tokenizer
 from raft.models.scoring import has_score_head
 from raft.onpolicy import earlier
-from raft.onpolicy.checkpoints import SAVED_PER_WEIGHT, writes_in_background
+from raft.onpolicy.checkpoints import writes_in_background
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import load_prompts
 from raft.onpolicy.phases import Plan
@@ -68,13 +69,13 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Prompt
+from raft.stages._data_set import load_data_set
 from raft.stages._spoiled_pairs import with_spoiled
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_setup import _with_its_length, pair_reader
 from raft.stages.sampling_plan import _kept_copy, sampling_pass
 from raft.stages.sft_config import SFTConfig
-from raft.stages.supervised import load_data_set
 
 _SKETCH_WIDTH = 2 * NUM_COMPARED + 1
 

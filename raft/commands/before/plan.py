@@ -31,13 +31,13 @@ from raft.planning.hours import Speed
 from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.models import write_llama
+from raft.stages._data_set import within_context
 from raft.stages.common import check_lora
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.duration import duration
 from raft.stages.fitting import _allows_zero3, choose
 from raft.stages.plans import parts_of, prompts_of
 from raft.stages.sft_config import SFTConfig
-from raft.stages.supervised import _within_context
 
 _NO_REMEDY = "no single flag saves much, so choose a smaller model or a machine with more memory"
 
@@ -70,7 +70,7 @@ def main(config: Any) -> None:
         if isinstance(config, OnPolicyConfig):
             config = _with_open_settings(config, machine)
         elif isinstance(config, SFTConfig | DPOConfig):
-            config = _within_context(config)
+            config = within_context(config)
         chosen, given = {}, config
         if machine.on_gpu:
             choice = choose(config, machine)

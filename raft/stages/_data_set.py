@@ -1,0 +1,99 @@
+"""Load and tokenise the rows of a stage that has a fixed data set, and say what became of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+
+from raft.core import distributed
+from raft.core.origins import is_given, with_derived
+from raft.core.terminal import note
+from raft.data import _seen
+from raft.data._kept_split import as_in_run
+from raft.data.loading import Dataset, listed, num_shared
+from raft.data.rows import Row
+from raft.data.tokens.encoding import Tally
+from raft.onpolicy._task import Task
+from raft.onpolicy._unseen import seen_by_model, unknown_training
+from raft.onpolicy.task_defaults import _context_length
+from raft.runs.run_directory import RunDirectory
+
+R = TypeVar("R")
+
+
+def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None = None) -> Dataset:
+    """Load the training and held-out rows, which must be of these ``kinds``. A ``run`` keeps its split on resume."""
+    data = Task.of(config).split(kinds)
+    return as_in_run(data, run) if run else data
+
+
+def within_context(config: Any, *, resumes: bool = False) -> Any:
+    """Lower the default ``max_length`` to the context of the language model. A resumed run keeps its own."""
+    if is_given(config, "max_length") or resumes:
+        return config
+    context = _context_length(config)
+    if config.data.max_length <= context:
+        return config
+    if distributed.is_main():
+        print(f"--max_length: lowered from {config.data.max_length} to {context}, the model's context")
+    return with_derived(config, max_length=context)
+
+
+def seen_in_run(
+    config: Any, run: RunDirectory, rows: Iterable[Row], held_out: Iterable[Row]
+) -> tuple[_seen.Digests, dict[str, Any]]:
+    """Digest the prompts of this run and of the model's earlier training, on rank 0. Warn of seen held-out rows.
+
+    Returns:
+        The digests, and what the run's summary must say about the held-out rows.
+    """
+    if not distributed.is_main():
+        return _seen.NOTHING, {}
+    name, template = config.model.model_name_or_path, config.reading.template
+    own, earlier = _seen.digests_of_rows(rows, template), seen_by_model(name)
+    prompts = [row.as_prompt().messages for row in held_out]
+    summary: dict[str, Any] = {}
+    if prompts and (unknown := unknown_training("the initial model", earlier, Task.of(config))):
+        note(unknown)
+        summary["unknown_training"] = unknown
+    if run.resumes:  # its data may have changed
+        earlier = _seen.union(earlier, np.setdiff1d(_seen.recorded_in(run.path), own))
+    if count := sum(_seen.were_seen(prompts, template, earlier)):
+        print(
+            f"warning: {count} of {len(prompts)} held-out rows have a prompt from the model's earlier training. "
+            "To measure new prompts, pass --eval_dataset_path with other rows. If that training read the same file, "
+            "you can instead repeat it with --validation_split_percentage 20"
+        )
+        summary["num_held_out_seen"] = count
+    return _seen.union(earlier, own), summary
+
+
+def encode_split(data: Dataset, encode: Callable[[Sequence[Row]], tuple[list[R], Tally]]) -> tuple[list[R], list[R]]:
+    """Tokenise the training and the held-out rows. Print how many there are, and how many were skipped and why."""
+    training_rows = _encode_part("training", data.rows, encode)
+    held_out_rows = _encode_part("held-out", data.held_out, encode)
+    if distributed.is_main():
+        if num_in_both := num_shared(data.rows, data.held_out):
+            print(f"warning: {num_in_both} of {len(data.held_out)} held-out rows are also training rows")
+        if data.skipped.remarks:
+            print(f"notes: {listed(data.skipped.remarks)}")
+        if data.skipped.left_out:
+            print(f"skipped: {listed(data.skipped.left_out)}")
+    return training_rows, held_out_rows
+
+
+def _encode_part(name: str, rows: Sequence[Row], encode: Callable[[Sequence[Row]], tuple[list[R], Tally]]) -> list[R]:
+    """Tokenise rows, and print a line such as ``training: 100 rows -> 12 token rows``."""
+    if not rows:
+        return []
+    encoded, counts = encode(rows)
+    if distributed.is_main():
+        line = f"{name}: {len(rows)} rows"
+        if len(encoded) != len(rows):
+            line += f" -> {len(encoded)} token rows"
+        if counts:
+            line += f"; {listed(counts)}"
+        print(line)
+    return encoded

@@ -1,0 +1,101 @@
+"""Save a reward model with its contract and its card."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from raft.data import _seen
+from raft.data.tokens.preferences import PreferencePair
+from raft.engine.engine import Engine
+from raft.engine.export import export
+from raft.engine.sums import Sums
+from raft.models.scoring import (
+    ScoringModel,
+)
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.reward_model import RewardModel
+from raft.rewards.models.self_test import choose_examples
+from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.reward_setup import (
+    _usage,
+    card,
+    save_contract,
+    with_metrics,
+)
+
+
+@dataclass(frozen=True)
+class RewardExport:
+    """What the models of a run are saved with.
+
+    Attributes:
+        base: the fingerprint of the base model.
+        caveat: what the card must say about the held-out pairs.
+    """
+
+    config: RewardModelingConfig
+    engine: Engine
+    tokenizer: Any
+    classifier: Any
+    contract: RewardContract
+    held_out: Sequence[PreferencePair]
+    base: str
+    seen: _seen.Digests
+    caveat: str
+
+    def card_for(self, folder: Path) -> str:
+        """Format the model card."""
+        usage = _usage(self.contract, self.tokenizer, self.classifier, folder, self.config.lora.bits)
+        return card(self.contract, self.config, usage, caveat=self.caveat)
+
+    def complete(self, folder: Path) -> None:
+        """Add the contract and the seen prompts to the weights."""
+        save_contract(self.contract, folder)
+        _seen.save(self.seen, folder)
+
+    def save(self, folder: Path, metrics: Sums) -> RewardContract:
+        """Save the model with the results of its evaluation, on all ranks together."""
+        engine, tokenizer, name = self.engine, self.tokenizer, self.config.model.model_name_or_path
+        contract = measured_contract(self.contract, self.config, engine, tokenizer, self.held_out, metrics, self.base)
+        measured = replace(self, contract=contract)
+        export(engine, tokenizer, folder, base_model=name, card=measured.card_for(folder), complete=measured.complete)
+        return contract
+
+
+def measured_contract(
+    contract: RewardContract,
+    config: RewardModelingConfig,
+    engine: Engine,
+    tokenizer: Any,
+    held_out: Sequence[PreferencePair],
+    metrics: Sums,
+    base: str,
+) -> RewardContract:
+    """Add the base model, the held-out results and a few held-out pairs to a contract."""
+    contract = with_metrics(contract, metrics, len(held_out))
+    if config.lora.use_lora:
+        contract = replace(contract, base_model=config.model.model_name_or_path, base_model_fingerprint=base)
+    std = contract.score_std
+    if std is None or config.lora.bits:  # scoring uses the base model without quantisation, which scores differently
+        return contract
+    with scoring(engine, tokenizer, contract) as scorer:
+        examples = choose_examples(
+            held_out,
+            scorer.score_rows,
+            count=config.data.num_stored_examples,
+            max_length=config.data.max_length,
+            spread=std,
+        )
+    return replace(contract, examples=examples)
+
+
+@contextmanager
+def scoring(engine: Engine, tokenizer: Any, contract: RewardContract) -> Iterator[RewardModel]:
+    """Score with the weights as they are exported, on all ranks together."""
+    with engine.as_exported(), engine.generating(by_layer=True) as module:
+        assert isinstance(module, ScoringModel)
+        yield RewardModel(module, tokenizer, contract, batch_size=engine.training.per_device_train_batch_size)

@@ -1,0 +1,94 @@
+"""The pairs of `raft reward`: their tokens and their batches."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from raft.core import distributed
+from raft.core.config import TrainingConfig
+from raft.core.errors import UserError
+from raft.core.terminal import warn_once
+from raft.data.loading import Dataset
+from raft.data.tokens.batching import (
+    PACKED,
+    Batching,
+    of_pairs,
+    padded,
+    plan_epoch,
+)
+from raft.data.tokens.preferences import PreferencePair
+from raft.engine.loop import rows_per_step
+from raft.engine.micro_batches import micro_batches
+from raft.models._rope_batching import split_at_rope_switch
+from raft.rewards.models.compatibility import context_length
+from raft.rewards.models.pair_reader import PairReader
+from raft.stages import _spoiled_pairs
+from raft.stages._data_set import encode_split
+from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
+
+
+def encode_pairs(
+    config: RewardModelingConfig, data: Dataset, reader: PairReader
+) -> tuple[list[PreferencePair], list[PreferencePair], Counter[str]]:
+    """Return the training pairs with their spoiled responses, the held-out pairs, and the spoiled ones by kind."""
+    flags = config.data
+    encode = partial(reader.encode, max_length=flags.max_length, overlong=flags.overlong, compact=True)
+    train, held_out = encode_split(data, encode)
+    if not reader.pools:
+        _warn_of_lost_prompts(train, flags.max_length)
+    train, spoiled = _spoiled_pairs.with_spoiled(train, reader, flags, config.run.seed)
+    if _spoiled_pairs.are_wanted(flags, reader) and distributed.is_main():
+        print(_spoiled_pairs.described(spoiled, train, flags))
+    return train, held_out, spoiled
+
+
+def check_margins(flags: PreferenceConfig, data: Dataset) -> None:
+    """Raise UserError if the loss is to use margins that the data lacks."""
+    if flags.margin_weight and all(row.margin is None for row in data.rows):
+        weight, path = flags.margin_weight, flags.dataset_path
+        raise UserError(f"--margin_weight: got {weight:g}, expected 0: no row of {path} has a margin.")
+
+
+def within_context_of(classifier: Any, config: RewardModelingConfig) -> RewardModelingConfig:
+    """Lower the default ``max_length`` to the context of the loaded model."""
+    limited = config.data.within(context_length(classifier))
+    if limited != config.data and distributed.is_main():
+        print(f"--max_length: lowered from {config.data.max_length} to {limited.max_length}, the model's context")
+    return replace(config, data=limited)
+
+
+def pair_batching(
+    config: RewardModelingConfig, pairs: Sequence[PreferencePair], reader: PairReader, classifier: Any, *, sharing: bool
+) -> Batching:
+    """Batch pairs with a shared prompt, or else with padding, whose cost is then printed."""
+    batching = of_pairs(split_at_rope_switch(PACKED if sharing else padded(reader.tokenizer.pad_token_id), classifier))
+    if distributed.is_main() and config.data.share_prompts and not (sharing or reader.pools):
+        padding = padding_fraction(pairs, config.training, config.run.seed, batching)
+        print(f"this model cannot share the prompt of chosen and rejected, which is slower ({padding:.0%} padding)")
+    return batching
+
+
+def padding_fraction(pairs: Sequence[PreferencePair], training: TrainingConfig, seed: int, batching: Batching) -> float:
+    """Fraction of this rank's positions that are padding in the first 50 steps."""
+    steps = plan_epoch(len(pairs), rows_per_step=rows_per_step(training), seed=seed, epoch=0)[:50]
+    size, max_tokens = training.per_device_train_batch_size, training.micro_batch_tokens
+    batches_of = partial(micro_batches, pairs, batching=batching, micro_batch_size=size, max_tokens=max_tokens)
+    masks = [batch.attention_mask for step in steps for batch in batches_of(step)]
+    return 1 - sum(mask.sum().item() for mask in masks) / sum(mask.numel() for mask in masks)
+
+
+def _warn_of_lost_prompts(pairs: Sequence[PreferencePair], max_length: int) -> None:
+    def is_lost(pair: PreferencePair) -> bool:
+        return any(
+            not start and len(row.tokens) >= max_length for row, start in zip(pair.rows, pair.starts, strict=True)
+        )
+
+    if count := sum(map(is_lost, pairs)):
+        warn_once(
+            f"{count} of {len(pairs)} training pairs lose their whole prompt, because a response alone fills "
+            f"--max_length {max_length}. Raise that limit if the model's context allows, or pass --overlong drop."
+        )
