@@ -95,6 +95,14 @@ class _SftRun(TypedDict, total=False):
     origins: Text
 
 
+class _SftStopping(TypedDict, total=False):
+    max_minutes: float | None
+    save_every_minutes: float | None
+    early_stopping: Literal["none", "level", "falling", "both"]
+    early_stopping_patience: int
+    early_stopping_min_gain: float
+
+
 class _RewardData(TypedDict, total=False):
     dataset_path: Data
     eval_dataset_path: Data | None
@@ -447,19 +455,19 @@ class _ScoreCode(TypedDict, total=False):
 
 
 class SftKeywords(
-    _SftModel, _SftData, _SftReading, _SftTraining, _SftLora, _SftRun,
+    _SftModel, _SftData, _SftReading, _SftTraining, _SftLora, _SftRun, _SftStopping,
 ):
     """The flags of ``raft sft``."""
 
 
 class RewardKeywords(
-    _SftModel, _RewardData, _SftReading, _SftLora, _SftTraining, _SftRun,
+    _SftModel, _RewardData, _SftReading, _SftLora, _SftTraining, _SftRun, _SftStopping,
 ):
     """The flags of ``raft reward``."""
 
 
 class DpoKeywords(
-    _SftModel, _DpoData, _SftReading, _DpoLoss, _SftLora, _SftTraining, _DpoKl, _SftRun,
+    _SftModel, _DpoData, _SftReading, _DpoLoss, _SftLora, _SftTraining, _DpoKl, _SftRun, _SftStopping,
 ):
     """The flags of ``raft dpo``."""
 

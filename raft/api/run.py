@@ -40,7 +40,7 @@ class Run:
 
     @property
     def verdict(self) -> dict[str, Any] | None:
-        """The verdict of a finished run of `raft align` or `raft ppo`, also of an earlier release; None for others."""
+        """The verdict of a finished run; None for others, and for `raft sft`, `reward` and `dpo` up to 1.2.0."""
         from raft.reports.verdict import verdict_of_run
 
         return verdict_of_run(self.path, self.summary)

@@ -165,7 +165,10 @@ class TrainingConfig:
         reads="file",
     )
     logging_steps: int = argument(1, "Log training metrics every N optimizer steps.", on_resume="free")
-    eval_steps: int = argument(0, "Evaluate every N optimizer steps, plus at start and end; 0: start and end only.")
+    eval_steps: int = argument(
+        0,
+        "Evaluate every N optimizer steps, plus at start and end; 0: start and end only. Default: also between epochs.",
+    )
     export_rounding: Literal["auto", "none"] = argument(
         "auto",
         "For full fine-tuning in fp32. auto: if loading in bf16 would erase the update, evaluate and export weights "

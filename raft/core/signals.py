@@ -1,16 +1,19 @@
-"""Graceful stop: SIGTERM or SIGINT ends a run after the current unit of work (chunk, batch or step), losing nothing.
+"""Graceful stop: a signal ends a run after the current unit of work (chunk, batch or step), losing nothing.
 
 The first signal only sets a flag. The code that does the work checks it after each unit, agrees with the other ranks
 and raises :class:`Stopped`. A second signal ends the process immediately, but a SIGINT only ends a Python call.
+
+The signals are SIGTERM, SIGINT, and the SIGHUP of a closed terminal, unless ``nohup`` or the caller takes care of that.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import stat
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
@@ -28,7 +31,7 @@ class Stopped(Exception):
 
     Attributes:
         run: its directory.
-        code: 143 for SIGTERM, 130 for SIGINT.
+        code: 143 for SIGTERM, 130 for SIGINT, 129 for SIGHUP.
     """
 
     def __init__(self, number: int) -> None:
@@ -38,7 +41,7 @@ class Stopped(Exception):
 
 
 def listen(run: str = "") -> None:
-    """Start to handle signals: remember the first SIGTERM or SIGINT instead of dying.
+    """Start to handle signals: remember the first one instead of dying.
 
     Args:
         run: directory of the run that they stop.
@@ -46,7 +49,8 @@ def listen(run: str = "") -> None:
     global _run
     forget()
     _run = run
-    for number in (signal.SIGTERM, signal.SIGINT):
+    hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL else []
+    for number in (signal.SIGTERM, signal.SIGINT, *hangup):
         try:
             _old_handlers[number] = signal.signal(number, _remember)
         except ValueError:  # only the main thread may set handlers
@@ -78,8 +82,18 @@ def requested() -> int:
     return _number
 
 
+def _drop_output() -> None:
+    """Discard all output that does not go to a file. Writing to a closed terminal, or to its ``tee``, would fail."""
+    for descriptor in (1, 2):
+        with suppress(OSError), open(os.devnull, "wb") as nothing:
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+                os.dup2(nothing.fileno(), descriptor)
+
+
 def _remember(number: int, frame: FrameType | None) -> None:
     global _number, _since
+    if number == signal.SIGHUP:
+        _drop_output()
     if not _number:
         _number, _since = number, time.monotonic()
         if os.environ.get("RANK", "0") == "0":
@@ -87,6 +101,8 @@ def _remember(number: int, frame: FrameType | None) -> None:
                 f"\n{signal.Signals(number).name}: stopping after the current chunk, batch or step; repeat to abort\n"
             )
             os.write(2, text.encode())  # print is not safe in a signal handler
+    elif number == signal.SIGHUP:
+        return  # both the shell and the kernel send one
     elif number == signal.SIGTERM and "CROSS_RANK" in os.environ:
         return  # deepspeed/launcher/launch.py follows every signal with SIGTERM, and with SIGKILL after 30 seconds
     elif time.monotonic() - _since > (REPEATED_WITHIN if "TORCHELASTIC_RUN_ID" in os.environ else 0.0):

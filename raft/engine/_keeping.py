@@ -40,13 +40,13 @@ def _expected_bests(run: Path) -> set[int]:
 def set_best_aside(run: Path, iteration: int) -> None:
     """Keep ``best/``, which is about to be replaced, if a checkpoint expects it."""
     if iteration in _expected_bests(run) and (run / "best").is_dir() and not _earlier_best(run, iteration).exists():
-        export_again(run / "best", _earlier_best(run, iteration))
+        export_again(run / "best", _earlier_best(run, iteration), keeps_card=True)
 
 
 def restore_best(run: Path, iteration: int) -> None:
     """Make ``best/`` the policy of this iteration again, if a later one has replaced it; 0 means that none was best."""
     if _earlier_best(run, iteration).exists():
-        export_again(_earlier_best(run, iteration), run / "best")
+        export_again(_earlier_best(run, iteration), run / "best", keeps_card=True)
     elif iteration == 0 and (run / "best").is_dir():
         shutil.rmtree(run / "best")
 

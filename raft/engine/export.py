@@ -150,7 +150,7 @@ def _save_copy(
         _write_card("", model, temporary, directory)
 
 
-def export_again(source: Path, directory: Path) -> None:
+def export_again(source: Path, directory: Path, *, keeps_card: bool = False) -> None:
     """Export what ``source`` has, on rank 0. The two share the files of the weights, if the file system can link."""
 
     def link_or_copy(file: str, target: str) -> None:
@@ -161,7 +161,8 @@ def export_again(source: Path, directory: Path) -> None:
 
     with atomic_directory(directory) as temporary:
         shutil.copytree(source, temporary, copy_function=link_or_copy, dirs_exist_ok=True)
-        (temporary / "README.md").write_text(usage_card(temporary, directory), encoding="utf-8")
+        if not keeps_card:
+            (temporary / "README.md").write_text(usage_card(temporary, directory), encoding="utf-8")
 
 
 @contextmanager

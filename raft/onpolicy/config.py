@@ -92,7 +92,7 @@ class RaftConfig:
     )
     save_steps: int = argument(
         0,
-        "Also checkpoint within an iteration every N optimizer steps; 0: only on SIGTERM or SIGINT.",
+        "Also checkpoint within an iteration every N optimizer steps; 0: only on a signal.",
         on_resume="free",
     )
     save_total_limit: int = argument(1, "Checkpoints to keep; older ones are deleted.", on_resume="free")

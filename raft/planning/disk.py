@@ -20,12 +20,13 @@ REPORTS = 5 << 20
 
 
 def training_disk(config: Any, *modules: Any) -> dict[str, int]:
-    """Files of ``raft sft``, ``raft reward`` or ``raft dpo``.
+    """Files of ``raft sft``, ``raft reward`` or ``raft dpo``, except those that it skips on a full disk.
 
     Args:
         modules: the trained models, on the meta device or in their engines.
     """
-    return _models(config, modules, num_checkpoints=int(config.data.save_steps > 0), num_exports=1)
+    minutes = getattr(getattr(config, "stopping", None), "save_every_minutes", None)
+    return _models(config, modules, num_checkpoints=int(bool(config.data.save_steps or minutes)), num_exports=1)
 
 
 def on_policy_disk(config: OnPolicyConfig, *modules: Any, num_held_out: int, num_rows: int) -> dict[str, int]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
+
+from raft.core.terminal import visible
 
 
 def steps_to_average(num_steps: int) -> int:
@@ -16,3 +18,44 @@ def seen_caveat(summary: Mapping[str, Any]) -> str:
     if not (count := summary.get("num_held_out_seen")):
         return ""
     return f"The model's earlier training had {count} of the held-out prompts, so it may do worse on new ones."
+
+
+def shortened(text: str, limit: int = 400) -> str:
+    """Omit the middle of a long text."""
+    text = text.strip()
+    return text if len(text) <= limit else f"{text[: limit // 2]} [...] {text[-limit // 2 :]}"
+
+
+def examples_of(summary: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the ``title`` and ``note`` of a run's examples, and ``rows`` with a ``prompt`` and ``responses``."""
+    match summary:
+        case {"check": {"examples": [_, *_] as examples, "rows": part}}:
+            title, note = "Responses", f"Greedy responses to a few short {part} rows."
+            rows = [{"prompt": one["prompt"], "responses": [*_before_and_after(one)]} for one in examples]
+        case {"worst_pairs": [_, *_] as pairs}:
+            title, note = "Wrong pairs", "The held-out pairs that the model got most wrong. Check their labels."
+            rows = [{"prompt": one["prompt"], "source": one["source"], "responses": [*_sides(one)]} for one in pairs]
+        case _:
+            return None
+    return {"title": title, "note": note, "rows": rows}
+
+
+def screen_examples(summary: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines that show the examples of SFT in a terminal."""
+    for example in summary.get("check", {}).get("examples", ()):
+        for one in ({"title": "Prompt", "response": example["prompt"], "grade": ""}, *_before_and_after(example)):
+            text = shortened(" ".join(one["response"].split()), 80)
+            yield visible(f"{one['title'].lower() + ':':<9}{text}" + f" ({one['grade']})" * bool(one["grade"]))
+        yield ""
+
+
+def _before_and_after(example: Mapping[str, Any]) -> Iterator[dict[str, str]]:
+    yield {"title": "Wanted", "response": example["wanted"], "grade": ""}
+    for name in ("before", "after"):
+        one = example[name]
+        yield {"title": name.title(), "response": one["text"], "grade": "" if one["stops"] else "goes on"}
+
+
+def _sides(pair: Mapping[str, Any]) -> Iterator[dict[str, str]]:
+    for name, score in zip(("chosen", "rejected"), pair["scores"], strict=True):
+        yield {"title": name.title(), "response": pair[name], "grade": f"score {score:.2f}"}

@@ -108,6 +108,8 @@ def method_of(config: Mapping[str, Any]) -> tuple[str, str]:
 def results(run: Path, name: str, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield lines with the figures of a run; those of ``best/`` are from its own evaluation."""
     if "held_out_reward" not in summary:
+        if name == "best" and "best" in summary:
+            summary = {"num_steps": summary["best_step"], **summary["best"]}
         names = {key: value for key, value in summary.items() if isinstance(value, int | float)}
         yield from (f"{key.replace('_', ' '):<24}{value:>10.4g}" for key, value in names.items())
         return

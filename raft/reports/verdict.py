@@ -114,8 +114,8 @@ def decide_verdict(
 def verdict_of_run(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
     """Return the verdict in a run's summary, or decide it from the run's files.
 
-    Releases up to 1.0.0 stored none, or one that had not weighed the costs. Returns None for a run without held-out
-    responses before and after training, such as one of `raft sft`.
+    Releases up to 1.0.0 stored none, or one that had not weighed the costs. Returns None for a run with neither a
+    verdict nor held-out responses before and after training.
     """
     stored = summary.get("verdict")
     has_texts = isinstance(stored, dict) and all(isinstance(stored.get(key), str) for key in _TEXT_KEYS)

@@ -117,8 +117,8 @@ def _next_command(
     """Return the purpose and the arguments of the command that takes the verdict's next step."""
     step = verdict["next_step"]
     run = run.absolute() if str(run).startswith("-") else run  # it would be read as a flag
-    if step == "chat":
-        return "try the trained model", ["chat", run / ("best" if verdict["use"] == "best" else "final")]
+    if step in ("chat", "repeat", "evaluate-reward"):
+        return _trial_or_repetition(run, verdict, settings)
 
     command = "ppo" if "gae_lambda" in settings else "align"
     if step == "counter_costs":
@@ -137,6 +137,19 @@ def _next_command(
         if step in ("smaller_steps", "larger_steps") and (flags := _step_flags(run, settings, step == "larger_steps")):
             return f"train again with {step.replace('_', ' ')}", _repetition(run, command, flags)
     return "see what changed in the responses", ["drift", run]
+
+
+def _trial_or_repetition(run: Path, verdict: Verdict, settings: Mapping[str, Any]) -> tuple[str, list[object]]:
+    """Repeat a run with the ``flags`` of its verdict. Without any, try its model."""
+    model, flags = run / ("best" if verdict["use"] == "best" else "final"), verdict.get("flags") or {}
+    if flags and not _is_in_memory(settings):
+        changed = " and ".join(f"--{name} {value:g}" for name, value in flags.items() if value != settings.get(name))
+        arguments: list[object] = [part for name, value in flags.items() for part in (f"--{name}", value)]
+        return f"train again with {changed}", _repetition(run, verdict["command"], arguments)
+    again = f"call again with {', '.join(f'{name}={value}' for name, value in flags.items())}, or " * bool(flags)
+    if verdict.get("command") == "reward":
+        return f"{again}test it on other pairs", ["evaluate-reward", "--reward", model, "--dataset_path", "PAIRS"]
+    return f"{again}try the trained model", ["chat", model]
 
 
 def _longer_run(
@@ -165,8 +178,11 @@ def _longer_run(
 
 def _is_repeatable(settings: Mapping[str, Any]) -> bool:
     """Whether a command line can repeat the run from its config.yaml."""
-    is_in_memory = any(_IN_MEMORY.search(str(value)) for value in settings.values())
-    return isinstance(settings.get("num_raft_iteration"), int) and not is_in_memory
+    return isinstance(settings.get("num_raft_iteration"), int) and not _is_in_memory(settings)
+
+
+def _is_in_memory(settings: Mapping[str, Any]) -> bool:
+    return any(_IN_MEMORY.search(str(value)) for value in settings.values())
 
 
 def _step_flags(run: Path, settings: Mapping[str, Any], is_larger: bool) -> list[object]:

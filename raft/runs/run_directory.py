@@ -71,6 +71,7 @@ class RunDirectory:
         self.trackers: list[Tracker] = []
         self.backlog = Backlog()  # orders everything that is written; wait() before reading a file back
         self.samples: dict[int, list[dict[str, Any]]] = {}  # the rows that were written last, by their iteration
+        self.opened_at = time.monotonic()
         self.command = ""  # that does the run: sft, align, ...
         self.resumes = False  # whether an earlier run is continued
         self.started_with: dict[str, int] = {}  # batch settings of its optimizer steps: see raft.runs.resume_policy

@@ -35,7 +35,7 @@ def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[Token
     if config.data.task:  # its reward says whether only the data's own response is right
         repeats = "num_train_epochs" not in given and _matches_references(config.data.task)
         return _with_epochs(config, len(rows)) if repeats else config
-    if math.ceil(len(rows) / rows_per_step(config.training)) >= ENOUGH_STEPS or not _are_labels(rows):
+    if math.ceil(len(rows) / rows_per_step(config.training)) >= ENOUGH_STEPS or not are_labels(rows):
         return config
     longer = _with_epochs(with_derived(config, per_device_train_batch_size=SMALL_BATCH), len(rows))
     flags = f"--per_device_train_batch_size {SMALL_BATCH} --num_train_epochs {longer.training.num_train_epochs}"
@@ -53,7 +53,7 @@ def _with_epochs(config: SFTConfig, num_rows: int) -> SFTConfig:
     return with_derived(config, num_train_epochs=min(epochs, MOST_EPOCHS))
 
 
-def _are_labels(rows: Sequence[TokenRow]) -> bool:
+def are_labels(rows: Sequence[TokenRow]) -> bool:
     """Whether nearly all responses are short, and most answer several prompts. Copies of a row count once."""
     distinct = {tuple(row.tokens): row.loss_mask for row in rows}
     counts = Counter(tuple(compress(tokens, loss_mask)) for tokens, loss_mask in distinct.items())

@@ -284,7 +284,7 @@ def preserve_step_size(run: RunDirectory, config: C, recorded: Mapping[str, Any]
 def claim_run_directory(run: RunDirectory, config: StageConfig, made_from: Mapping[str, str]) -> None:
     """Lock the run directory and write the settings. Call this after loading, so that a failed start writes nothing.
 
-    From here on, SIGTERM and SIGINT stop the run at the next point from which it can resume: see ``raft.core.signals``.
+    From here on, a signal stops the run at the next point from which it can resume: see ``raft.core.signals``.
 
     Args:
         made_from: digests of the loaded data and models, by the flag that names them.
@@ -341,7 +341,8 @@ def finish_run(run: RunDirectory, engine: Engine, summary: dict[str, Any], *, ha
         run.write_json("summary.json", {"num_steps": engine.num_steps, **summary})
         draw_training_curves(run.path)
         if not has_card:
-            write_card(run.path)
+            for name in ("final", "best") if summary.get("best_step") else ("final",):
+                write_card(run.path, name)
         print(f"done: {run.path}/final   report: {write_page([run.path])}")
     run.close()
     distributed.barrier()

@@ -23,7 +23,7 @@ class DataConfig:
     num_rows: int | None = argument(None, "Use only the first N rows, before the split; none: all.")
     save_steps: int = argument(
         0,
-        "Write a checkpoint for --resume every N optimizer steps; 0: only on SIGTERM or SIGINT.",
+        "Write a checkpoint for --resume every N optimizer steps; 0: only on a signal. Default: by time.",
         on_resume="free",
     )
     _: KW_ONLY

@@ -40,9 +40,10 @@ from raft.runs.files import naming
 from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
+from raft.stages._conclusion import conclude
 from raft.stages._data_set import encode_split, load_data_set, seen_in_run, within_context
 from raft.stages._learning_rate import with_learning_rate
-from raft.stages.common import finish_run, open_run
+from raft.stages.common import open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit
 from raft.stages.supervised import SupervisedTrainer
@@ -87,7 +88,8 @@ def main(config: DPOConfig) -> Path:
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
     journal.clear()
     counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)} | overlap
-    finish_run(run, engine, {name: metrics.get(name) for name in ("accuracy", "margin", "loss", "kl")} | counts)
+    results = {name: metrics.get(name) for name in ("accuracy", "margin", "loss", "kl")}
+    conclude(run, config, engine, trainer.progress, results | counts)
     return run.path
 
 

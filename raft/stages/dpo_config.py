@@ -14,6 +14,7 @@ from raft.core.preference_config import PreferenceLossConfig
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy._defaults import DPO, Default, derive, usual
+from raft.stages._stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import PairsConfig
 
 
@@ -70,6 +71,7 @@ class DPOConfig(HasInputs):
     )
     kl: KLConfig = field(default_factory=KLConfig)
     run: RunConfig = field(default_factory=RunConfig)
+    stopping: OfflineStoppingConfig = field(default_factory=OfflineStoppingConfig)
 
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
@@ -79,7 +81,7 @@ class DPOConfig(HasInputs):
     common: ClassVar[tuple[str, ...]] = (
         *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
         *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),
-        *("eval_steps", "save_steps", "output_dir", "resume", "loss_type", "beta", "sft_coef"),
+        *("eval_steps", "max_minutes", "output_dir", "resume", "loss_type", "beta", "sft_coef"),
     )
     examples: ClassVar[tuple[str, ...]] = (
         "raft dpo --model_name_or_path output_models/sft/final --dataset_path pairs.jsonl --eval_steps 50 "

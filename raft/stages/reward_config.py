@@ -12,6 +12,7 @@ from raft.core.origins import as_defaults
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy._defaults import REWARD, Default, usual
+from raft.stages._stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import PairsConfig
 
 
@@ -82,6 +83,7 @@ class RewardModelingConfig(HasInputs):
         )
     )
     run: RunConfig = field(default_factory=RunConfig)
+    stopping: OfflineStoppingConfig = field(default_factory=OfflineStoppingConfig)
 
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
@@ -92,7 +94,7 @@ class RewardModelingConfig(HasInputs):
     common: ClassVar[tuple[str, ...]] = (
         *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
         *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),
-        *("eval_steps", "save_steps", "output_dir", "resume", "lora_r"),
+        *("eval_steps", "max_minutes", "output_dir", "resume", "lora_r"),
     )
     examples: ClassVar[tuple[str, ...]] = (
         "raft reward --model_name_or_path output_models/sft/final --dataset_path pairs.jsonl "

@@ -18,7 +18,7 @@ from raft.core.config import ModelConfig
 from raft.core.terminal import warn_once
 from raft.engine.build import reads_trees
 from raft.engine.engine import Engine
-from raft.engine.loop import count_steps
+from raft.engine.loop import count_steps, rows_per_step
 from raft.engine.sums import Sums
 from raft.internals.of_deepspeed import full_shape
 from raft.models.dropout import disable_dropout
@@ -33,13 +33,15 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs.formats import follows_its_rules
 from raft.stages import _spoiled_pairs, _weaknesses
+from raft.stages._conclusion import conclude
 from raft.stages._data_set import load_data_set, seen_in_run
 from raft.stages._fitted_head import FittedHead, is_fitted, with_default_head
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages._reward_export import RewardExport, scoring
 from raft.stages._reward_loss import preference_loss
 from raft.stages._reward_pairs import check_margins, encode_pairs, pair_batching, within_context_of
-from raft.stages.common import finish_run, open_run
+from raft.stages._worst_pairs import worst_pairs
+from raft.stages.common import open_run
 from raft.stages.fitting import fit
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_setup import (
@@ -84,7 +86,7 @@ def main(config: RewardModelingConfig) -> Path:
 
     saving = RewardExport(config, engine, tokenizer, classifier, contract, held_out, base, seen, seen_caveat(overlap))
     training = SupervisedTrainer("reward", train, held_out, loss_fn, batching, _described, seen=seen)
-    training = replace(training, complete_export=saving.complete, card_for=saving.card_for)
+    training = replace(training, complete_export=saving.complete, card_for=saving.card_for, save_measured=saving.save)
     if is_fitted(classifier, config):
         training = _with_fitted_head(training, config, engine)
     training.claim(run, config, engine, tokenizer)
@@ -95,13 +97,14 @@ def main(config: RewardModelingConfig) -> Path:
         contract = saving.save(run.path / "final", metrics)
         with scoring(engine, tokenizer, contract) as scorer:
             weaknesses = _weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
+            worst = worst_pairs(scorer, held_out, engine.num_steps * rows_per_step(config.training))
     summary: dict[str, Any] = {"accuracy": contract.accuracy, "loss": metrics.get("loss")}
     summary |= {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
     summary |= {"num_trained_parameters": num_trained_parameters(engine), "num_spoiled": spoiled.total()}
     summary["weaknesses"] = None if weaknesses is None else [asdict(one) for one in weaknesses]
     if held_out and distributed.is_main():
         print(_weaknesses.described(weaknesses))
-    finish_run(run, engine, summary | overlap, has_card=True)
+    conclude(run, config, engine, training.progress, summary | overlap | {"worst_pairs": worst})
     if caveat := seen_caveat(overlap):
         warn_once(caveat)
     _warn_of_chance(contract)

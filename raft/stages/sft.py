@@ -27,11 +27,13 @@ from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
 from raft.onpolicy.task_file import _decoding_in
 from raft.runs.formats import follows_its_rules
+from raft.stages._conclusion import conclude
 from raft.stages._data_set import load_data_set, seen_in_run, within_context
 from raft.stages._enough_steps import with_enough_steps
 from raft.stages._learning_rate import with_learning_rate
+from raft.stages._sft_check import SftCheck
 from raft.stages._sft_rows import KINDS, advise_holding_out, load_data, response_limit, unpack_if_unsupported
-from raft.stages.common import finish_run, open_run
+from raft.stages.common import open_run
 from raft.stages.fitting import fit
 from raft.stages.sft_config import SFTConfig
 from raft.stages.supervised import SupervisedTrainer
@@ -68,6 +70,7 @@ def _train(config: SFTConfig) -> _Trained:
     doubt = data.doubt
     if data.held_out_percentage is not None:
         config = with_derived(config, validation_split_percentage=data.held_out_percentage)
+    shown = data.held_out or data.rows
     del data
     config = fit(config if run.resumes else with_enough_steps(config, run, train), run, train)
     config = with_learning_rate(config, run)
@@ -95,10 +98,14 @@ def _train(config: SFTConfig) -> _Trained:
         run.shared_by_prompts |= _decoding_in(config.data.task, limit)
     write_seen = partial(_seen.save, seen)
     training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen, seen=seen)
-    metrics = training.run(run, config, engine, tokenizer, save_steps=config.data.save_steps)
+    training.claim(run, config, engine, tokenizer)
+    check = SftCheck(engine, training, template, shown)  # before a resumed run loads its checkpoint
+    del shown
+    metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
     summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
-    finish_run(run, engine, summary | {"num_held_out_rows": len(held_out)} | overlap)
+    summary |= {"num_held_out_rows": len(held_out)} | overlap
+    conclude(run, config, engine, training.progress, summary | {"check": check.results()})
     if doubt:  # again, where the terminal stops
         note(doubt)
     return _Trained(run.path, bool(held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)

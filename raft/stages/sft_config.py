@@ -16,6 +16,7 @@ from raft.data.tokens._sampled import loss_distribution_argument
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy._defaults import SFT, Default, derive
 from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
+from raft.stages._stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import DataConfig
 
 
@@ -53,6 +54,7 @@ class SFTConfig(HasInputs):
     training: TrainingConfig = field(default_factory=TrainingConfig)
     lora: LoraConfig = field(default_factory=LoraConfig)
     run: RunConfig = field(default_factory=RunConfig)
+    stopping: OfflineStoppingConfig = field(default_factory=OfflineStoppingConfig)
 
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
@@ -79,7 +81,7 @@ class SFTConfig(HasInputs):
     common: ClassVar[tuple[str, ...]] = (
         *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
         *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),
-        *("eval_steps", "save_steps", "output_dir", "resume", "prompt_template", "system"),
+        *("eval_steps", "max_minutes", "output_dir", "resume", "prompt_template", "system"),
     )
     examples: ClassVar[tuple[str, ...]] = (
         "raft sft --model_name_or_path my-model --dataset_path chats.jsonl --validation_split_percentage 20 "

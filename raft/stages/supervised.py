@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,7 +20,6 @@ from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.build import initial_weights
-from raft.engine.checkpoint import load_latest, save_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.export import export
 from raft.engine.loop import train_steps
@@ -31,6 +30,8 @@ from raft.planning.disk import training_disk
 from raft.reports._supervised import steps_to_average
 from raft.runs import provenance
 from raft.runs.run_directory import RunDirectory
+from raft.stages._checkpoints import Checkpoints
+from raft.stages._progress import Clock, Progress, steps_between_evaluations, stopping_flags
 from raft.stages.common import claim_run_directory
 from raft.stages.ending import try_ending
 
@@ -50,6 +51,8 @@ class SupervisedTrainer:
         seen: digests of the prompts that the trained model has seen, which the run records for ``raft export``.
         after_step: called on all ranks after each optimizer step.
         as_finished: returns a context in which the model is as it would be if training ended now.
+        save_measured: saves the model in a folder, given its held-out metrics; None: as in ``exports/``.
+        progress: what training has measured so far.
     """
 
     name: str
@@ -63,6 +66,8 @@ class SupervisedTrainer:
     seen: _seen.Digests = field(default_factory=_seen.union)
     after_step: Callable[[], None] = lambda: None
     as_finished: Callable[[], AbstractContextManager[None]] = nullcontext
+    save_measured: Callable[[Path, Sums], object] | None = None
+    progress: Progress = field(default_factory=Progress)
 
     def run(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, *, save_steps: int) -> Sums:
         """Claim the run directory and train."""
@@ -71,6 +76,7 @@ class SupervisedTrainer:
 
     def claim(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any) -> None:
         """Test that the run will be able to save its results, and then claim the run directory."""
+        steps_between_evaluations(config, len(self.rows), len(self.held_out))
         try_ending(run, engine, tokenizer, config, training_disk(config, engine.module))
         claim_run_directory(run, config, self.made_from(config, engine))
         _seen.save(self.seen, run.path)
@@ -79,30 +85,50 @@ class SupervisedTrainer:
         """Train, from the last checkpoint if the run resumes. Evaluate at the start, at intervals, and at the end.
 
         Args:
-            save_steps: write a checkpoint every N steps, or never if it is 0.
+            save_steps: write a checkpoint every N steps, unless it is 0.
 
         Returns:
             The metrics of the last evaluation, or {} without held-out rows.
         """
-        state = {}
+        flags, progress = stopping_flags(config), self.progress
+        clock = Clock(engine, flags.max_minutes, engine.total_steps, run.opened_at)
+        checkpoints = Checkpoints(run, config, engine, progress, clock, len(self.held_out))
+        every = steps_between_evaluations(config, len(self.rows), len(self.held_out))
+        has_choice = any(0 < interval < clock.planned for interval in (every, config.data.export_steps))
+        progress.restore({})
         if run.resumes:
-            state = load_latest({"model": engine}, run)
-        num_done = state.get("num_steps", 0)
-        held_out_metrics: Sums = state.get("held_out", {})
-        evaluated_step = state.get("evaluated_step")
-        _print_notes(run, config, engine, num_done)
+            checkpoints.resume()
+        _print_notes(run, config, clock.planned, engine.num_steps)
 
-        # A resumed run may have no steps left, for example after --max_steps was lowered. It still ends with an
-        # evaluation, which the loop below would not reach.
-        lacks_last_evaluation = num_done >= engine.total_steps and evaluated_step != num_done
-        if self.held_out and (num_done == 0 or lacks_last_evaluation):
-            held_out_metrics = self.evaluate(run, engine)
-            evaluated_step = num_done
+        def take_stock(*, evaluates: bool) -> None:
+            if self.held_out and (evaluates or engine.is_done) and engine.num_steps not in progress.evaluations:
+                start = clock.seconds
+                progress.evaluations[engine.num_steps] = self.evaluate(run, engine)
+                clock.per_evaluation = clock.seconds - start
+            if has_choice and engine.num_steps in progress.evaluations:
+                checkpoints.keep_best(lambda folder: self._export(folder, config, engine, tokenizer, progress.latest))
+            progress.stopped = clock.stopped
+            if not engine.is_done and engine.num_steps in progress.evaluations:
+                progress.consider_stopping(flags)
 
-        def save() -> None:
-            evaluation = {"held_out": held_out_metrics, "evaluated_step": evaluated_step}
-            save_checkpoint({"model": engine}, run, engine.num_steps, evaluation | {"num_held_out": len(self.held_out)})
+        take_stock(evaluates=engine.num_steps == 0)  # a resumed run may have no steps left
+        for step in self._steps(run, config, engine, tokenizer, checkpoints.save, save_steps):
+            clock.replan()
+            exports_now = _is_multiple(step, config.data.export_steps)
+            take_stock(evaluates=exports_now or _is_multiple(step, every))
+            if exports_now:
+                self._export(run.path / f"exports/{step:06d}", config, engine, tokenizer)
+            checkpoints.save_if_due()
+        if progress.stopped and distributed.is_main():
+            remedy = "a higher --max_minutes" if clock.stopped else "--early_stopping none"
+            print(f"stopping: {progress.stopped['reason']}. To continue: --resume with {remedy}")
+        return progress.latest
 
+    def _steps(
+        self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, save: Callable[[], None], save_steps: int
+    ) -> Iterator[int]:
+        """Take, log and yield the remaining optimizer steps, until the run is stopped."""
+        num_done = engine.num_steps
         steps = train_steps(
             engine,
             self.rows,
@@ -117,22 +143,17 @@ class SupervisedTrainer:
         )
         hidden, losses = not distributed.is_main(), []
         with tqdm(desc=self.name, initial=num_done, total=engine.total_steps, unit="step", disable=hidden) as bar:
-            for step_metrics in steps:
+            while not self.progress.stopped and (metrics := next(steps, None)):
                 self.after_step()
                 if engine.num_steps % config.training.logging_steps == 0:
-                    _log(run, engine.num_steps, "train", step_metrics)
-                bar.set_postfix(loss=f"{step_metrics['loss']:.4f}", refresh=False)
+                    _log(run, engine.num_steps, "train", metrics)
+                losses.append(metrics["loss"])
+                bar.total = engine.total_steps
+                bar.set_postfix(loss=f"{metrics['loss']:.4f}", refresh=False)
                 bar.update()
-                exports_now = config.data.export_steps and engine.num_steps % config.data.export_steps == 0
-                if self.held_out and (exports_now or engine.evaluates_now()):
-                    held_out_metrics = self.evaluate(run, engine)
-                    evaluated_step = engine.num_steps
-                if exports_now:
-                    self._export(run, config, engine, tokenizer)
-                losses.append(step_metrics["loss"])
+                yield engine.num_steps
         if losses and not (self.held_out or hidden):
             print(f"step {engine.num_steps}: training loss {_recent_loss(losses)}")
-        return held_out_metrics
 
     def made_from(self, config: Any, engine: Engine) -> dict[str, str]:
         """Compute digests of the rows and the initial weights, by flag. A resumed run compares them with its own."""
@@ -151,13 +172,17 @@ class SupervisedTrainer:
             tqdm.write(f"step {engine.num_steps}: held-out {text}")
         return metrics
 
-    def _export(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any) -> None:
-        """Save the current model to ``exports/STEP``."""
-        folder = run.path / f"exports/{engine.num_steps:06d}"
-        base_model = config.model.model_name_or_path
-        card = self.card_for(folder)
+    def _export(self, folder: Path, config: Any, engine: Engine, tokenizer: Any, metrics: Sums | None = None) -> None:
         with self.as_finished():
-            export(engine, tokenizer, folder, base_model=base_model, card=card, complete=self.complete_export)
+            if metrics and self.save_measured:
+                self.save_measured(folder, metrics)
+            else:
+                name, card = config.model.model_name_or_path, self.card_for(folder)
+                export(engine, tokenizer, folder, base_model=name, card=card, complete=self.complete_export)
+
+
+def _is_multiple(step: int, interval: int) -> bool:
+    return interval > 0 and step % interval == 0
 
 
 def _log(run: RunDirectory, step: int, group: str, metrics: Sums) -> None:
@@ -171,21 +196,20 @@ def _recent_loss(losses: Sequence[float]) -> str:
     return f"{fmean(losses[-count:]):.4f}" + f" (mean of the last {count} steps)" * (count > 1)
 
 
-def _print_notes(run: RunDirectory, config: Any, engine: Engine, num_done: int) -> None:
+def _print_notes(run: RunDirectory, config: Any, num_steps: int, num_done: int) -> None:
     """Say what is trained and for how long, and if ``--resume`` or ``--max_steps`` has no effect."""
     if not distributed.is_main():
         return
     training: TrainingConfig = config.training
     print(
-        f"model: {config.model.model_name_or_path}; steps: {engine.total_steps} "
-        f"(--num_train_epochs {training.num_train_epochs})"
+        f"model: {config.model.model_name_or_path}; steps: {num_steps} (--num_train_epochs {training.num_train_epochs})"
     )
     if run.resumes and num_done == 0:
         print("there is no checkpoint yet (--save_steps): training starts again")
-    if training.max_steps > engine.total_steps:
+    if training.max_steps > num_steps:
         print(
             f"--max_steps {training.max_steps} has no effect: --num_train_epochs {training.num_train_epochs} takes "
-            f"{engine.total_steps} steps"
+            f"{num_steps} steps"
         )
 
 

@@ -207,6 +207,7 @@ def test_a_checkpoint_inside_an_iteration_keeps_the_best_policy_of_the_whole_one
     dies_in = 7
     minutes.clear()
     monkeypatch.setattr(checkpoints, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 60 * sum(minutes)))
+    monkeypatch.setattr("raft.engine._keeping.time", checkpoints.time)
     with pytest.raises(AssertionError):
         align(f"{flags} --resume", 9)
     assert not Path("run/checkpoints/000003").exists(), "a later whole checkpoint has replaced it"

@@ -19,7 +19,7 @@ function resultSection(data) {
 
 function outcomeLabel(verdict) {
   if (!verdict?.outcome) return null;
-  const kind = verdict.warning ? "loss" : { better: "gain", "better, at a cost": "loss" }[verdict.outcome] ?? "";
+  const kind = verdict.warning ? "loss" : { better: "gain", "better, at a cost": "loss", "learned too little": "loss" }[verdict.outcome] ?? "";
   return [el("span", { class: `outcome-label ${kind}` }, visible(verdict.outcome)), " "];
 }
 
@@ -40,6 +40,16 @@ function costsSection(costs) {
     el("h3", {}, name ? [visible(name), ": "] : null, visible(title)), exampleCard(example, []),
     remedy ? el("p", {}, remedy.split(/(--\w+)/).map((part, i) => (i % 2 ? el("code", {}, part) : visible(part)))) : null));
   return cards.length ? section("costs", "Costs", el("div", { class: "evidence" }, cards)) : null;
+}
+
+// The responses of SFT beside the wanted ones, or the pairs that a reward model got wrong.
+function examplesSection({ runs }) {
+  const parts = runs.filter((run) => run.examples).map(({ name, examples }) => [runs.length > 1 ? el("h3", {}, visible(name)) : null,
+    el("p", { class: "soft lead" }, examples.note),
+    el("div", { class: "evidence" }, examples.rows.map(({ prompt, source, responses }) => el("div", { class: "example" },
+      block(prompt, null, "text prompt-text"), responses.map((one) => responseCard(one.title, one)),
+      source ? el("p", { class: "note" }, visible(source)) : null)))]);
+  return parts.length ? section("examples", runs.length > 1 ? "Examples" : runs[0].examples.title, parts) : null;
 }
 
 // The chart of the metric that the first sentence is about.

@@ -23,6 +23,7 @@ from raft import __version__
 from raft.core.progress import tqdm
 from raft.functional.statistics import MIN_PAIRS
 from raft.functional.subsets import evenly_spaced
+from raft.reports._supervised import examples_of
 from raft.reports.page._costs import comparison_table, cost_cards
 from raft.reports.page.charts import charts
 from raft.reports.page.headline import headline, verdict_box
@@ -151,6 +152,7 @@ def describe(run: Records) -> dict[str, Any]:
         "headline": headline(run),
         "labels": [asdict(label) for label in run.labels],
         "verdict": verdict_box(run),
+        "examples": examples_of(run.summary),
         "best_iteration": run.summary.get("best_iteration"),
         "facts": facts(run),
         "results": results(run),

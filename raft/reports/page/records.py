@@ -18,7 +18,7 @@ from raft.reports._balance import Balance
 from raft.reports._sources import Sources
 from raft.reports.changes import Pair, paired
 from raft.reports.labels import Label, labels_of_run
-from raft.reports.metrics_log import Metrics, read_metrics
+from raft.reports.metrics_log import Metrics, number, read_metrics
 from raft.reports.panels import REWARD
 from raft.reports.verdict import Verdict, verdict_of_run
 from raft.rollout.samples import read_samples
@@ -87,8 +87,11 @@ class Records:
 
     @cached_property
     def verdict(self) -> Verdict | None:
-        """The verdict of a finished on-policy run; None if the run has continued since it wrote its summary."""
-        if self.summary.get("num_iterations") != max([*self.held_out_files(), *self.sample_files()], default=-1):
+        """The verdict of a finished run; None if the run has continued since it wrote its summary."""
+        if self.command in ("sft", "reward", "dpo"):
+            if not max(self.metrics.steps, default=0) <= number(self.summary.get("num_steps")):
+                return None
+        elif self.summary.get("num_iterations") != max([*self.held_out_files(), *self.sample_files()], default=-1):
             return None
         return verdict_of_run(self.path, self.summary)
 

@@ -1,0 +1,151 @@
+"""The verdict of `raft sft`, `raft reward` and `raft dpo`, in the form of ``raft.reports.verdict``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from raft.functional._held_out_losses import best_step, has_risen
+from raft.functional.statistics import wilson_interval
+from raft.reports._balance import BETTER, UNCHANGED, UNKNOWN, WORSE
+from raft.reports.verdict import Verdict
+
+TOO_LITTLE = "learned too little"
+LEAST_FALL = 0.01  # of the held-out loss
+LEAST_LEAD = 0.25  # of the way from always giving the most common label to always being right
+MOST_FORGETTING = 5.0  # factor on the perplexity of general text; benchmarks/rates.md has that of good runs
+LEAST_ROWS = 8  # fewer say nothing
+FACTOR = 3  # by which a repeated run changes its rate or its epochs
+
+
+@dataclass(frozen=True)
+class _Trouble:
+    """What went wrong, and the flags of a run that avoids it; a ``cost`` names the price of a gain."""
+
+    outcome: str
+    text: str
+    flags: dict[str, Any] = field(default_factory=dict)
+    cost: str = ""
+
+
+@dataclass(frozen=True)
+class OfflineRun:
+    """The results of a finished run.
+
+    Attributes:
+        evaluations: the held-out metrics, by step.
+        settings: the flags of its training.
+    """
+
+    command: str
+    summary: Mapping[str, Any]
+    evaluations: Mapping[int, Mapping[str, float]]
+    settings: Mapping[str, Any]
+
+    def verdict(self) -> Verdict:
+        """Decide the outcome by the gravest trouble."""
+        troubles, losses = [*self._troubles()], self._losses
+        first = next(iter(troubles), _Trouble(self._outcome_of_a_gain, ""))
+        kept = self.summary.get("best_step")
+        has_better = kept in losses and has_risen(losses[kept], losses[max(losses)])
+        use = "best" if has_better else "initial" if first.outcome == WORSE else "final"
+        notes = [f"The model {trouble.text}." for trouble in troubles]
+        if has_better:
+            notes.append(f"best/ has the model of step {kept}.")
+        if not losses:
+            notes.append("No rows were held out, so it may do worse on new ones: set --validation_split_percentage 10.")
+        steps = {name: self.settings[name] for name in ("num_train_epochs", "per_device_train_batch_size")}
+        return {
+            "outcome": first.outcome,
+            "use": use,
+            "next_step": "repeat" if first.flags else "evaluate-reward" if self.command == "reward" else "chat",
+            "command": self.command,
+            "flags": first.flags and steps | first.flags,  # a given flag would end the run's own choice of the others
+            "costs": [{"key": trouble.cost, "text": trouble.text} for trouble in troubles if trouble.cost],
+            "finding": " ".join(self._findings()),
+            "notes": notes,
+            "warning": f"Training made the model worse: it {first.text}." if first.outcome == WORSE else None,
+        }
+
+    @property
+    def _losses(self) -> dict[int, float]:
+        return {step: metrics["loss"] for step, metrics in self.evaluations.items()}
+
+    @property
+    def _check(self) -> Mapping[str, Any]:
+        return self.summary.get("check") or {}
+
+    @property
+    def _outcome_of_a_gain(self) -> str:
+        return BETTER if 0 in self.evaluations and len(self.evaluations) > 1 else UNKNOWN
+
+    def _findings(self) -> Iterator[str]:
+        check, losses = self._check, self._losses
+        if check.get("has_labels") or check.get("exact"):
+            yield (
+                f"{check['exact']:.0%} of {check['num_rows']} {check['rows']} responses are exactly right, where "
+                f"always giving the most common one gets {check['most_common']:.0%}."
+            )
+        if (accuracy := self.summary.get("accuracy")) is not None:
+            yield f"It ranks {accuracy:.0%} of {self.summary['num_held_out_pairs']} held-out pairs correctly."
+        if 0 in losses:
+            yield f"The held-out loss went from {losses[0]:.3f} to {losses[max(losses)]:.3f}."
+        if check.get("num_ends"):
+            yield f"The model stops at the end of {check['num_stops']} of {check['num_ends']} wanted responses."
+        if "forgetting" in check:
+            yield f"The perplexity of general English text is {check['forgetting']:.3g} times what it was."
+
+    def _troubles(self) -> Iterator[_Trouble]:
+        """Yield the troubles, the gravest first. A rate that is too high can also look like too little training."""
+        slower, losses = self._scaled_rate(1 / FACTOR), self._losses
+        best, lack = best_step(losses), self._lack()
+        outcome = lack.outcome if lack else self._outcome_of_a_gain
+        if losses and has_risen(losses[best], last := losses[max(losses)]):
+            rise = f"its held-out loss rose from {losses[best]:.3f} at step {best} to {last:.3f}"
+            text = f"overfitted: {rise}" if best else f"overfitted or took too large steps: {rise}"
+            flags = {"max_steps": best} if best else slower
+            yield _Trouble(WORSE if self._is_worse() else outcome, text, flags, "overfitting")
+            lack = None
+        if self._check.get("forgetting", 1.0) > MOST_FORGETTING:
+            yield _Trouble(outcome, "has forgotten much of what it knew", slower, "forgetting")
+        if lack:
+            yield lack
+
+    def _is_worse(self) -> bool:
+        """Compare with the initial model. On pairs, a model can rank better, and merely be too sure of it."""
+        last = self.evaluations[max(self.evaluations)]
+        first = self.evaluations.get(0, last)
+        return has_risen(first["loss"], last["loss"]) and not last.get("accuracy", 0) > first.get("accuracy", 0)
+
+    def _lack(self) -> _Trouble | None:
+        check, losses, more = self._check, self._losses, self._more_training()
+        has_labels = check.get("has_labels") and check["num_rows"] >= LEAST_ROWS
+        if has_labels and check["exact"] - check["most_common"] < LEAST_LEAD * (1 - check["most_common"]):
+            return _Trouble(TOO_LITTLE, "has not learned the labels", more)
+        stops = check.get("num_stops") or any(one["after"]["stops"] for one in check.get("examples", ()))
+        if check.get("num_ends", 0) >= LEAST_ROWS and not stops:
+            return _Trouble(TOO_LITTLE, "has not learned to stop", more)
+        if 0 in losses and not losses[max(losses)] < (1 - LEAST_FALL) * losses[0]:
+            return _Trouble(UNCHANGED, f"has not lowered its held-out loss by {LEAST_FALL:.0%}", more)
+        if (accuracy := self.summary.get("accuracy")) is not None:
+            num_pairs = self.summary["num_held_out_pairs"]
+            if wilson_interval(accuracy * num_pairs, num_pairs)[0] <= 0.5:
+                return _Trouble(UNKNOWN, "may be no better than chance; more held-out pairs would tell")
+        return None
+
+    def _more_training(self) -> dict[str, Any]:
+        """Lift the limit that ended the run. Labels gain most by more steps, and other data by a higher rate."""
+        settings = self.settings
+        if (self.summary.get("stopped") or {}).get("rule") == "max_minutes":
+            return {"max_minutes": FACTOR * settings["max_minutes"]}
+        if settings["max_steps"] == self.summary["num_steps"]:
+            return {
+                "max_steps": FACTOR * settings["max_steps"],
+                "num_train_epochs": FACTOR * settings["num_train_epochs"],
+            }
+        epochs = {"num_train_epochs": FACTOR * settings["num_train_epochs"]} if self._check.get("has_labels") else {}
+        return epochs | self._scaled_rate(FACTOR)
+
+    def _scaled_rate(self, factor: float) -> dict[str, Any]:
+        return {"learning_rate": float(f"{factor * self.settings['learning_rate']:.2g}")}

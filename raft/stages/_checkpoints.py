@@ -1,0 +1,111 @@
+"""The checkpoints and ``best/`` of a run on fixed rows."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from raft.core import distributed
+from raft.core.origins import given_settings
+from raft.core.terminal import warn_once
+from raft.engine import _keeping
+from raft.engine.checkpoint import latest_states, load_latest, save_checkpoint
+from raft.engine.engine import Engine
+from raft.engine.export import export_again
+from raft.planning.disk import checkpoint_bytes, training_disk
+from raft.planning.machine import format_bytes, free_disk
+from raft.planning.parts import Model
+from raft.runs.run_directory import RunDirectory
+from raft.stages._progress import Clock, Progress, stopping_flags
+
+LEAST_MINUTES = 5  # between two checkpoints that nobody asked for
+
+
+@dataclass
+class Checkpoints:
+    """The part of a run that saves and restores it. All ranks call its methods together.
+
+    What the user has not asked for is written only if the disk then still has room for ``final/``.
+
+    Attributes:
+        saved_step, saved_at: those of the last checkpoint, the latter by ``time.monotonic``.
+    """
+
+    run: RunDirectory
+    config: Any
+    engine: Engine
+    progress: Progress
+    clock: Clock
+    num_held_out: int
+    saved_step: int = 0
+    saved_at: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.saved_at = time.monotonic()
+        model = Model("", self.engine.module, self.config.training)
+        self._checkpoint_bytes = checkpoint_bytes(model)
+        self._export_bytes = training_disk(self.config, self.engine.module)["models"]
+        self._asked_minutes = stopping_flags(self.config).save_every_minutes
+        is_open = self._asked_minutes is None and not given_settings(self.config).is_choice("save_steps")
+        self._usual_minutes = max(LEAST_MINUTES, _keeping.usual_minutes(model.num_trained)) if is_open else None
+
+    def resume(self) -> None:
+        """Restore the last checkpoint, and the best model of that time."""
+        state = load_latest({"model": self.engine}, self.run)
+        self.progress.restore(state)
+        self.clock.restore(state)
+        if state.get("inputs", self.run.inputs) != self.run.inputs:  # losses on other rows cannot be compared
+            self.progress.evaluations.clear()
+        if distributed.is_main() and ("best_iteration" in state or not state):
+            _keeping.restore_best(self.run.path, self.progress.exported_best)
+
+    def save(self, *, is_precaution: bool = False) -> None:
+        """Write a checkpoint, unless this step has one. One that is only a precaution ends with the run."""
+        if (step := self.engine.num_steps) == self.saved_step:
+            return
+        state = self.progress.as_state() | self.clock.as_state() | {"inputs": self.run.inputs}
+        state |= {"num_held_out": self.num_held_out, "precaution": is_precaution}
+        save_checkpoint({"model": self.engine}, self.run, step, state)
+        if distributed.is_main():
+            _keeping.delete_earlier_best(self.run.path, self.progress.exported_best)
+        self.saved_step, self.saved_at = step, time.monotonic()
+
+    def save_if_due(self) -> None:
+        """Write a checkpoint by the time, or so that a run that ends here can be continued."""
+        if self.progress.stopped or self.engine.is_done:
+            if self._asked_minutes or (self.progress.stopped and self._has_room("checkpoint", self._checkpoint_bytes)):
+                self.save()
+        elif _keeping.is_overdue(self.saved_at, self._asked_minutes or self._usual_minutes):
+            self.saved_at = time.monotonic()
+            if self._asked_minutes or self._has_room("checkpoint", self._checkpoint_bytes):
+                self.save(is_precaution=not self._asked_minutes)
+
+    def keep_best(self, export: Callable[[Path], object]) -> None:
+        """Save the model to ``best/`` if it has been trained, and is the best so far."""
+        step = self.engine.num_steps
+        if not 0 < step == self.progress.best_step != self.progress.exported_best:
+            return
+        if self._has_room("best/", self._export_bytes):
+            if distributed.is_main():
+                _keeping.set_best_aside(self.run.path, self.progress.exported_best)
+            export(self.run.path / "best")
+            self.progress.exported_best = step
+
+    def _has_room(self, name: str, size: int) -> bool:
+        needed = size + 2 * self._export_bytes
+        free = distributed.broadcast(free_disk(self.run.path) if distributed.is_main() else 0)
+        if free < needed:
+            warn_once(f"no new {name} is written, because --output_dir has less than {format_bytes(needed)} free")
+        return free >= needed
+
+
+def tidy_up(run: RunDirectory, progress: Progress, num_steps: int) -> None:
+    """Once ``final/`` is written, let an equal ``best/`` share its weights, and delete a mere precaution; on rank 0."""
+    if 0 < progress.exported_best == num_steps:
+        export_again(run.path / "final", run.path / "best", keeps_card=run.command == "reward")
+    if (states := latest_states(run.path)) and all(state.get("precaution") for state in states):
+        shutil.rmtree((run.path / "checkpoints").rename(run.path / "checkpoints.part"))

@@ -1,0 +1,30 @@
+"""End a run on fixed rows with its verdict."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raft.core import distributed
+from raft.engine.engine import Engine
+from raft.reports._offline_verdict import OfflineRun
+from raft.reports._supervised import screen_examples
+from raft.reports.verdict_text import screen_verdict
+from raft.runs.run_directory import RunDirectory
+from raft.stages._checkpoints import tidy_up
+from raft.stages._progress import Progress
+from raft.stages.common import finish_run
+
+
+def conclude(run: RunDirectory, config: Any, engine: Engine, progress: Progress, results: dict[str, Any]) -> None:
+    """Print the verdict, and finish the run with it and a stage's own ``results``; after ``final/`` is written."""
+    summary = {"num_steps": engine.num_steps} | results
+    if progress.exported_best:
+        summary |= {"best_step": progress.exported_best, "best": progress.evaluations.get(progress.exported_best, {})}
+    if progress.stopped:
+        summary["stopped"] = progress.stopped
+    if distributed.is_main():
+        settings = vars(config.training) | vars(config.stopping)
+        summary["verdict"] = OfflineRun(run.command, summary, progress.evaluations, settings).verdict()
+        print(*screen_examples(summary), screen_verdict(run.path, summary), sep="\n")
+        tidy_up(run, progress, engine.num_steps)
+    finish_run(run, engine, summary, has_card=run.command == "reward")

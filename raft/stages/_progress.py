@@ -1,0 +1,160 @@
+"""How far a run on fixed rows has come, when it evaluates, and when it ends."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from raft.core import distributed
+from raft.core.config import require
+from raft.core.origins import given_settings
+from raft.engine._time_limit import num_that_fit, place_on_schedule
+from raft.engine.engine import Engine
+from raft.engine.loop import count_steps, rows_per_step
+from raft.engine.sums import Sums
+from raft.functional._held_out_losses import best_step, reasons_to_stop
+from raft.stages._stopping_config import OfflineStoppingConfig
+
+MOST_EVALUATIONS = 10  # that a run plans for itself
+ENDING_ROWS, ENDING_SHARE = 80, 0.1  # the checks after training take as long as these rows, or this part of the time
+
+
+@dataclass
+class Progress:
+    """What a run keeps in its checkpoints, besides the engine.
+
+    Attributes:
+        evaluations: the held-out metrics, by step.
+        exported_best: the step of the model in ``best/``; 0 if there is none.
+        stopped: the ``rule`` and the ``reason`` of an end before the last step.
+    """
+
+    evaluations: dict[int, Sums] = field(default_factory=dict)
+    exported_best: int = 0
+    stopped: dict[str, str] | None = None
+
+    @property
+    def losses(self) -> dict[int, float]:
+        """The held-out losses, by step."""
+        return {step: metrics["loss"] for step, metrics in self.evaluations.items()}
+
+    @property
+    def best_step(self) -> int:
+        """The step with the lowest held-out loss."""
+        return best_step(self.losses)
+
+    @property
+    def latest(self) -> Sums:
+        """The metrics of the last evaluation; {} without any."""
+        return next(reversed(self.evaluations.values()), {})
+
+    def as_state(self) -> dict[str, Any]:
+        """Return the entries of a checkpoint. ``raft export`` reads the last evaluation."""
+        last = {"held_out": self.latest, "evaluated_step": max(self.evaluations, default=None)}
+        return last | {"evaluations": [*self.evaluations.items()], "best_iteration": self.exported_best}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Undo :meth:`as_state`. Checkpoints up to format 8 have only their last evaluation, and no model for it."""
+        is_current = state.get("held_out") and state.get("evaluated_step") in (0, state["num_steps"])
+        stored = state.get("evaluations", [(state["evaluated_step"], state["held_out"])] if is_current else [])
+        self.exported_best = state.get("best_iteration", 0)
+        self.evaluations = {
+            step: {name: math.nan if value is None else value for name, value in metrics.items()}
+            for step, metrics in stored
+        }
+
+    def consider_stopping(self, flags: OfflineStoppingConfig) -> None:
+        """Apply ``--early_stopping`` to the evaluations so far."""
+        patience, min_gain = flags.early_stopping_patience, flags.early_stopping_min_gain
+        for rule, reason in reasons_to_stop(self.losses, patience=patience, min_gain=min_gain).items():
+            if flags.early_stopping in (rule, "both"):
+                self.stopped = {"rule": rule, "reason": reason}
+
+
+def stopping_flags(config: Any) -> OfflineStoppingConfig:
+    """Return a config's flags for stopping. A caller's own config class may lack them."""
+    flags = getattr(config, "stopping", None)
+    return flags if isinstance(flags, OfflineStoppingConfig) else OfflineStoppingConfig()
+
+
+def steps_between_evaluations(config: Any, num_rows: int, num_held_out: int) -> int:
+    """Follow ``--eval_steps``. By default, evaluate between epochs, where a model starts to overfit; 0: never.
+
+    Raises:
+        UserError: if ``--early_stopping`` would have no evaluations to go by.
+    """
+    training, stops_early = config.training, stopping_flags(config).early_stopping != "none"
+    remedy = "set --validation_split_percentage or --eval_dataset_path"
+    require(num_held_out > 0 or not stops_early, f"--early_stopping needs held-out rows, but found none: {remedy}.")
+    if training.eval_steps or given_settings(config).is_choice("eval_steps"):
+        require(training.eval_steps > 0 or not stops_early, "--early_stopping requires --eval_steps > 0.")
+        return int(training.eval_steps)
+    least = max(1, math.ceil(count_steps(num_rows, training) / MOST_EVALUATIONS))
+    if stops_early:
+        return least
+    of_epoch = math.ceil(num_rows / rows_per_step(training))
+    return of_epoch * math.ceil(least / of_epoch) if 2 * num_held_out <= num_rows else 0
+
+
+@dataclass
+class Clock:
+    """The time of a run, over all its starts, and the steps that fit into ``--max_minutes``.
+
+    Attributes:
+        planned: the steps without a time limit, which the engine's schedule spans.
+        start: when the run would have started if nothing had interrupted it, by ``time.monotonic``.
+        per_evaluation: the seconds of the last one.
+    """
+
+    engine: Engine
+    minutes: float | None
+    planned: int
+    start: float
+    per_evaluation: float = 0.0
+    _first: tuple[int, float] | None = None  # the steps and the seconds after the first step of this process
+
+    @property
+    def seconds(self) -> float:
+        """The time so far."""
+        return time.monotonic() - self.start
+
+    def replan(self) -> None:
+        """After a step, let the engine and its schedule end with the last step that fits; on all ranks together."""
+        engine, seconds = self.engine, self.seconds
+        if self.minutes is None:
+            return
+        self._first = steps_before, seconds_before = self._first or (engine.num_steps, seconds)  # that step is slow
+        per_step = (seconds - seconds_before) / max(1, engine.num_steps - steps_before)
+        ending = min(ENDING_ROWS / rows_per_step(engine.training) * per_step, ENDING_SHARE * 60 * self.minutes)
+        num_more = num_that_fit(self.minutes, taken=seconds + self.per_evaluation + ending, each=per_step)
+        self.end_at(distributed.broadcast(engine.num_steps + num_more))
+
+    def end_at(self, step: int) -> None:
+        """Shorten the run and its schedule."""
+        engine = self.engine
+        engine.total_steps = min(step, self.planned)
+        place_on_schedule(engine, engine.num_steps * self.planned / max(1, engine.total_steps))
+
+    def as_state(self) -> dict[str, Any]:
+        """Return the entries of a checkpoint."""
+        limit = {"max_minutes": self.minutes, "last_step": self.engine.total_steps}
+        is_short = self.engine.total_steps < self.planned
+        return {"seconds": {"total": self.seconds, "evaluation": self.per_evaluation}} | (limit if is_short else {})
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Undo :meth:`as_state`. The same minutes add no step, so that a job can repeat its command."""
+        if seconds := state.get("seconds"):
+            self.start, self.per_evaluation = self.start - seconds["total"], seconds["evaluation"]
+        if self.minutes is not None and self.minutes <= (state.get("max_minutes") or 0):
+            self.end_at(state["last_step"])
+
+    @property
+    def stopped(self) -> dict[str, str] | None:
+        """The rule and the reason, if the time has ended the run."""
+        if not self.engine.total_steps <= self.engine.num_steps < self.planned:
+            return None
+        reason = f"--max_minutes {self.minutes:g} was enough for {self.engine.num_steps} of {self.planned} steps"
+        return {"rule": "max_minutes", "reason": reason}

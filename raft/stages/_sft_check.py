@@ -1,0 +1,175 @@
+"""Look at a model before and after SFT: what it answers, whether it stops, and what it has forgotten.
+
+Greedy decoding writes exactly the wanted response if each of its tokens is the likeliest after those before it. One
+forward pass shows that, so only a few examples are really decoded. The rows that are read are a fixed part of those
+that training reads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import groupby
+from typing import Any
+
+import torch
+
+from raft.core import distributed
+from raft.core.errors import reason_of
+from raft.core.terminal import warn_once
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.turns import end_tokens
+from raft.data.rows import Row
+from raft.data.split import spread
+from raft.data.tokens.batching import Batch
+from raft.data.tokens.encoding import TokenRow
+from raft.engine.build import num_embeddings
+from raft.engine.engine import Engine
+from raft.engine.loop import rows_per_step
+from raft.engine.losses import next_token_loss
+from raft.engine.micro_batches import evaluation_batches
+from raft.engine.sums import LossFn, LossSums, Sums
+from raft.models.forward import target_logits
+from raft.models.loading import max_context_length
+from raft.reports._supervised import shortened
+from raft.rollout.decoding.generate import generate
+from raft.rollout.parameters import SamplingParams
+from raft.stages._enough_steps import LONGEST_LABEL, SHORT, are_labels
+from raft.stages.supervised import SupervisedTrainer
+
+NUM_EXAMPLES, EXAMPLE_TOKENS = 3, 32
+LEAST_ROWS, MOST_ROWS, SHARE = 24, 200, 1 / 10  # short responses that are checked, and their part of the trained rows
+MOST_ENDS = 16  # long responses, of which only the end is checked
+NUM_SURVEYED = 2000  # rows that show which kind of responses the data has
+GENERAL_TEXTS = (
+    "A river slows down where it meets the sea, and drops the sand that it has carried from the mountains. Over "
+    "thousands of years, this builds a wide and fertile plain.",
+    'She missed the last train, so she walked home through the rain. "You should have called me," her brother said, '
+    "and put the kettle on without waiting for an answer.",
+    "The city council voted on Tuesday to close the old bridge for repairs. The work is expected to take 18 months, "
+    "and shop owners fear that they will lose customers.",
+    "To free up disk space, open the settings and sort your files by size. Make a backup before you delete anything, "
+    "because some programs will not start without their data.",
+)
+
+
+class SftCheck:
+    """Measures the initial model when it is built, and the trained one in :meth:`results`; on all ranks together.
+
+    Args:
+        rows: the held-out rows as they were read, or the training rows if none are held out.
+    """
+
+    def __init__(
+        self, engine: Engine, training: SupervisedTrainer, template: ConversationTemplate, rows: Sequence[Row]
+    ) -> None:
+        self.engine, self.training, self.tokenizer = engine, training, template.tokenizer
+        self.context, self.ends = max_context_length(engine.module.config), end_tokens(self.tokenizer, engine.module)
+        self.rows = _last_responses(training.held_out or training.rows)
+        by_length = sorted(spread(self.rows, 8 * NUM_EXAMPLES), key=lambda row: -len(row.tokens))
+        self.examples = [*{_response(row): row for row in by_length}.values()][-NUM_EXAMPLES:]
+        sources = {row.source for row in self.examples}
+        self.asked = {row.source: _question(row) for row in rows if row.source in sources}
+        texts = (template.encode_document(text)[:-1][: self.context] for text in GENERAL_TEXTS)
+        limit = num_embeddings(engine.module)
+        self.texts = [TokenRow(ids, [True] * len(ids)) for ids in texts if len(ids) > 1 and max(ids) < limit]
+        self.before = self._general_loss(), self._responses()
+
+    def results(self) -> dict[str, Any]:
+        """Return the entry ``check`` of summary.json: see docs/run_directory.md."""
+        with self.engine.as_exported():
+            loss, responses, found = self._general_loss(), self._responses(), self._matches()
+        if self.texts:
+            found["forgetting"] = math.exp(min(50.0, loss - self.before[0]))
+        found["examples"] = [
+            {
+                "prompt": self.asked.get(row.source, ""),
+                "wanted": self._text(_response(row)),
+                "before": old,
+                "after": new,
+            }
+            for row, old, new in zip(self.examples, self.before[1], responses, strict=False)
+        ]
+        return found | {"rows": "held-out" if self.training.held_out else "training"}
+
+    def _evaluate(self, rows: Sequence[TokenRow], loss_fn: LossFn) -> Sums:
+        batches = evaluation_batches(rows, self.training.batching, **self.engine.batch_limits)
+        return self.engine.evaluate(batches, loss_fn)
+
+    def _general_loss(self) -> float:
+        return self._evaluate(self.texts, next_token_loss)["loss"] if self.texts else math.nan
+
+    def _matches(self) -> dict[str, Any]:
+        """Count the responses that end where they should, and the short ones that are exactly right."""
+        if not self.rows:
+            return {}
+        share = math.ceil(SHARE * self.engine.num_steps * rows_per_step(self.engine.training))
+        is_short = sum(row.num_targets <= LONGEST_LABEL for row in self.rows) >= SHORT * len(self.rows)
+        if is_short:
+            short = [row for row in self.rows if row.num_targets <= LONGEST_LABEL]
+            rows = spread(short, min(max(share, LEAST_ROWS), MOST_ROWS))
+        else:
+            rows = [_with_last_targets(row, 1) for row in spread(self.rows, min(share, MOST_ENDS))]
+        if not rows:
+            return {}
+        means = self._evaluate(rows, self._count_matches)
+        found: dict[str, Any] = {f"num_{name}": round(means[name] * len(rows)) for name in ("ends", "stops")}
+        if is_short and (trained := _last_responses(self.training.rows)):
+            usual = Counter(map(_response, trained)).most_common(1)[0][0]
+            found |= {"num_rows": len(rows), "exact": means["exact"], "has_labels": are_labels(trained)}
+            found["most_common"] = sum(_response(row) == usual for row in rows) / len(rows)
+        return found
+
+    def _count_matches(self, model: Any, batch: Batch) -> LossSums:
+        logits, targets = target_logits(model, batch)
+        ends, likeliest = torch.tensor(self.ends).to(targets.device), logits.argmax(-1)
+        is_end = torch.isin(targets, ends)
+        stops = is_end & torch.isin(likeliest, ends)
+        exact = (batch.sum_by_row(((likeliest != targets) & ~stops).float()) == 0).sum()
+        return LossSums(exact.float(), {"exact": exact, "ends": is_end.sum(), "stops": stops.sum()})
+
+    def _responses(self) -> list[dict[str, Any]]:
+        """Decode the examples on rank 0."""
+        if not (prompts := [[*row.tokens[: -row.num_targets]] for row in self.examples]):
+            return []
+        wanted = max(row.num_targets for row in self.examples)
+        limit = min(2 * wanted, EXAMPLE_TOKENS, self.context - max(map(len, prompts)))
+        greedy, found = SamplingParams(temperature=0.0, max_tokens=limit), []
+        with self.engine.generating(by_layer=True) as model:
+            if distributed.is_main():
+                try:
+                    uniforms = torch.zeros(len(prompts), limit)
+                    found = generate(model, prompts, range(len(prompts)), uniforms, greedy, self.tokenizer)
+                except Exception as error:  # a model may be trainable, and yet unfit for the sampler or its memory
+                    warn_once(f"no example responses are shown, because decoding failed: {reason_of(error)}")
+            responses = [{"text": self._text(one.tokens), "stops": one.finish_reason != "length"} for one in found]
+            return distributed.broadcast(responses)
+
+    def _text(self, tokens: Sequence[int]) -> str:
+        return shortened(self.tokenizer.decode([token for token in tokens if token not in self.ends]))
+
+
+def _last_responses(rows: Sequence[TokenRow]) -> list[TokenRow]:
+    """Take some conversations, each up to the end of its last response, and with only that as its targets."""
+    found = []
+    for row in spread(rows, NUM_SURVEYED):
+        if not row.loss_mask[0]:  # plain text has no prompt
+            spans = groupby(range(len(row.tokens)), row.loss_mask.__getitem__)
+            *_, last = ([*places] for is_target, places in spans if is_target)
+            whole = TokenRow([*row.tokens[: last[-1] + 1]], [], source=row.source, weight=1)
+            found.append(_with_last_targets(whole, len(last)))
+    return found
+
+
+def _with_last_targets(row: TokenRow, count: int) -> TokenRow:
+    return replace(row, loss_mask=[False] * (len(row.tokens) - count) + [True] * count)
+
+
+def _response(row: TokenRow) -> tuple[int, ...]:
+    return tuple(row.tokens[row.loss_mask.index(True) :])
+
+
+def _question(row: Row) -> str:
+    return shortened(next((one["content"] for one in reversed(row.messages) if one["role"] == "user"), ""))

@@ -1,0 +1,246 @@
+"""SFT, reward modelling and DPO keep to their time, save themselves, keep their best model, and give a verdict."""
+
+import json
+import os
+import pty
+import select
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from raft.cli.main import main
+from raft.engine.engine import Engine
+from raft.runs.files import read_jsonl, write_jsonl
+from raft.stages._sft_check import GENERAL_TEXTS
+from tests.conftest import run_raft
+
+pytestmark = pytest.mark.usefixtures("no_reports")
+OVERFITS = "--validation_split_percentage 25 --num_train_epochs 20 --learning_rate 1e-2"
+COMMANDS = ["sft", "reward", "dpo --kl_num_responses 0"]
+
+
+@pytest.fixture
+def train(tmp_path, monkeypatch, tiny_model):
+    """Run a command on 32 pairs of random words, or on 48 labelled rows. Returns the summary."""
+    monkeypatch.chdir(tmp_path)
+    random = Random(0)
+
+    def words():
+        return " ".join(random.choices(["the", "cat", "dog", "sat", "on", "a", "mat", "and", "ran"], k=6))
+
+    write_jsonl(
+        Path("pairs.jsonl"), [{"prompt": f"{i} {words()}", "chosen": words(), "rejected": words()} for i in range(32)]
+    )
+    labels = [("cat", "pet"), ("dog", "pet"), ("tree", "plant"), ("car", "thing")]
+    write_jsonl(Path("labels.jsonl"), [{"prompt": f"{i} {a}", "completion": b} for i in range(12) for a, b in labels])
+
+    def run(line, name="run", data="pairs", code=0):
+        files = [f"--model_name_or_path={tiny_model}", f"--dataset_path={data}.jsonl", f"--output_dir={name}"]
+        assert main([*line.split(), *files]) == code
+        return summary_of(name) if code == 0 else None
+
+    return run
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Let each step take a minute, and nothing else any time. ``at`` maps a step to what happens before it."""
+    found, step = SimpleNamespace(now=0.0, at={}), Engine.train_step
+
+    def slow(engine, *arguments, **options):
+        found.at.pop(engine.num_steps + 1, lambda: None)()
+        found.now += 60
+        return step(engine, *arguments, **options)
+
+    monkeypatch.setattr(Engine, "train_step", slow)
+    for module in ("stages._progress", "stages._checkpoints", "engine._keeping", "runs.run_directory"):
+        monkeypatch.setattr(f"raft.{module}.time", SimpleNamespace(monotonic=lambda: found.now, time=time.time))
+    return found
+
+
+def crash():
+    raise KeyboardInterrupt
+
+
+def summary_of(run):
+    return json.loads(Path(run, "summary.json").read_text())
+
+
+def logged(key, run="run"):
+    return {row["step"]: row[key] for row in read_jsonl(Path(run, "metrics.jsonl")) if key in row}
+
+
+def assert_same_weights(*folders):
+    torch.testing.assert_close(*(load_file(next(Path(one).glob("*.safetensors"))) for one in folders), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_the_schedule_ends_with_the_time(train, clock, command):
+    line = f"{command} --num_train_epochs 10 --learning_rate 1e-3 --lr_scheduler_type linear --warmup_ratio 0"
+    # Of 600 seconds, 12 are for the export, 8 for the report and 60 for the checks.
+    assert train(f"{line} --max_minutes 10")["stopped"]["rule"] == "max_minutes"
+    assert [*logged("train/learning_rate").values()][2:] == pytest.approx([1e-3 * left / 8 for left in range(6, 0, -1)])
+    assert train(f"{line} --max_minutes 10 --resume")["num_steps"] == 8
+    assert train(f"{line} --max_minutes 20 --resume")["num_steps"] == 17
+
+
+def test_ample_time_changes_nothing(train):
+    train("sft --warmup_ratio 0.5", "plain")
+    assert "stopped" not in train("sft --warmup_ratio 0.5 --max_minutes 100")
+    assert_same_weights("plain/final", "run/final")
+    assert not {"best", "checkpoints"} & {*os.listdir("run")}
+
+
+@pytest.mark.parametrize(
+    ("flags", "kept"), [("", ["000005"]), ("--save_every_minutes 3", ["000006"]), ("--save_steps 0", [])]
+)
+def test_a_crash_loses_only_minutes(train, clock, flags, kept):
+    clock.at[8] = crash
+    train(f"sft --num_train_epochs 3 {flags}", code=130)
+    assert [path.name for path in Path("run").glob("checkpoints/*")] == kept
+    train("sft --resume")
+    assert Path("run/checkpoints").exists() == ("minutes" in flags)
+
+
+def test_a_full_disk_costs_only_what_nobody_asked_for(train, clock, monkeypatch, capsys):
+    monkeypatch.setattr("raft.stages._checkpoints.free_disk", lambda path: 0)
+    assert train(f"sft {OVERFITS}")["verdict"]["use"] == "final"
+    assert not Path("run/best").exists()
+    assert "no new checkpoint is written" in capsys.readouterr().err
+
+
+def test_the_best_step_is_kept_also_across_a_crash(train, clock):
+    summary, losses = train(f"sft {OVERFITS} --export_steps 6"), logged("eval/loss")
+    best = min(losses, key=losses.get)
+    assert 0 < best == summary["best_step"] < 60
+    assert_same_weights("run/best", f"run/exports/{best:06d}")
+    assert summary["verdict"]["use"] == "best"
+    assert "overfitted" in summary["verdict"]["notes"][0]
+
+    clock.at[best + 1] = crash  # best/ is then newer than the checkpoint
+    train(f"sft {OVERFITS} --save_steps {best - 1}", "again", code=130)
+    assert train("sft --resume", "again") == summary
+    for name in ("best", "final"):
+        assert_same_weights(f"run/{name}", f"again/{name}")
+
+
+def test_the_best_reward_model_has_its_own_results(train):
+    summary = train("reward --eval_dataset_path pairs.jsonl --num_train_epochs 3 --eval_steps 2 --learning_rate 3e-3")
+    contract = json.loads(Path("run/best/reward_model.json").read_text())
+    assert contract["score_mean"] == logged("eval/score")[summary["best_step"]]
+    assert main(["score", "--reward=run/best", "--dataset_path=pairs.jsonl", "--output_file=scores.jsonl"]) == 0
+
+
+@pytest.mark.parametrize("rule", ["level --early_stopping_patience 2", "falling"])
+def test_early_stopping(train, rule):
+    summary, losses = train(f"sft {OVERFITS} --early_stopping {rule}"), logged("eval/loss")
+    best, last = summary["best_step"], summary["num_steps"]
+    risen = (step for step in losses if step > best and losses[step] > 1.05 * losses[best])
+    assert 60 > last == (next(risen) if rule == "falling" else best + 2 * 6)
+    assert train("sft --resume")["num_steps"] == last
+    assert train("sft --resume --early_stopping none")["num_steps"] == 60
+
+
+def test_early_stopping_needs_held_out_rows(train, capsys):
+    train("sft --early_stopping both", code=2)
+    assert "--validation_split_percentage" in capsys.readouterr().err.splitlines()[-1]
+    assert not Path("run").exists()
+
+
+def test_a_closed_terminal_leaves_a_checkpoint(train, tiny_model):
+    ours, its = pty.openpty()
+    line = f"sft --model_name_or_path {tiny_model} --dataset_path pairs.jsonl --num_train_epochs 200 --output_dir run"
+    code = "import signal, runpy; signal.signal(signal.SIGHUP, signal.SIG_DFL)\n"
+    code += "runpy.run_module('raft', run_name='__main__')"
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    with subprocess.Popen([sys.executable, "-c", code, *line.split()], stdout=its, stderr=its, env=environment) as run:
+        os.close(its)
+        while not Path("run/metrics.jsonl").exists():
+            assert run.poll() is None
+            if select.select([ours], [], [], 0.05)[0]:
+                os.read(ours, 1000)
+        os.close(ours)
+        for _ in ("kernel", "shell"):
+            run.send_signal(signal.SIGHUP)
+            time.sleep(0.005)
+    assert run.returncode == 129
+    assert [int(path.name) for path in Path("run/checkpoints").iterdir()] == [max(logged("train/loss"))]
+
+
+def test_nohup_keeps_a_run_going(train, clock):
+    clock.at[2] = lambda: os.kill(os.getpid(), signal.SIGHUP)
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        assert train("sft")["num_steps"] == 4
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+def test_the_check_agrees_with_transformers(train, tiny_model):
+    rows = [*read_jsonl(Path("labels.jsonl"))[:8], {"prompt": "1 cat", "completion": "plant"}]
+    write_jsonl(Path("test.jsonl"), rows)
+    check = train("sft --learning_rate 1e-2 --num_train_epochs 10 --eval_dataset_path test.jsonl", data="labels")[
+        "check"
+    ]
+    tokenizer = AutoTokenizer.from_pretrained("run/final")
+    before, after = map(AutoModelForCausalLM.from_pretrained, (tiny_model, "run/final"))
+
+    def answer(prompt):
+        chat = [{"role": "user", "content": prompt}]
+        ids = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt").input_ids
+        tokens = after.generate(ids, do_sample=False, max_new_tokens=9)[0, ids.shape[1] :]
+        return tokenizer.decode(tokens, skip_special_tokens=True)
+
+    def loss(model):
+        texts = [tokenizer(text, return_tensors="pt").input_ids for text in GENERAL_TEXTS]
+        return sum(model(ids, labels=ids).loss * (ids.numel() - 1) for ids in texts) / sum(x.numel() - 1 for x in texts)
+
+    assert 0 < check["exact"] == pytest.approx(sum(answer(row["prompt"]) == row["completion"] for row in rows) / 9)
+    assert (check["most_common"], check["num_stops"], check["num_ends"]) == (4 / 9, 9, 9)
+    assert check["forgetting"] == pytest.approx((loss(after) - loss(before)).exp().item(), rel=1e-3)
+    assert {one["wanted"] for one in check["examples"]} == {"pet", "plant", "thing"}
+    assert all(one["after"] == {"text": answer(one["prompt"]), "stops": True} for one in check["examples"])
+
+
+def test_the_advice_for_unlearned_labels_teaches_them(train, capsys):
+    verdict = train("sft --learning_rate 1e-3 --num_train_epochs 5", data="labels")["verdict"]
+    assert verdict["outcome"] == "learned too little"
+    assert "training responses" in verdict["finding"]
+    command = next(line for line in capsys.readouterr().out.splitlines() if line.strip().startswith("raft sft"))
+    assert main(shlex.split(command)[1:]) == 0
+    assert summary_of("run_2")["check"]["exact"] == 1
+    assert summary_of("run_2")["verdict"]["outcome"] == "unknown"  # training rows prove no gain
+
+
+def test_two_ranks_under_zero_3_find_the_same(train, tiny_model):
+    line = "sft --learning_rate 1e-2 --num_train_epochs 3 --validation_split_percentage 25 --max_minutes 99"
+    alone = train(line, data="labels")
+    flags = f"--model_name_or_path {tiny_model} --deepspeed raft:zero3 --per_device_train_batch_size 4"
+    files = [f"--dataset_path={Path('labels.jsonl').resolve()}", f"--output_dir={Path('two').resolve()}"]
+    run_raft(*line.split(), *flags.split(), *files, num_processes=2)
+    check = alone["check"] | {"forgetting": pytest.approx(alone["check"]["forgetting"], rel=0.02)}
+    assert (summary_of("two")["check"], summary_of("two")["best_step"]) == (check, alone["best_step"])
+
+
+def test_a_rate_that_destroys_the_model_is_lowered(train):
+    verdict = train("sft --learning_rate 3 --validation_split_percentage 25", data="labels")["verdict"]
+    assert (verdict["outcome"], verdict["use"], verdict["flags"]["learning_rate"]) == ("worse", "initial", 1)
+    assert "forgetting" in [cost["key"] for cost in verdict["costs"]]
+
+
+def test_a_wrong_label_leads_the_worst_pairs(train):
+    rows = [{"prompt": f"film {i}", "chosen": "good", "rejected": "bad"} for i in range(40)]
+    write_jsonl(Path("films.jsonl"), rows[8:])
+    write_jsonl(Path("test.jsonl"), [*rows[:7], rows[7] | {"chosen": "bad", "rejected": "good"}])
+    (worst,) = train("reward --eval_dataset_path test.jsonl", data="films")["worst_pairs"]
+    assert (worst["source"], worst["prompt"], worst["chosen"]) == ("test.jsonl:8", "film 7", "bad")
