@@ -8,6 +8,7 @@ after an interruption.
 
 from __future__ import annotations
 
+import json
 import math
 import sys
 import time
@@ -105,6 +106,8 @@ def measured(task: str, model: str, flags: Sequence[str], data: Path) -> Result:
         run_raft("sft", f"--model_name_or_path={model}", f"--dataset_path={file}", f"--output_dir={run}", *flags)
         result = {"rate": yaml.safe_load((run / "config.yaml").read_bytes())["training"]["learning_rate"]}
         result["minutes"] = round(time.process_time() / 60, 1)
+        verdict = json.loads((run / "summary.json").read_bytes())["verdict"]
+        result["verdict"] = " ".join([f"{verdict['outcome']}.", verdict["finding"], *verdict["notes"][:-1]])
         result |= losses(run / "final", data, [] if has_labels else validation)
         if has_labels:
             found = answers(run / "final", [row["messages"][:-1] for row in validation], 12)

@@ -25,19 +25,25 @@ from raft.stages.plans import parts_of
 
 def warn_if_too_large(config: Any, machine: Machine, data: Any) -> None:
     """Plan the training of a large run, and warn if it does not fit; ``data`` is that of ``parts_of``."""
-    if machine.libraries + _rough_bytes(config, data) <= machine.free:
-        return
     try:
-        with distributed.alone(), remembering():
-            needed = estimate(parts_of(config, machine, data, only_training=True), machine).peak
+        needed = needed_if_too_large(config, machine, data)
     except Exception as error:  # a model that cannot run without values; loading reports errors in the inputs
         warn_once(f"memory: nothing was checked, because planning failed: {reason_of(error)}")
         return
-    if needed > machine.free:
+    if needed:
         warn_once(
             f"memory: training on the longest rows needs up to {format_bytes(needed)} of {machine.describe_free()}, "
             f"so the system may kill the run. To save memory: {', '.join(remedies_on_cpus(config))}. See --dry_run."
         )
+
+
+def needed_if_too_large(config: Any, machine: Machine, data: Any) -> int:
+    """Return the bytes that training needs, or 0 if they are free."""
+    if machine.libraries + _rough_bytes(config, data) <= machine.free:
+        return 0
+    with distributed.alone(), remembering():
+        needed = estimate(parts_of(config, machine, data, only_training=True), machine).peak
+    return needed if needed > machine.free else 0
 
 
 def _rough_bytes(config: Any, data: Any) -> int:

@@ -9,12 +9,12 @@ import numpy as np
 
 from raft.core import distributed
 from raft.core.origins import is_given, with_derived
-from raft.core.terminal import note
+from raft.core.terminal import note, warn_once
 from raft.data import _seen
 from raft.data._kept_split import as_in_run
 from raft.data.loading import Dataset, listed, num_shared
 from raft.data.rows import Row
-from raft.data.tokens.encoding import Tally
+from raft.data.tokens.encoding import IDENTICAL, NO_RESPONSE, TRUNCATED, Tally
 from raft.onpolicy._task import Task
 from raft.onpolicy._unseen import seen_by_model, unknown_training
 from raft.onpolicy.task_defaults import _context_length
@@ -29,11 +29,16 @@ def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None 
     return as_in_run(data, run) if run else data
 
 
+def context_of(config: Any) -> int:
+    """Return the most tokens that a stage's language model can read."""
+    return _context_length(config)
+
+
 def within_context(config: Any, *, resumes: bool = False) -> Any:
     """Lower the default ``max_length`` to the context of the language model. A resumed run keeps its own."""
     if is_given(config, "max_length") or resumes:
         return config
-    context = _context_length(config)
+    context = context_of(config)
     if config.data.max_length <= context:
         return config
     if distributed.is_main():
@@ -96,4 +101,18 @@ def _encode_part(name: str, rows: Sequence[Row], encode: Callable[[Sequence[Row]
         if counts:
             line += f"; {listed(counts)}"
         print(line)
+        _warn_of_losses(name, counts, encoded, len(rows))
     return encoded
+
+
+def _warn_of_losses(name: str, counts: Tally, encoded: Sequence[Any], num_rows: int) -> None:
+    """Warn of rows whose answer the limit has cut. A reward model's rows lose the start of their prompt instead."""
+    losses = {NO_RESPONSE: "their whole answer", IDENTICAL: "all that tells chosen from rejected"}
+    if any(True in getattr(getattr(row, "chosen", row), "loss_mask", ()) for row in encoded[:1]):
+        losses[TRUNCATED] = "the end of their answer, where a model learns to stop"
+    for reason, lost in losses.items():
+        if counts[reason]:
+            warn_once(
+                f"{counts[reason]} of {num_rows} {name} rows lose {lost} (first: {counts.first[reason]}). Raise "
+                "--max_length, if the model's context allows."
+            )

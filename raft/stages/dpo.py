@@ -18,6 +18,7 @@ from raft.core import distributed
 from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
+from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.tokens.encoding import refuse_unknown_ids
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
@@ -41,6 +42,7 @@ from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
 from raft.stages._conclusion import conclude
+from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import encode_split, load_data_set, seen_in_run, within_context
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages.common import open_run
@@ -60,7 +62,9 @@ def main(config: DPOConfig) -> Path:
     tokenizer = load_tokenizer(config.model)
     template = ConversationTemplate(tokenizer, config.model.template)
     config = within_context(config, resumes=run.resumes)
-    train, held_out = load_pairs(config, template, run)
+    data = load_data_set(config, {"preference"}, run)
+    config = config if run.resumes else with_length_of_data(config, data.rows)
+    train, held_out = load_pairs(config, template, run, data)
     adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     end = partial(end_to_train, lora=config.lora, template=template, has_turns=run.exports_template)
@@ -94,10 +98,10 @@ def main(config: DPOConfig) -> Path:
 
 
 def load_pairs(
-    config: DPOConfig, template: ConversationTemplate, run: RunDirectory | None = None
+    config: DPOConfig, template: ConversationTemplate, run: RunDirectory | None = None, data: Dataset | None = None
 ) -> tuple[list[PreferencePair], list[PreferencePair]]:
-    """Pairs to train on, and held-out ones."""
-    data = load_data_set(config, {"preference"}, run)
+    """Pairs to train on, and held-out ones; ``data``: if it was read."""
+    data = data or load_data_set(config, {"preference"}, run)
     encode = partial(
         encode_preferences,
         template=template,

@@ -34,6 +34,7 @@ from raft.rewards.models.pair_reader import PairReader
 from raft.runs.formats import follows_its_rules
 from raft.stages import _spoiled_pairs, _weaknesses
 from raft.stages._conclusion import conclude
+from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import load_data_set, seen_in_run
 from raft.stages._fitted_head import FittedHead, is_fitted, with_default_head
 from raft.stages._learning_rate import with_learning_rate
@@ -69,7 +70,8 @@ def main(config: RewardModelingConfig) -> Path:
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
-    config = fit(config if run.resumes else with_default_head(config), run, data.rows)
+    config = config if run.resumes else with_default_head(with_length_of_data(config, data.rows))
+    config = fit(config, run, data.rows)
     classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     config = within_context_of(classifier, config)
     train, held_out, spoiled = encode_pairs(config, data, reader)

@@ -28,6 +28,7 @@ from raft.models.pretrained import load_tokenizer
 from raft.onpolicy.task_file import _decoding_in
 from raft.runs.formats import follows_its_rules
 from raft.stages._conclusion import conclude
+from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import load_data_set, seen_in_run, within_context
 from raft.stages._enough_steps import with_enough_steps
 from raft.stages._learning_rate import with_learning_rate
@@ -64,7 +65,9 @@ def _train(config: SFTConfig) -> _Trained:
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     template = ConversationTemplate(tokenizer, config.model.template)
     config = within_context(config, resumes=run.resumes)
-    train, held_out = load_data(config, template, run, data := load_data_set(config, KINDS, run))
+    data = load_data_set(config, KINDS, run)
+    config = config if run.resumes else with_length_of_data(config, data.rows)
+    train, held_out = load_data(config, template, run, data)
     advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
     doubt = data.doubt

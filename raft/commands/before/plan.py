@@ -31,7 +31,9 @@ from raft.planning.hours import Speed
 from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.models import write_llama
-from raft.stages._data_set import within_context
+from raft.stages._data_length import with_length_of_data
+from raft.stages._data_set import load_data_set, within_context
+from raft.stages._sft_rows import KINDS
 from raft.stages.common import check_lora
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.duration import duration
@@ -69,8 +71,10 @@ def main(config: Any) -> None:
             print(f"the run first merges {model} into a full model next to --output_dir, which this plan omits")
         if isinstance(config, OnPolicyConfig):
             config = _with_open_settings(config, machine)
-        elif isinstance(config, SFTConfig | DPOConfig):
-            config = within_context(config)
+        else:
+            config = within_context(config) if isinstance(config, SFTConfig | DPOConfig) else config
+            rows = load_data_set(config, KINDS if isinstance(config, SFTConfig) else {"preference"}).rows
+            config = with_length_of_data(config, rows, machine)
         chosen, given = {}, config
         if machine.on_gpu:
             choice = choose(config, machine)

@@ -26,6 +26,7 @@ from raft.core.terminal import note, visible
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tally import Tally
+from raft.data.tokens._needed_length import LONGEST, needed_length, rows_to_measure
 from raft.data.tokens.encoding import encode_rows
 from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.models.pretrained import load_tokenizer, silence_libraries
@@ -131,6 +132,11 @@ def read(
         limit = task.prompt_limit(data, template, room=sys.maxsize)
     encoders: dict[str, Any] = {"sft": _conversations, "reward": partial(_pairs, reader=reader), "dpo": _preferences}
     encode = encoders.get(options.stage, _prompts)
+    is_open = "prompt" not in kinds and not options.max_length and options.overlong != "drop"
+    if is_open and (longest := rows_to_measure(data.rows, limit)):
+        measured = encode(longest, template, LONGEST, options)[0]
+        lengths = (len(one.token_ids) for row in measured for one in row.sequences.values())
+        limit = max(limit, needed_length(lengths, _context(options) or template.tokenizer.model_max_length))
     shown, counts = encode(data.rows, template, limit, options)
     return shown, data.skipped.merged(counts)
 
@@ -138,11 +144,15 @@ def read(
 def max_length(options: PreviewOptions) -> int:
     """Maximum tokens per row. The default of a stage with fixed rows is at most the model's context."""
     limit = options.max_length or MAX_LENGTH[options.stage]
-    settings = Path(options.model_name_or_path) / "config.json"
-    if options.max_length or options.stage in ("align", "ppo") or not settings.is_file():
+    if options.max_length or options.stage in ("align", "ppo"):
         return limit
-    positions = json_file.read_object(settings).get("max_position_embeddings")
-    return min(limit, positions) if isinstance(positions, int) else limit
+    return min(limit, _context(options) or limit)
+
+
+def _context(options: PreviewOptions) -> int | None:
+    settings = Path(options.model_name_or_path) / "config.json"
+    positions = json_file.read_object(settings).get("max_position_embeddings") if settings.is_file() else None
+    return positions if isinstance(positions, int) else None
 
 
 def _conversations(
@@ -226,9 +236,8 @@ def _summary(shown: Sequence[Shown], options: PreviewOptions, template: Conversa
     kinds = Counter((row.row.kind, row.row.columns) for row in shown)
     for (kind, columns), count in kinds.most_common():
         yield f"{count} x {kind}, identified by {'columns ' if columns[1:] else 'column '}{', '.join(columns)}"
-    follows_data = options.stage in ("align", "ppo") and not options.max_length
     limits = f"--template {template.template}, --max_length {max_length(options)}"
-    if follows_data:
+    if not options.max_length:
         limits += " or as the data needs"
     yield f"{limits}, tokenizer of {options.model_name_or_path}"
     for name in shown[0].sequences:

@@ -28,6 +28,7 @@ Overlong = Literal["drop", "truncate"]
 TOO_LONG = "dropped: too long"
 TRUNCATED = "truncated"
 IDENTICAL = "dropped: chosen and rejected are identical within the length limit"
+NO_RESPONSE = "dropped: no response within the length limit"
 CUT_OFF = "dropped: a sample that was cut off, which would be trained with an EOS"
 _MALFORMED = f"dropped: {MALFORMED}"
 _REJECTED = "dropped: the chat template rejects it"
@@ -212,7 +213,7 @@ def _within_limit(row: TokenRow, max_length: int, overlong: Overlong, counts: Ta
         counts.remark(TRUNCATED, source=source)
         row = replace(row, tokens=row.tokens[:max_length], loss_mask=row.loss_mask[:max_length])
     if not row.num_targets:
-        counts.add("dropped: no response within the length limit", source)
+        counts.add(NO_RESPONSE, source)
         return None
     return row
 

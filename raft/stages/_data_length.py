@@ -1,0 +1,93 @@
+"""Raise the default ``--max_length`` to what the data needs, within the model's context and the memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from raft.core import distributed
+from raft.core.errors import UserError
+from raft.core.origins import is_given, with_derived
+from raft.core.terminal import note
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.rows import Row
+from raft.data.tokens._needed_length import LONGEST, UNIT, needed_length, rows_to_measure
+from raft.data.tokens.encoding import TokenRow, encode_rows
+from raft.data.tokens.preferences import encode_preferences
+from raft.models.pretrained import load_tokenizer
+from raft.planning.machine import Machine, this_machine
+from raft.planning.memo import remembering
+from raft.planning.models import score_model
+from raft.rewards.models.compatibility import context_length
+from raft.stages._cpu_memory import needed_if_too_large
+from raft.stages._data_set import context_of
+from raft.stages.fitting import choose
+from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.reward_setup import pair_reader
+from raft.stages.sft_config import SFTConfig
+
+Encoder = Callable[..., Sequence[Any]]
+"""Takes rows and ``max_length``, and returns token rows or pairs."""
+
+
+def with_length_of_data(config: Any, rows: Sequence[Row], machine: Machine | None = None) -> Any:
+    """Settle the limit of a new run, on all ranks. With ``--overlong drop``, the usual limit selects the rows."""
+    if is_given(config, "max_length") or config.data.overlong == "drop":
+        return config
+    machines = distributed.all_gather(machine or this_machine(Path(), distributed.world_size()))
+    machine, length = min(machines, key=lambda one: one.free), config.data.max_length
+    if distributed.is_main():
+        with distributed.alone():
+            length = _choose(config, rows, machine)
+    return with_derived(config, max_length=distributed.broadcast(length))
+
+
+def _choose(config: Any, rows: Sequence[Row], machine: Machine) -> int:
+    usual: int = config.data.max_length
+    if not (longest := rows_to_measure(rows, usual)):
+        return usual
+    try:
+        encode, context = _encoder(config)
+        length = wanted = needed_length(map(_num_tokens, encode(longest, max_length=LONGEST)), context)
+    except UserError:  # loading and tokenising all rows report it
+        return usual
+    while length > usual and not _fits(with_derived(config, max_length=length), longest, encode, machine):
+        length = UNIT * (2 * length // (3 * UNIT))
+    if length > usual:
+        note(f"--max_length: raised from {usual} to {length}, for the long rows of the data")
+    if max(length, usual) < wanted:
+        note(f"--max_length {wanted} would suit the data, but may not fit into the memory: see --dry_run")
+    return max(length, usual)
+
+
+def _encoder(config: Any) -> tuple[Encoder, int]:
+    """Return the stage's encoder, and the highest limit. A reward model that training continues keeps its own."""
+    if isinstance(config, RewardModelingConfig):
+        reader, limit = pair_reader(config, needs_weights=False), config.data.max_length
+        if reader.saved is None:
+            limit = context_length(score_model(config.model, config.lora).classifier) or LONGEST
+        return lambda rows, max_length: reader.encode(rows, max_length=max_length, overlong="truncate")[0], limit
+    template = ConversationTemplate(load_tokenizer(config.model), config.model.template)
+
+    def encode(rows: Sequence[Row], max_length: int) -> Sequence[Any]:
+        if isinstance(config, SFTConfig):
+            return encode_rows(rows, template, max_length=max_length).rows
+        return encode_preferences(rows, template, max_length=max_length)[0]
+
+    return encode, context_of(config)
+
+
+def _fits(config: Any, rows: Sequence[Row], encode: Encoder, machine: Machine) -> bool:
+    try:
+        data = rows if isinstance(config, RewardModelingConfig) else encode(rows, max_length=config.data.max_length)
+        if not machine.on_gpu:
+            return not needed_if_too_large(config, machine, data)
+        with remembering():
+            return choose(config, machine, data).needed <= machine.free
+    except Exception:  # no row is left, or the model cannot be planned
+        return False
+
+
+def _num_tokens(row: Any) -> int:
+    return len(row.tokens) if isinstance(row, TokenRow) else max(map(_num_tokens, row.rows))
