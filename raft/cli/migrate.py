@@ -107,6 +107,7 @@ def main(config: MigrateConfig) -> None:
     if translation.tool == "another tool" and re.search(r"\braft_align\.py\b", read_text(path)):
         _add_lmflow_constants(translation)  # no flag has shown that the script is LMFlow's
     _add_default_rate(translation, read_text(path))
+    _add_length_and_stopping(translation, read_text(path))
     translation.notes += _first_steps(translation, path)
     print("\n".join(lines_of(translation, path)))
     for note in translation.notes:
@@ -232,6 +233,17 @@ def _add_default_rate(translation: Translation, script: str) -> None:
         translation.origins["learning_rate"] = f"the default of {translation.tool}"
     else:
         translation.notes.append("set learning_rate to train as before: the defaults here depend on model and data")
+
+
+def _add_length_and_stopping(translation: Translation, script: str) -> None:
+    """Name TRL's limit, which does not follow the data, and let a patience stop the run as it does in other tools."""
+    settings, origins = translation.settings, translation.origins
+    if translation.command not in ("sft", "reward", "dpo"):
+        return
+    if translation.tool == "TRL" and "max_length" not in settings and not re.search(r"max_\w*len", script):
+        translation.notes.append("the default max_length follows the data here; TRL cuts rows at 1024 tokens")
+    if "early_stopping_patience" in settings and "early_stopping" not in settings:
+        settings["early_stopping"], origins["early_stopping"] = "level", "early_stopping_patience"
 
 
 def _add_lmflow_constants(translation: Translation) -> None:

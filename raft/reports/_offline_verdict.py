@@ -10,11 +10,15 @@ from raft.functional._held_out_losses import best_step, has_risen
 from raft.functional.statistics import wilson_interval
 from raft.reports._balance import BETTER, UNCHANGED, UNKNOWN, WORSE
 from raft.reports.verdict import Verdict
+from raft.rewards.models._doubt import LEAST_MARGIN
 
 TOO_LITTLE = "learned too little"
 LEAST_FALL = 0.01  # of the held-out loss
 LEAST_LEAD = 0.25  # of the way from always giving the most common label to always being right
 MOST_FORGETTING = 5.0  # factor on the perplexity of general text; benchmarks/rates.md has that of good runs
+RUINED = 1000.0  # the same factor for a model that no longer writes language
+OF_A_NEW_HEAD = 0.65  # least loss of a model that was no reward model yet
+FEW_ERRORS = 3.5  # wrong labels that may be chance
 LEAST_ROWS = 8  # fewer say nothing
 FACTOR = 3  # by which a repeated run changes its rate or its epochs
 
@@ -48,8 +52,9 @@ class OfflineRun:
         troubles, losses = [*self._troubles()], self._losses
         first = next(iter(troubles), _Trouble(self._outcome_of_a_gain, ""))
         kept = self.summary.get("best_step")
-        has_better = kept in losses and has_risen(losses[kept], losses[max(losses)])
-        use = "best" if has_better else "initial" if first.outcome == WORSE else "final"
+        has_better = kept is not None and kept in losses and self._has_declined_since(kept)
+        has_new_head = self.command == "reward" and losses.get(0, 0.0) > OF_A_NEW_HEAD
+        use = "best" if has_better else "initial" if first.outcome == WORSE and not has_new_head else "final"
         notes = [f"The model {trouble.text}." for trouble in troubles]
         if has_better:
             notes.append(f"best/ has the model of step {kept}.")
@@ -100,45 +105,59 @@ class OfflineRun:
         """Yield the troubles, the gravest first. A rate that is too high can also look like too little training."""
         slower, losses = self._scaled_rate(1 / FACTOR), self._losses
         best, lack = best_step(losses), self._lack()
+        forgetting = self._check.get("forgetting", 1.0)
+        has_forgotten = not forgetting <= MOST_FORGETTING
+        has_lost = 0 in losses and has_risen(losses[0], losses[max(losses)]) and not self._ranks_better()
         outcome = lack.outcome if lack else self._outcome_of_a_gain
-        if losses and has_risen(losses[best], last := losses[max(losses)]):
-            rise = f"its held-out loss rose from {losses[best]:.3f} at step {best} to {last:.3f}"
+        if has_lost or (has_forgotten and lack) or not forgetting <= RUINED:
+            outcome = WORSE
+        if has_declined := has_lost or (losses and self._has_declined_since(best)):
+            rise = f"its held-out loss rose from {losses[best]:.3f} at step {best} to {losses[max(losses)]:.3f}"
             text = f"overfitted: {rise}" if best else f"overfitted or took too large steps: {rise}"
-            flags = {"max_steps": best} if best else slower
-            yield _Trouble(WORSE if self._is_worse() else outcome, text, flags, "overfitting")
-            lack = None
-        if self._check.get("forgetting", 1.0) > MOST_FORGETTING:
+            yield _Trouble(outcome, text, {"max_steps": best} if best else slower, "overfitting")
+        if has_forgotten:
             yield _Trouble(outcome, "has forgotten much of what it knew", slower, "forgetting")
-        if lack:
+        if lack and not has_declined:
             yield lack
 
-    def _is_worse(self) -> bool:
-        """Compare with the initial model. On pairs, a model can rank better, and merely be too sure of it."""
-        last = self.evaluations[max(self.evaluations)]
-        first = self.evaluations.get(0, last)
-        return has_risen(first["loss"], last["loss"]) and not last.get("accuracy", 0) > first.get("accuracy", 0)
+    def _has_declined_since(self, step: int) -> bool:
+        """Whether the loss has risen. On pairs, a model may rank better all the same, and merely be too sure of it."""
+        earlier, last = self.evaluations[step], self.evaluations[max(self.evaluations)]
+        return has_risen(earlier["loss"], last["loss"]) and not last.get("accuracy", 0) > earlier.get("accuracy", 0)
+
+    def _ranks_better(self) -> bool:
+        """Whether pairs are ranked clearly better than by a coin, and no worse than at first."""
+        first = self.evaluations.get(0, {}).get("accuracy", 0.0)
+        return self._beats_chance() and self.summary["accuracy"] >= first
+
+    def _beats_chance(self) -> bool:
+        accuracy, num_pairs = self.summary.get("accuracy"), self.summary.get("num_held_out_pairs", 0)
+        return accuracy is not None and wilson_interval(accuracy * num_pairs, num_pairs)[0] > 0.5
 
     def _lack(self) -> _Trouble | None:
         check, losses, more = self._check, self._losses, self._more_training()
-        has_labels = check.get("has_labels") and check["num_rows"] >= LEAST_ROWS
-        if has_labels and check["exact"] - check["most_common"] < LEAST_LEAD * (1 - check["most_common"]):
-            return _Trouble(TOO_LITTLE, "has not learned the labels", more)
+        if check.get("has_labels"):
+            room, lead = 1 - check["most_common"], check["exact"] - check["most_common"]
+            if (1 - check["exact"]) * check["num_rows"] > FEW_ERRORS and lead < LEAST_LEAD * room:
+                return _Trouble(TOO_LITTLE, "has not learned the labels", more)
         stops = check.get("num_stops") or any(one["after"]["stops"] for one in check.get("examples", ()))
         if check.get("num_ends", 0) >= LEAST_ROWS and not stops:
             return _Trouble(TOO_LITTLE, "has not learned to stop", more)
-        if 0 in losses and not losses[max(losses)] < (1 - LEAST_FALL) * losses[0]:
-            return _Trouble(UNCHANGED, f"has not lowered its held-out loss by {LEAST_FALL:.0%}", more)
-        if (accuracy := self.summary.get("accuracy")) is not None:
-            num_pairs = self.summary["num_held_out_pairs"]
-            if wilson_interval(accuracy * num_pairs, num_pairs)[0] <= 0.5:
-                return _Trouble(UNKNOWN, "may be no better than chance; more held-out pairs would tell")
+        if 0 in losses and (fall := 1 - losses[max(losses)] / max(losses[0], 1e-9)) < LEAST_FALL:
+            text = f"has not lowered its held-out loss by {LEAST_FALL:.0%}"
+            if not self._ranks_better():
+                return _Trouble(UNCHANGED, text, more if fall > -LEAST_FALL else self._scaled_rate(1 / FACTOR))
+            if abs(self.evaluations[max(losses)]["margin"]) < LEAST_MARGIN:  # the right direction, but hardly a step
+                return _Trouble(TOO_LITTLE, text, more)
+        if self.summary.get("accuracy") is not None and not self._beats_chance():
+            return _Trouble(UNKNOWN, "may be no better than chance; more held-out pairs would tell")
         return None
 
     def _more_training(self) -> dict[str, Any]:
         """Lift the limit that ended the run. Labels gain most by more steps, and other data by a higher rate."""
         settings = self.settings
         if (self.summary.get("stopped") or {}).get("rule") == "max_minutes":
-            return {"max_minutes": FACTOR * settings["max_minutes"]}
+            return {"max_minutes": round(FACTOR * settings["max_minutes"], 3)}
         if settings["max_steps"] == self.summary["num_steps"]:
             return {
                 "max_steps": FACTOR * settings["max_steps"],

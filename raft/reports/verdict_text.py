@@ -142,6 +142,8 @@ def _next_command(
 def _trial_or_repetition(run: Path, verdict: Verdict, settings: Mapping[str, Any]) -> tuple[str, list[object]]:
     """Repeat a run with the ``flags`` of its verdict. Without any, try its model."""
     model, flags = run / ("best" if verdict["use"] == "best" else "final"), verdict.get("flags") or {}
+    if (minutes := flags.get("max_minutes")) and not _is_in_memory(settings) and (run / "checkpoints").is_dir():
+        return "train on", [verdict["command"], "--output_dir", run, "--resume", "--max_minutes", f"{minutes:g}"]
     if flags and not _is_in_memory(settings):
         changed = " and ".join(f"--{name} {value:g}" for name, value in flags.items() if value != settings.get(name))
         arguments: list[object] = [part for name, value in flags.items() for part in (f"--{name}", value)]

@@ -15,7 +15,6 @@ from raft.core.terminal import warn_once
 from raft.engine import _keeping
 from raft.engine.checkpoint import latest_states, load_latest, save_checkpoint
 from raft.engine.engine import Engine
-from raft.engine.export import export_again
 from raft.planning.disk import checkpoint_bytes, training_disk
 from raft.planning.machine import format_bytes, free_disk
 from raft.planning.parts import Model
@@ -41,6 +40,7 @@ class Checkpoints:
     progress: Progress
     clock: Clock
     num_held_out: int
+    held_out_digest: str
     saved_step: int = 0
     saved_at: float = field(init=False)
 
@@ -58,7 +58,7 @@ class Checkpoints:
         state = load_latest({"model": self.engine}, self.run)
         self.progress.restore(state)
         self.clock.restore(state)
-        if state.get("inputs", self.run.inputs) != self.run.inputs:  # losses on other rows cannot be compared
+        if state.get("held_out_digest", self.held_out_digest) != self.held_out_digest:  # losses of other rows
             self.progress.evaluations.clear()
         if distributed.is_main() and ("best_iteration" in state or not state):
             _keeping.restore_best(self.run.path, self.progress.exported_best)
@@ -67,7 +67,7 @@ class Checkpoints:
         """Write a checkpoint, unless this step has one. One that is only a precaution ends with the run."""
         if (step := self.engine.num_steps) == self.saved_step:
             return
-        state = self.progress.as_state() | self.clock.as_state() | {"inputs": self.run.inputs}
+        state = self.progress.as_state() | self.clock.as_state() | {"held_out_digest": self.held_out_digest}
         state |= {"num_held_out": self.num_held_out, "precaution": is_precaution}
         save_checkpoint({"model": self.engine}, self.run, step, state)
         if distributed.is_main():
@@ -78,7 +78,7 @@ class Checkpoints:
         """Write a checkpoint by the time, or so that a run that ends here can be continued."""
         if self.progress.stopped or self.engine.is_done:
             if self._asked_minutes or (self.progress.stopped and self._has_room("checkpoint", self._checkpoint_bytes)):
-                self.save()
+                self.save(is_precaution=not (self._asked_minutes or self.config.data.save_steps))
         elif _keeping.is_overdue(self.saved_at, self._asked_minutes or self._usual_minutes):
             self.saved_at = time.monotonic()
             if self._asked_minutes or self._has_room("checkpoint", self._checkpoint_bytes):
@@ -91,6 +91,7 @@ class Checkpoints:
             return
         if self._has_room("best/", self._export_bytes):
             if distributed.is_main():
+                (self.run.path / "summary.json").unlink(missing_ok=True)  # of an earlier end, with its best_step
                 _keeping.set_best_aside(self.run.path, self.progress.exported_best)
             export(self.run.path / "best")
             self.progress.exported_best = step
@@ -103,9 +104,7 @@ class Checkpoints:
         return free >= needed
 
 
-def tidy_up(run: RunDirectory, progress: Progress, num_steps: int) -> None:
-    """Once ``final/`` is written, let an equal ``best/`` share its weights, and delete a mere precaution; on rank 0."""
-    if 0 < progress.exported_best == num_steps:
-        export_again(run.path / "final", run.path / "best", keeps_card=run.command == "reward")
-    if (states := latest_states(run.path)) and all(state.get("precaution") for state in states):
-        shutil.rmtree((run.path / "checkpoints").rename(run.path / "checkpoints.part"))
+def delete_precaution(run: Path) -> None:
+    """Delete the checkpoint of a run that has taken all its steps, if nobody asked for it; on rank 0."""
+    if (states := latest_states(run)) and all(state.get("precaution") for state in states):
+        shutil.rmtree((run / "checkpoints").rename(run / "checkpoints.part"))

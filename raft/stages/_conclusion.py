@@ -6,11 +6,12 @@ from typing import Any
 
 from raft.core import distributed
 from raft.engine.engine import Engine
+from raft.engine.export import export_again
 from raft.reports._offline_verdict import OfflineRun
 from raft.reports._supervised import screen_examples
 from raft.reports.verdict_text import screen_verdict
 from raft.runs.run_directory import RunDirectory
-from raft.stages._checkpoints import tidy_up
+from raft.stages._checkpoints import delete_precaution
 from raft.stages._progress import Progress
 from raft.stages.common import finish_run
 
@@ -26,5 +27,8 @@ def conclude(run: RunDirectory, config: Any, engine: Engine, progress: Progress,
         settings = vars(config.training) | vars(config.stopping)
         summary["verdict"] = OfflineRun(run.command, summary, progress.evaluations, settings).verdict()
         print(*screen_examples(summary), screen_verdict(run.path, summary), sep="\n")
-        tidy_up(run, progress, engine.num_steps)
+        if 0 < progress.exported_best == engine.num_steps:  # so that they share their weights
+            export_again(run.path / "final", run.path / "best", keeps_card=True)
     finish_run(run, engine, summary, has_card=run.command == "reward")
+    if distributed.is_main() and not progress.stopped:
+        delete_precaution(run.path)

@@ -11,6 +11,7 @@ from raft.core.errors import UserError
 from raft.core.origins import is_given, with_derived
 from raft.core.terminal import note
 from raft.data.chat.templates import ConversationTemplate
+from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.tokens._needed_length import LONGEST, UNIT, needed_length, rows_to_measure
 from raft.data.tokens.encoding import TokenRow, encode_rows
@@ -31,7 +32,7 @@ Encoder = Callable[..., Sequence[Any]]
 """Takes rows and ``max_length``, and returns token rows or pairs."""
 
 
-def with_length_of_data(config: Any, rows: Sequence[Row], machine: Machine | None = None) -> Any:
+def with_length_of_data(config: Any, data: Dataset, machine: Machine | None = None) -> Any:
     """Settle the limit of a new run, on all ranks. With ``--overlong drop``, the usual limit selects the rows."""
     if is_given(config, "max_length") or config.data.overlong == "drop":
         return config
@@ -39,13 +40,13 @@ def with_length_of_data(config: Any, rows: Sequence[Row], machine: Machine | Non
     machine, length = min(machines, key=lambda one: one.free), config.data.max_length
     if distributed.is_main():
         with distributed.alone():
-            length = _choose(config, rows, machine)
+            length = _choose(config, data, machine)
     return with_derived(config, max_length=distributed.broadcast(length))
 
 
-def _choose(config: Any, rows: Sequence[Row], machine: Machine) -> int:
+def _choose(config: Any, data: Dataset, machine: Machine) -> int:
     usual: int = config.data.max_length
-    if not (longest := rows_to_measure(rows, usual)):
+    if not (longest := rows_to_measure([*data.rows, *data.held_out], usual)):
         return usual
     try:
         encode, context = _encoder(config)

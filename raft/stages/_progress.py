@@ -11,9 +11,10 @@ from typing import Any
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.origins import given_settings
+from raft.core.terminal import warn_once
 from raft.engine._time_limit import num_that_fit, place_on_schedule
 from raft.engine.engine import Engine
-from raft.engine.loop import count_steps, rows_per_step
+from raft.engine.loop import rows_per_step
 from raft.engine.sums import Sums
 from raft.functional._held_out_losses import best_step, reasons_to_stop
 from raft.stages._stopping_config import OfflineStoppingConfig
@@ -80,23 +81,45 @@ def stopping_flags(config: Any) -> OfflineStoppingConfig:
     return flags if isinstance(flags, OfflineStoppingConfig) else OfflineStoppingConfig()
 
 
-def steps_between_evaluations(config: Any, num_rows: int, num_held_out: int) -> int:
-    """Follow ``--eval_steps``. By default, evaluate between epochs, where a model starts to overfit; 0: never.
+@dataclass(frozen=True)
+class Interval:
+    """When a run evaluates between its start and its end.
 
-    Raises:
-        UserError: if ``--early_stopping`` would have no evaluations to go by.
+    Attributes:
+        steps: it does so only after a multiple of these; 0: never.
+        is_given: it does so after each. Otherwise it spaces its evaluations by the length of the run.
     """
-    training, stops_early = config.training, stopping_flags(config).early_stopping != "none"
-    remedy = "set --validation_split_percentage or --eval_dataset_path"
-    require(num_held_out > 0 or not stops_early, f"--early_stopping needs held-out rows, but found none: {remedy}.")
-    if training.eval_steps or given_settings(config).is_choice("eval_steps"):
-        require(training.eval_steps > 0 or not stops_early, "--early_stopping requires --eval_steps > 0.")
-        return int(training.eval_steps)
-    least = max(1, math.ceil(count_steps(num_rows, training) / MOST_EVALUATIONS))
-    if stops_early:
-        return least
-    of_epoch = math.ceil(num_rows / rows_per_step(training))
-    return of_epoch * math.ceil(least / of_epoch) if 2 * num_held_out <= num_rows else 0
+
+    steps: int
+    is_given: bool = False
+
+    @classmethod
+    def of(cls, config: Any, num_rows: int, num_held_out: int) -> Interval:
+        """Follow ``--eval_steps``. By default, evaluate between epochs, where a model starts to overfit.
+
+        Raises:
+            UserError: if ``--early_stopping`` would have no evaluations to go by.
+        """
+        training, flags = config.training, stopping_flags(config)
+        stops_early, given = flags.early_stopping != "none", given_settings(config)
+        remedy = "set --validation_split_percentage or --eval_dataset_path"
+        require(num_held_out > 0 or not stops_early, f"--early_stopping needs held-out rows, but found none: {remedy}.")
+        for name in ("early_stopping_patience", "early_stopping_min_gain"):
+            if given.is_choice(name) and not given.is_choice("early_stopping"):
+                warn_once(f"--{name} has no effect without --early_stopping level")
+        if training.eval_steps or given.is_choice("eval_steps"):
+            require(training.eval_steps > 0 or not stops_early, "--early_stopping requires --eval_steps > 0.")
+            return cls(training.eval_steps, is_given=True)
+        if stops_early:
+            return cls(1)
+        return cls(math.ceil(num_rows / rows_per_step(training)) if 2 * num_held_out <= num_rows else 0)
+
+    def is_due(self, engine: Engine, progress: Progress) -> bool:
+        """Whether to evaluate after the engine's last step."""
+        if not self.steps or engine.num_steps % self.steps:
+            return False
+        since = engine.num_steps - max(progress.evaluations, default=0)
+        return self.is_given or since * MOST_EVALUATIONS >= engine.total_steps
 
 
 @dataclass

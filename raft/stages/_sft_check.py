@@ -82,7 +82,7 @@ class SftCheck:
         with self.engine.as_exported():
             loss, responses, found = self._general_loss(), self._responses(), self._matches()
         if self.texts:
-            found["forgetting"] = math.exp(min(50.0, loss - self.before[0]))
+            found["forgetting"] = math.exp(min(loss - self.before[0], 50.0))
         found["examples"] = [
             {
                 "prompt": self.asked.get(row.source, ""),

@@ -18,7 +18,7 @@ class OfflineStoppingConfig:
         None,
         "End within this time, with loading and evaluations, even if steps are left. The learning rate's schedule "
         "ends with it.",
-        on_resume="free",
+        on_resume="next_iteration",
     )
     save_every_minutes: float | None = argument(
         None,

@@ -63,7 +63,7 @@ def main(config: DPOConfig) -> Path:
     template = ConversationTemplate(tokenizer, config.model.template)
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, {"preference"}, run)
-    config = config if run.resumes else with_length_of_data(config, data.rows)
+    config = config if run.resumes else with_length_of_data(config, data)
     train, held_out = load_pairs(config, template, run, data)
     adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now

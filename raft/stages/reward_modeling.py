@@ -70,7 +70,7 @@ def main(config: RewardModelingConfig) -> Path:
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
-    config = config if run.resumes else with_default_head(with_length_of_data(config, data.rows))
+    config = config if run.resumes else with_default_head(with_length_of_data(config, data))
     config = fit(config, run, data.rows)
     classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     config = within_context_of(classifier, config)

@@ -66,7 +66,7 @@ def _train(config: SFTConfig) -> _Trained:
     template = ConversationTemplate(tokenizer, config.model.template)
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, KINDS, run)
-    config = config if run.resumes else with_length_of_data(config, data.rows)
+    config = config if run.resumes else with_length_of_data(config, data)
     train, held_out = load_data(config, template, run, data)
     advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)

@@ -31,7 +31,7 @@ from raft.reports._supervised import steps_to_average
 from raft.runs import provenance
 from raft.runs.run_directory import RunDirectory
 from raft.stages._checkpoints import Checkpoints
-from raft.stages._progress import Clock, Progress, steps_between_evaluations, stopping_flags
+from raft.stages._progress import Clock, Interval, Progress, stopping_flags
 from raft.stages.common import claim_run_directory
 from raft.stages.ending import try_ending
 
@@ -76,7 +76,7 @@ class SupervisedTrainer:
 
     def claim(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any) -> None:
         """Test that the run will be able to save its results, and then claim the run directory."""
-        steps_between_evaluations(config, len(self.rows), len(self.held_out))
+        Interval.of(config, len(self.rows), len(self.held_out))  # refuses flags before anything is written
         try_ending(run, engine, tokenizer, config, training_disk(config, engine.module))
         claim_run_directory(run, config, self.made_from(config, engine))
         _seen.save(self.seen, run.path)
@@ -92,9 +92,9 @@ class SupervisedTrainer:
         """
         flags, progress = stopping_flags(config), self.progress
         clock = Clock(engine, flags.max_minutes, engine.total_steps, run.opened_at)
-        checkpoints = Checkpoints(run, config, engine, progress, clock, len(self.held_out))
-        every = steps_between_evaluations(config, len(self.rows), len(self.held_out))
-        has_choice = any(0 < interval < clock.planned for interval in (every, config.data.export_steps))
+        checkpoints = Checkpoints(run, config, engine, progress, clock, len(self.held_out), _digest(self.held_out))
+        interval = Interval.of(config, len(self.rows), len(self.held_out))
+        has_choice = any(0 < every < clock.planned for every in (interval.steps, config.data.export_steps))
         progress.restore({})
         if run.resumes:
             checkpoints.resume()
@@ -114,8 +114,8 @@ class SupervisedTrainer:
         take_stock(evaluates=engine.num_steps == 0)  # a resumed run may have no steps left
         for step in self._steps(run, config, engine, tokenizer, checkpoints.save, save_steps):
             clock.replan()
-            exports_now = _is_multiple(step, config.data.export_steps)
-            take_stock(evaluates=exports_now or _is_multiple(step, every))
+            exports_now = config.data.export_steps > 0 and step % config.data.export_steps == 0
+            take_stock(evaluates=exports_now or interval.is_due(engine, progress))
             if exports_now:
                 self._export(run.path / f"exports/{step:06d}", config, engine, tokenizer)
             checkpoints.save_if_due()
@@ -157,9 +157,7 @@ class SupervisedTrainer:
 
     def made_from(self, config: Any, engine: Engine) -> dict[str, str]:
         """Compute digests of the rows and the initial weights, by flag. A resumed run compares them with its own."""
-        all_rows = [*self.rows, *self.held_out]
-        rows_digest = provenance.digest(part for row in all_rows for part in _contents(row))
-        return {"--dataset_path": rows_digest} | initial_weights(config, engine)
+        return {"--dataset_path": _digest([*self.rows, *self.held_out])} | initial_weights(config, engine)
 
     def evaluate(self, run: RunDirectory, engine: Engine) -> Sums:
         """Measure, log and print the held-out metrics."""
@@ -179,10 +177,6 @@ class SupervisedTrainer:
             else:
                 name, card = config.model.model_name_or_path, self.card_for(folder)
                 export(engine, tokenizer, folder, base_model=name, card=card, complete=self.complete_export)
-
-
-def _is_multiple(step: int, interval: int) -> bool:
-    return interval > 0 and step % interval == 0
 
 
 def _log(run: RunDirectory, step: int, group: str, metrics: Sums) -> None:
@@ -211,6 +205,10 @@ def _print_notes(run: RunDirectory, config: Any, num_steps: int, num_done: int) 
             f"--max_steps {training.max_steps} has no effect: --num_train_epochs {training.num_train_epochs} takes "
             f"{num_steps} steps"
         )
+
+
+def _digest(rows: Sequence[Any]) -> str:
+    return provenance.digest(part for row in rows for part in _contents(row))
 
 
 def _contents(row: TokenRow | PreferencePair) -> tuple[Any, ...]:

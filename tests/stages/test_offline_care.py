@@ -19,7 +19,9 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
+from raft.core.config import TrainingConfig
 from raft.engine.engine import Engine
+from raft.reports._offline_verdict import OfflineRun
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages._sft_check import GENERAL_TEXTS
 from tests.conftest import run_raft
@@ -92,6 +94,8 @@ def test_the_schedule_ends_with_the_time(train, clock, command):
     assert [*logged("train/learning_rate").values()][2:] == pytest.approx([1e-3 * left / 8 for left in range(6, 0, -1)])
     assert train(f"{line} --max_minutes 10 --resume")["num_steps"] == 8
     assert train(f"{line} --max_minutes 20 --resume")["num_steps"] == 17
+    assert "stopped" not in train(f"{line} --max_minutes 99 --save_every_minutes 0 --resume")
+    assert not Path("run/checkpoints").exists()  # raft export would take its outdated step
 
 
 def test_ample_time_changes_nothing(train):
@@ -149,6 +153,28 @@ def test_early_stopping(train, rule):
     assert 60 > last == (next(risen) if rule == "falling" else best + 2 * 6)
     assert train("sft --resume")["num_steps"] == last
     assert train("sft --resume --early_stopping none")["num_steps"] == 60
+
+
+def test_a_short_time_still_has_evaluations(train, clock):
+    train("sft --validation_split_percentage 25 --num_train_epochs 1000 --max_minutes 12")
+    assert [*logged("eval/loss")] == [0, 3, 6, 9, 10]
+
+
+@pytest.mark.parametrize(
+    ("command", "course", "margin", "outcome", "use"),
+    [
+        ("dpo", [(0.693, 0.0), (0.8, 0.5), (0.92, 0.4)], -0.2, "worse", "initial"),
+        ("dpo", [(0.693, 0.0), (0.691, 0.8), (0.69, 0.9)], 0.006, "learned too little", "final"),
+        ("reward", [(0.693, 0.5), (0.62, 0.66), (0.72, 0.8)], 2.0, "better", "final"),
+        ("reward", [(0.693, 0.5), (0.55, 0.75), (0.66, 0.7)], 2.0, "better", "best"),
+        ("reward", [(0.693, 0.5), (0.693, 0.5), (0.692, 0.51)], 0.01, "no measurable change", "final"),
+    ],
+)
+def test_pairs_are_judged_by_loss_and_accuracy(command, course, margin, outcome, use):
+    found = {i: {"loss": loss, "accuracy": right, "margin": margin} for i, (loss, right) in enumerate(course)}
+    summary = found[2] | {"num_steps": 2, "num_held_out_pairs": 1000, "best_step": course.index(min(course)) or None}
+    verdict = OfflineRun(command, summary, found, vars(TrainingConfig())).verdict()
+    assert (verdict["outcome"], verdict["use"]) == (outcome, use)
 
 
 def test_early_stopping_needs_held_out_rows(train, capsys):
@@ -232,8 +258,9 @@ def test_two_ranks_under_zero_3_find_the_same(train, tiny_model):
     assert (summary_of("two")["check"], summary_of("two")["best_step"]) == (check, alone["best_step"])
 
 
-def test_a_rate_that_destroys_the_model_is_lowered(train):
-    verdict = train("sft --learning_rate 3 --validation_split_percentage 25", data="labels")["verdict"]
+@pytest.mark.parametrize("held_out", [0, 25])
+def test_a_rate_that_destroys_the_model_is_lowered(train, held_out):
+    verdict = train(f"sft --learning_rate 3 --validation_split_percentage {held_out}", data="labels")["verdict"]
     assert (verdict["outcome"], verdict["use"], verdict["flags"]["learning_rate"]) == ("worse", "initial", 1)
     assert "forgetting" in [cost["key"] for cost in verdict["costs"]]
 

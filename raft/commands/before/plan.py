@@ -73,8 +73,8 @@ def main(config: Any) -> None:
             config = _with_open_settings(config, machine)
         else:
             config = within_context(config) if isinstance(config, SFTConfig | DPOConfig) else config
-            rows = load_data_set(config, KINDS if isinstance(config, SFTConfig) else {"preference"}).rows
-            config = with_length_of_data(config, rows, machine)
+            data = load_data_set(config, KINDS if isinstance(config, SFTConfig) else {"preference"})
+            config = with_length_of_data(config, data, machine)
         chosen, given = {}, config
         if machine.on_gpu:
             choice = choose(config, machine)
