@@ -292,6 +292,7 @@ ALIGN = (
 PPO_RATES = (
     Default("learning_rate", (), 1e-6, _UNTUNED),
     Default("learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
+    Default("learning_rate", (LORA, LARGE_WEIGHTS), _SCALED, _RATES),
     Default("critic_learning_rate", (), 1e-5, "The critic must learn faster than the policy changes"),
     Default("critic_learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
 )
@@ -317,6 +318,7 @@ REWARD = (
 DPO = (
     Default("learning_rate", (), 5e-7, _UNTUNED),
     Default("learning_rate", (LORA,), 5e-6, _LORA_NEEDS_MORE),
+    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _RATES),
     Default("max_length", (), _WITHIN_CONTEXT, "A model cannot read more"),
 )
 _ALL_ROWS = "All rows count as held out"

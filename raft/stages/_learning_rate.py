@@ -31,10 +31,10 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0) -> C
 
 
 def _highest_factor(command: str, *, use_lora: bool, num_pairs: int) -> float:
-    """Bound the factor on a command's usual rate. DPO and PPO keep theirs, since no gain was measured for them."""
+    """Bound the factor on a command's usual rate. PPO without LoRA keeps its own, since that was not measured."""
     if command == "reward" and use_lora:
         return 3.0 if num_pairs > MANY_PAIRS else 1.0  # a few pairs are better left to the fitted head
-    return 6.0 if command in ("sft", "reward") else 1.0
+    return 1.0 if command == "ppo" and not use_lora else 6.0
 
 
 def _choose(config: Any, run: RunDirectory, num_pairs: int) -> tuple[float, str]:

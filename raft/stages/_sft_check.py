@@ -85,7 +85,7 @@ class SftCheck:
             found["forgetting"] = math.exp(min(loss - self.before[0], 50.0))
         found["examples"] = [
             {
-                "prompt": self.asked.get(row.source, ""),
+                "prompt": self.asked.get(row.source or "", ""),
                 "wanted": self._text(_response(row)),
                 "before": old,
                 "after": new,

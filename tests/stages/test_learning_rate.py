@@ -58,7 +58,8 @@ def rate_of(run="run"):
         ("sft --use_lora", 0.1, 5 * 2e-4),
         ("sft --use_lora --lora_alpha 64", 0.1, 5 * 1e-4),
         ("sft --use_lora --load_in_4bit", 0.1, 5 * 2e-4),
-        ("dpo --use_lora --kl_num_responses 0", 0.1, 5e-6),
+        ("dpo --use_lora --kl_num_responses 0", 0.1, 5 * 5e-6),
+        ("dpo --kl_num_responses 0", 0.02, 5e-7),
         ("reward", 0.1, 3e-4),
         ("reward --no_use_lora", 0.02, 1e-5),
         ("reward --no_use_lora", 0.1, 5 * 1e-5),
@@ -76,6 +77,13 @@ def test_only_many_pairs_raise_the_rate_of_a_reward_adapter(sized):
     flags = "--validation_split_percentage 0 --spoiled_pairs false --max_steps 1 --output_dir run"
     raft(f"reward --model_name_or_path {sized(0.1)} --dataset_path pairs.jsonl {flags}")
     assert rate_of() == 9e-4
+
+
+@pytest.mark.parametrize(("flags", "rate"), [("", 5 * 5e-5), ("--no_use_lora", 1e-6)])
+def test_only_ppo_with_lora_follows_the_weights(sized, prompts, tiny_reward_model, flags, rate):
+    flags += " --num_raft_iteration 1 --raft_batch_size 2 --output_max_length 4 --num_eval_prompts 2 --output_dir run"
+    raft(f"ppo --model_name_or_path {sized(0.1)} --dataset_path {prompts} --reward {tiny_reward_model} {flags}")
+    assert training()["learning_rate"] == pytest.approx(rate)
 
 
 def test_zero_3_on_bf16_shards_gets_the_same_rate(sized, conversations):
