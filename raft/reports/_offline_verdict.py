@@ -16,8 +16,8 @@ TOO_LITTLE = "learned too little"
 LEAST_FALL = 0.01  # of the held-out loss
 LEAST_LEAD = 0.25  # of the way from always giving the most common label to always being right
 MOST_FORGETTING = 5.0  # factor on the perplexity of general text; benchmarks/rates.md has that of good runs
+MOVED = 1.3  # the same factor, from which a higher rate would cost too much
 RUINED = 1000.0  # the same factor for a model that no longer writes language
-OF_A_NEW_HEAD = 0.65  # least loss of a model that was no reward model yet
 FEW_ERRORS = 3.5  # wrong labels that may be chance
 LEAST_ROWS = 8  # fewer say nothing
 FACTOR = 3  # by which a repeated run changes its rate or its epochs
@@ -53,7 +53,7 @@ class OfflineRun:
         first = next(iter(troubles), _Trouble(self._outcome_of_a_gain, ""))
         kept = self.summary.get("best_step")
         has_better = kept is not None and kept in losses and self._has_declined_since(kept)
-        has_new_head = self.command == "reward" and losses.get(0, 0.0) > OF_A_NEW_HEAD
+        has_new_head = self.summary.get("has_new_head")  # its initial model cannot score
         use = "best" if has_better else "initial" if first.outcome == WORSE and not has_new_head else "final"
         notes = [f"The model {trouble.text}." for trouble in troubles]
         if has_better:
@@ -107,14 +107,17 @@ class OfflineRun:
         best, lack = best_step(losses), self._lack()
         forgetting = self._check.get("forgetting", 1.0)
         has_forgotten = not forgetting <= MOST_FORGETTING
-        has_lost = 0 in losses and has_risen(losses[0], losses[max(losses)]) and not self._ranks_better()
+        has_lost = 0 in losses and self._has_declined_since(0)
         outcome = lack.outcome if lack else self._outcome_of_a_gain
-        if has_lost or (has_forgotten and lack) or not forgetting <= RUINED:
+        is_ruined = not (forgetting <= RUINED or losses or self._check.get("exact"))  # and nothing shows a gain
+        if has_lost or (has_forgotten and lack) or is_ruined:
             outcome = WORSE
         if has_declined := has_lost or (losses and self._has_declined_since(best)):
             rise = f"its held-out loss rose from {losses[best]:.3f} at step {best} to {losses[max(losses)]:.3f}"
             text = f"overfitted: {rise}" if best else f"overfitted or took too large steps: {rise}"
             yield _Trouble(outcome, text, {"max_steps": best} if best else slower, "overfitting")
+        elif losses and has_risen(losses[best], losses[max(losses)]):
+            yield _Trouble(outcome, "ranks better, but is too sure where it is wrong", slower, "overfitting")
         if has_forgotten:
             yield _Trouble(outcome, "has forgotten much of what it knew", slower, "forgetting")
         if lack and not has_declined:
@@ -123,16 +126,13 @@ class OfflineRun:
     def _has_declined_since(self, step: int) -> bool:
         """Whether the loss has risen. On pairs, a model may rank better all the same, and merely be too sure of it."""
         earlier, last = self.evaluations[step], self.evaluations[max(self.evaluations)]
-        return has_risen(earlier["loss"], last["loss"]) and not last.get("accuracy", 0) > earlier.get("accuracy", 0)
+        return has_risen(earlier["loss"], last["loss"]) and not self._ranks_better(step)
 
-    def _ranks_better(self) -> bool:
-        """Whether pairs are ranked clearly better than by a coin, and no worse than at first."""
-        first = self.evaluations.get(0, {}).get("accuracy", 0.0)
-        return self._beats_chance() and self.summary["accuracy"] >= first
-
-    def _beats_chance(self) -> bool:
+    def _ranks_better(self, step: int | None = 0) -> bool:
+        """Whether pairs are ranked clearly better than by a coin, and than at that step."""
         accuracy, num_pairs = self.summary.get("accuracy"), self.summary.get("num_held_out_pairs", 0)
-        return accuracy is not None and wilson_interval(accuracy * num_pairs, num_pairs)[0] > 0.5
+        earlier = 0.5 if step is None else self.evaluations.get(step, {}).get("accuracy", 0.5)
+        return accuracy is not None and wilson_interval(accuracy * num_pairs, num_pairs)[0] > max(0.5, earlier)
 
     def _lack(self) -> _Trouble | None:
         check, losses, more = self._check, self._losses, self._more_training()
@@ -149,8 +149,8 @@ class OfflineRun:
                 return _Trouble(UNCHANGED, text, more if fall > -LEAST_FALL else self._scaled_rate(1 / FACTOR))
             if abs(self.evaluations[max(losses)]["margin"]) < LEAST_MARGIN:  # the right direction, but hardly a step
                 return _Trouble(TOO_LITTLE, text, more)
-        if self.summary.get("accuracy") is not None and not self._beats_chance():
-            return _Trouble(UNKNOWN, "may be no better than chance; more held-out pairs would tell")
+        if self.summary.get("accuracy") is not None and not self._ranks_better(step=None):
+            return _Trouble(UNKNOWN, "is not measurably better than chance on these pairs")
         return None
 
     def _more_training(self) -> dict[str, Any]:
@@ -164,7 +164,8 @@ class OfflineRun:
                 "num_train_epochs": FACTOR * settings["num_train_epochs"],
             }
         epochs = {"num_train_epochs": FACTOR * settings["num_train_epochs"]} if self._check.get("has_labels") else {}
-        return epochs | self._scaled_rate(FACTOR)
+        has_moved = self._check.get("forgetting", 1.0) > MOVED
+        return epochs if epochs and has_moved else epochs | self._scaled_rate(FACTOR)
 
     def _scaled_rate(self, factor: float) -> dict[str, Any]:
         return {"learning_rate": float(f"{factor * self.settings['learning_rate']:.2g}")}

@@ -18,7 +18,7 @@ from raft.stages.common import finish_run
 
 def conclude(run: RunDirectory, config: Any, engine: Engine, progress: Progress, results: dict[str, Any]) -> None:
     """Print the verdict, and finish the run with it and a stage's own ``results``; after ``final/`` is written."""
-    summary = {"num_steps": engine.num_steps} | results
+    summary, has_card = {"num_steps": engine.num_steps} | results, run.command == "reward"
     if progress.exported_best:
         summary |= {"best_step": progress.exported_best, "best": progress.evaluations.get(progress.exported_best, {})}
     if progress.stopped:
@@ -27,8 +27,8 @@ def conclude(run: RunDirectory, config: Any, engine: Engine, progress: Progress,
         settings = vars(config.training) | vars(config.stopping)
         summary["verdict"] = OfflineRun(run.command, summary, progress.evaluations, settings).verdict()
         print(*screen_examples(summary), screen_verdict(run.path, summary), sep="\n")
-        if 0 < progress.exported_best == engine.num_steps:  # so that they share their weights
-            export_again(run.path / "final", run.path / "best", keeps_card=True)
-    finish_run(run, engine, summary, has_card=run.command == "reward")
+        if 0 < progress.exported_best == engine.num_steps and not has_card:  # so that they share their weights
+            export_again(run.path / "final", run.path / "best")
+    finish_run(run, engine, summary, has_card=has_card)
     if distributed.is_main() and not progress.stopped:
         delete_precaution(run.path)

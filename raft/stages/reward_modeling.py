@@ -104,9 +104,10 @@ def main(config: RewardModelingConfig) -> Path:
     summary |= {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
     summary |= {"num_trained_parameters": num_trained_parameters(engine), "num_spoiled": spoiled.total()}
     summary["weaknesses"] = None if weaknesses is None else [asdict(one) for one in weaknesses]
+    summary |= {"worst_pairs": worst, "has_new_head": reader.saved is None}
     if held_out and distributed.is_main():
         print(_weaknesses.described(weaknesses))
-    conclude(run, config, engine, training.progress, summary | overlap | {"worst_pairs": worst})
+    conclude(run, config, engine, training.progress, summary | overlap)
     if caveat := seen_caveat(overlap):
         warn_once(caveat)
     _warn_of_chance(contract)

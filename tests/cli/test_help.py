@@ -54,7 +54,8 @@ def test_each_flag_has_one_default(stage):
 def test_the_example_is_a_real_run_and_gets_the_stated_defaults(stage, number):
     config_class = class_of(stage)
     words = config_class.examples[number].split()[2:]
-    needed = {"model_name_or_path", "dataset_path", "reward", "max_minutes", "output_dir"}
+    needed = {"model_name_or_path", "dataset_path", "reward", "output_dir"}
+    needed |= {"max_minutes"} if stage in ("align", "ppo") else set()  # the others end with their data
     assert all(f"--{name}" in words for name in needed & schema_of(config_class).flags.keys())
     config = parse(config_class, words, prog=stage)
     settings = flattened(to_dict(config.with_learning_rates() if stage == "ppo" else config))

@@ -101,6 +101,17 @@ def test_texts_are_not_executed(screen: Screen, page: Callable[..., Path]) -> No
     assert screen.driver.title == "hostile · RAFT report"
 
 
+def test_the_examples_of_sft_and_reward_modelling_are_text(screen: Screen, tmp_path: Path) -> None:
+    text, runs = "<b>bold</b>", [write_sft_run(tmp_path / name) for name in ("sft", "reward")]
+    before, after = {"text": "old", "stops": False}, {"text": text, "stops": True}
+    example = {"prompt": "asked", "wanted": "wanted", "before": before, "after": after}
+    write_json(runs[0] / "summary.json", {"check": {"rows": "training", "examples": [example]}})
+    pair = {"prompt": "judged", "chosen": text, "rejected": "other", "scores": [0, 1], "source": "a.jsonl:2"}
+    write_json(runs[1] / "summary.json", {"worst_pairs": [pair]})
+    screen.open(write_page(runs))
+    assert screen.texts("#examples .text") == ["asked", "wanted", "old", text, "judged", text, "other"]
+
+
 def test_texts_are_shown_unmodified(screen: Screen, page: Callable[..., Path]) -> None:
     screen.open(page("hostile"))
     shown = screen.js("return [...document.querySelectorAll('#samples .response .text')].map((one) => one.textContent)")
@@ -389,7 +400,7 @@ def test_held_out_responses_can_be_browsed(screen: Screen, page: Callable[..., P
 
 def test_a_page_reports_omitted_samples(screen: Screen, tmp_path: Path) -> None:
     run = write_align_run(tmp_path / "run", num_iterations=2, num_prompts=60, num_held_out=60, num_words=60)
-    screen.open(write_page([run], max_megabytes=0.09))
+    screen.open(write_page([run], max_megabytes=0.095))
     lead = screen.text("#samples .lead")
     assert " of 480 responses (" in lead
     assert lead.endswith("The full set is in iterations/*/samples.jsonl.")

@@ -68,6 +68,11 @@ def read_metrics(run: Path, prefix: str) -> list[dict[str, Any]]:
     return [{name: value for name, value in row.items() if name != "time"} for row in found]
 
 
+def with_best(names: set[str]) -> set[str]:
+    """Add the files of final/ as those of best/ too."""
+    return names | {name.replace("final/", "best/") for name in names}
+
+
 def files(run: Path) -> set[str]:
     """Paths of all files, relative to the run directory; an event file of TensorBoard is ``tensorboard/events``."""
     found = {str(path.relative_to(run)) for path in run.rglob("*") if path.is_file()}

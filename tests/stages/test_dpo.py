@@ -26,7 +26,7 @@ from raft.functional.preference_losses import LOSSES, sigmoid_loss
 from raft.stages.dpo_config import DPOConfig
 from tests.conftest import run_raft, run_ranks
 from tests.processes import run_forked
-from tests.stages.runs import files, read_metrics, run_and_kill, run_many
+from tests.stages.runs import files, read_metrics, run_and_kill, run_many, with_best
 
 SUMS = {"accuracy", "margin", "rewards/chosen", "rewards/rejected", "logprobs/chosen", "logprobs/rejected"}
 OF_A_RUN = {
@@ -154,7 +154,7 @@ def others(flags: list[object], full: Path, tmp_path_factory: pytest.TempPathFac
 def test_a_run_leaves_exactly_these_files(full: Path, on_two: Path, others: Path) -> None:
     checkpoint = {name for name in files(full) if name.startswith("checkpoints/")}
     assert {name.split("/")[1] for name in checkpoint} == {f"{NUM_STEPS:06d}"}
-    assert files(full) - checkpoint == OF_A_RUN | TOKENIZER | WHOLE_MODEL
+    assert files(full) - checkpoint == with_best(OF_A_RUN | TOKENIZER | WHOLE_MODEL)
     undrawn = {"plots/preferences.png"}  # run_many draws nothing
     assert files(on_two / "zero3") == (OF_A_RUN | TOKENIZER | WHOLE_MODEL) - undrawn
     assert files(others / "lora") == (OF_A_RUN | TOKENIZER | ADAPTER) - undrawn
@@ -226,6 +226,7 @@ def test_the_evaluation_is_that_of_the_saved_model(
     )
     summary = json.loads((run / "summary.json").read_text())
     assert summary == {key: found[f"eval/{key}"] for key in ("accuracy", "margin", "loss", "kl")} | {
+        **dict.fromkeys(("best_step", "best", "verdict"), ANY),
         "num_steps": NUM_STEPS, "num_train_pairs": 18, "num_held_out_pairs": NUM_HELD_OUT, "unknown_training": ANY,
     }  # fmt: skip
 

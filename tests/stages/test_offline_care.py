@@ -167,6 +167,9 @@ def test_a_short_time_still_has_evaluations(train, clock):
         ("dpo", [(0.693, 0.0), (0.691, 0.8), (0.69, 0.9)], 0.006, "learned too little", "final"),
         ("reward", [(0.693, 0.5), (0.62, 0.66), (0.72, 0.8)], 2.0, "better", "final"),
         ("reward", [(0.693, 0.5), (0.55, 0.75), (0.66, 0.7)], 2.0, "better", "best"),
+        ("reward", [(0.693, 0.5), (0.55, 0.7), (1.8, 0.71)], 9.0, "better", "best"),
+        ("reward", [(0.5, 0.75), (0.5, 0.75), (0.5, 0.75)], 1.0, "no measurable change", "final"),
+        ("reward", [(0.7, 0.66), (0.8, 0.6), (0.95, 0.5)], 0.1, "worse", "initial"),
         ("reward", [(0.693, 0.5), (0.693, 0.5), (0.692, 0.51)], 0.01, "no measurable change", "final"),
     ],
 )

@@ -25,7 +25,7 @@ from raft.rewards.models.reward_model import load_reward_model
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_modeling import PreferenceConfig, padding_fraction, preference_loss
 from tests.conftest import CHAT_TEMPLATE, run_raft
-from tests.stages.runs import files, read_metrics, run_and_kill, run_many
+from tests.stages.runs import files, read_metrics, run_and_kill, run_many, with_best
 
 REPORTED = {"loss", "accuracy", "margin", "score", "score_squared"}
 OF_A_RUN = {
@@ -149,9 +149,9 @@ def held_out_scores(final: Path, tiny_model: str, preferences: str) -> torch.Ten
 def test_the_files_of_a_run(adapter: Path, on_two: Path, others: Path) -> None:
     checkpoint = {name for name in files(adapter) if name.startswith("checkpoints/")}
     assert {name.split("/")[1] for name in checkpoint} == {f"{NUM_STEPS:06d}"}
-    assert files(adapter) - checkpoint == OF_A_RUN | OF_A_REWARD_MODEL | ADAPTER
-    assert files(on_two) == OF_A_RUN | OF_A_REWARD_MODEL | ADAPTER
-    assert files(others / "full") == OF_A_RUN | OF_A_REWARD_MODEL | WHOLE_MODEL
+    assert files(adapter) - checkpoint == with_best(OF_A_RUN | OF_A_REWARD_MODEL | ADAPTER)
+    assert files(on_two) == with_best(OF_A_RUN | OF_A_REWARD_MODEL | ADAPTER)
+    assert files(others / "full") == with_best(OF_A_RUN | OF_A_REWARD_MODEL | WHOLE_MODEL)
 
 
 def test_metrics_are_written_for_every_step_and_evaluation(adapter: Path) -> None:
@@ -201,6 +201,7 @@ def test_the_evaluation_matches_the_saved_model(
     assert contract["score_mean"] == pytest.approx(scores.mean().item(), rel=1e-4, abs=1e-5)
     assert contract["score_std"] == pytest.approx(scores.std(correction=0).item(), rel=1e-4)
     assert json.loads((run / "summary.json").read_text()) == {
+        **dict.fromkeys(("best_step", "best", "verdict", "worst_pairs", "has_new_head"), ANY),
         "num_steps": NUM_STEPS,
         "accuracy": found["eval/accuracy"],
         "loss": found["eval/loss"],

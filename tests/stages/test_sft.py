@@ -19,7 +19,7 @@ from raft.data.split import spread
 from raft.engine.engine import Engine
 from raft.runs.files import read_jsonl
 from tests.conftest import ROOT, SENTENCES, run_raft
-from tests.stages.runs import files, read_metrics, run_and_kill, run_many
+from tests.stages.runs import files, read_metrics, run_and_kill, run_many, with_best
 
 TRAINED = {"step", "train/loss", "train/learning_rate", "train/grad_norm", "train/weight"}
 EVALUATED = {"step", "eval/loss", "eval/perplexity"}
@@ -129,7 +129,7 @@ def losses(run: Path) -> list[float]:
 
 def test_the_files_of_a_full_run(full: Path) -> None:
     checkpoint = {name for name in files(full) if name.startswith("checkpoints/")}
-    assert files(full) - checkpoint == OF_A_RUN | TOKENIZER | WHOLE_MODEL
+    assert files(full) - checkpoint == with_best(OF_A_RUN | TOKENIZER | WHOLE_MODEL)
     assert {name.split("/")[1] for name in checkpoint} == {f"{NUM_STEPS:06d}"}
 
 
@@ -147,6 +147,7 @@ def test_metrics_are_written_for_every_step_and_evaluation(full: Path) -> None:
 def test_the_summary(full: Path) -> None:
     last = read_metrics(full, "eval")[-1]
     assert json.loads((full / "summary.json").read_text()) == {
+        **dict.fromkeys(("best_step", "best", "verdict", "check"), ANY),
         "num_steps": NUM_STEPS,
         "loss": last["eval/loss"],
         "perplexity": last["eval/perplexity"],
@@ -174,7 +175,7 @@ def test_the_held_out_loss_matches_the_saved_model(full: Path, conversations: st
 
 
 def test_the_files_of_an_adapter_run(others: Path, lora_on_two: Path) -> None:
-    assert files(others / "lora") == OF_A_RUN | TOKENIZER | ADAPTER
+    assert files(others / "lora") == with_best(OF_A_RUN | TOKENIZER | ADAPTER)
     assert files(lora_on_two) == OF_A_RUN | TOKENIZER | ADAPTER
 
 
@@ -256,7 +257,7 @@ def test_a_shortened_run_evaluates_its_last_policy(
     assert main([*command, "9"]) == 143
     assert main([*command, "1", "--resume"]) == 0
     evaluations = read_metrics(tmp_path, "eval")
-    assert [row["step"] for row in evaluations] == [0, 4]
+    assert [row["step"] for row in evaluations] == [0, 3, 4]
     assert json.loads((tmp_path / "summary.json").read_text())["loss"] == evaluations[-1]["eval/loss"]
 
 

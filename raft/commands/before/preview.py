@@ -237,7 +237,7 @@ def _summary(shown: Sequence[Shown], options: PreviewOptions, template: Conversa
     for (kind, columns), count in kinds.most_common():
         yield f"{count} x {kind}, identified by {'columns ' if columns[1:] else 'column '}{', '.join(columns)}"
     limits = f"--template {template.template}, --max_length {max_length(options)}"
-    if not options.max_length:
+    if not options.max_length and (options.stage in ("align", "ppo") or max_length(options) != _context(options)):
         limits += " or as the data needs"
     yield f"{limits}, tokenizer of {options.model_name_or_path}"
     for name in shown[0].sequences:
