@@ -58,6 +58,7 @@ class OfflineRun:
         notes = [f"The model {trouble.text}." for trouble in troubles]
         if has_better:
             notes.append(f"best/ has the model of step {kept}.")
+        notes += self._findings()
         if not losses:
             notes.append("No rows were held out, so it may do worse on new ones: set --validation_split_percentage 10.")
         steps = {name: self.settings[name] for name in ("num_train_epochs", "per_device_train_batch_size")}
@@ -68,8 +69,8 @@ class OfflineRun:
             "command": self.command,
             "flags": first.flags and steps | first.flags,  # a given flag would end the run's own choice of the others
             "costs": [{"key": trouble.cost, "text": trouble.text} for trouble in troubles if trouble.cost],
-            "finding": " ".join(self._findings()),
-            "notes": notes,
+            "finding": " ".join(notes[:1]),
+            "notes": notes[1:],
             "warning": f"Training made the model worse: it {first.text}." if first.outcome == WORSE else None,
         }
 

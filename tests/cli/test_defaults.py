@@ -65,7 +65,7 @@ def test_the_manual_and_the_help_have_the_table():
     script = runpy.run_path(str(Path(__file__).parents[2] / "scripts" / "write_defaults.py"))
     assert script["FILE"].read_text() == script["text"](), "run scripts/write_defaults.py"
     page = " ".join(help_text(COMMANDS["dpo"].load(())[0], prog="raft dpo").split())
-    assert "with --use_lora: 5e-6; otherwise 5e-7." in page
+    assert "with --use_lora: 5e-6 - otherwise 5e-7" in page
 
 
 def test_the_table_names_only_flags():

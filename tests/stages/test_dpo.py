@@ -156,8 +156,8 @@ def test_a_run_leaves_exactly_these_files(full: Path, on_two: Path, others: Path
     assert {name.split("/")[1] for name in checkpoint} == {f"{NUM_STEPS:06d}"}
     assert files(full) - checkpoint == with_best(OF_A_RUN | TOKENIZER | WHOLE_MODEL)
     undrawn = {"plots/preferences.png"}  # run_many draws nothing
-    assert files(on_two / "zero3") == (OF_A_RUN | TOKENIZER | WHOLE_MODEL) - undrawn
-    assert files(others / "lora") == (OF_A_RUN | TOKENIZER | ADAPTER) - undrawn
+    assert files(on_two / "zero3") == with_best(OF_A_RUN | TOKENIZER | WHOLE_MODEL) - undrawn
+    assert files(others / "lora") == with_best(OF_A_RUN | TOKENIZER | ADAPTER) - undrawn
 
 
 def test_a_full_disk_names_the_journal(flags, tmp_path, monkeypatch, capsys):

@@ -129,7 +129,7 @@ def test_the_best_step_is_kept_also_across_a_crash(train, clock):
     assert 0 < best == summary["best_step"] < 60
     assert_same_weights("run/best", f"run/exports/{best:06d}")
     assert summary["verdict"]["use"] == "best"
-    assert "overfitted" in summary["verdict"]["notes"][0]
+    assert "overfitted" in summary["verdict"]["finding"]
 
     clock.at[best + 1] = crash  # best/ is then newer than the checkpoint
     train(f"sft {OVERFITS} --save_steps {best - 1}", "again", code=130)
@@ -244,7 +244,7 @@ def test_the_check_agrees_with_transformers(train, tiny_model):
 def test_the_advice_for_unlearned_labels_teaches_them(train, capsys):
     verdict = train("sft --learning_rate 1e-3 --num_train_epochs 5", data="labels")["verdict"]
     assert verdict["outcome"] == "learned too little"
-    assert "training responses" in verdict["finding"]
+    assert "training responses" in verdict["notes"][0]
     command = next(line for line in capsys.readouterr().out.splitlines() if line.strip().startswith("raft sft"))
     assert main(shlex.split(command)[1:]) == 0
     assert summary_of("run_2")["check"]["exact"] == 1

@@ -176,7 +176,7 @@ def test_the_held_out_loss_matches_the_saved_model(full: Path, conversations: st
 
 def test_the_files_of_an_adapter_run(others: Path, lora_on_two: Path) -> None:
     assert files(others / "lora") == with_best(OF_A_RUN | TOKENIZER | ADAPTER)
-    assert files(lora_on_two) == OF_A_RUN | TOKENIZER | ADAPTER
+    assert files(lora_on_two) == with_best(OF_A_RUN | TOKENIZER | ADAPTER)
 
 
 def test_zero_3_on_two_ranks_trains_the_same_adapter(others: Path, lora_on_two: Path) -> None:

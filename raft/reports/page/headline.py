@@ -56,7 +56,7 @@ def verdict_box(run: Records) -> dict[str, Any] | None:
         num_looks = len(run.held_out_files()) - 1
         warning = held_out_warning(run.pairs, num_looks) or training_warning(run.metrics.iterations)
         return {"warning": f"Warning: {warning}."} if warning else None
-    finding = [verdict["finding"]] if "check" in run.summary else []  # any other is in the headline
+    finding = [verdict["finding"]] if "command" in verdict else []  # that of raft align is in the headline
     box = {"outcome": outcome_label(verdict), "notes": " ".join(map(str, [*finding, *verdict["notes"]]))}
     if verdict.get("warning") and not (verdict["outcome"] == "better" and run.balance.costs):  # the headline has them
         box["warning"] = f"Warning: {short_warning(verdict, 'final/')}."
