@@ -36,7 +36,7 @@ OF_COMMAND = {
 
 
 def judged(model: Path, data: Path) -> Result:
-    """Let a classifier that no stage has seen judge an export in bf16, and measure what else has changed."""
+    """Let the classifier judge an export in bf16, and measure what else has changed."""
     openings = [row["prompt"] for row in read_jsonl(Path(located("raft:held_out_openings")))][:NUM_OPENINGS]
     rows = completed(model, openings, 0)
     return losses(model, data, []) | {
