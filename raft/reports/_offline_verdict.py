@@ -25,7 +25,7 @@ FACTOR = 3  # by which a repeated run changes its rate or its epochs
 
 @dataclass(frozen=True)
 class _Trouble:
-    """What went wrong, and the flags of a run that avoids it; a ``cost`` names the price of a gain."""
+    """A fault of a run, and the flags that avoid it; a ``cost`` names the price of a gain."""
 
     outcome: str
     text: str

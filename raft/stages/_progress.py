@@ -25,7 +25,7 @@ ENDING_ROWS, ENDING_SHARE = 80, 0.1  # the checks after training take as long as
 
 @dataclass
 class Progress:
-    """What a run keeps in its checkpoints, besides the engine.
+    """The evaluations of a run, which its checkpoints keep.
 
     Attributes:
         evaluations: the held-out metrics, by step.

@@ -30,7 +30,7 @@ from raft.stages.reward_setup import (
 
 @dataclass(frozen=True)
 class RewardExport:
-    """What the models of a run are saved with.
+    """Saves the reward models of one run.
 
     Attributes:
         base: the fingerprint of the base model.
