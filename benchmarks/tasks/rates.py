@@ -64,12 +64,19 @@ def sentences(data: Path) -> Rows:
     return [{"messages": conversation(None, row["words"], row["scene"][0])} for row in rows]
 
 
+def solutions(data: Path) -> Rows:
+    """Read GSM8K's short questions, with their worked solutions."""
+    rows = [(row["question"], row["answer"]) for row in rows_of(data, "gsm8k/train.jsonl")]
+    return [{"messages": conversation(None, *turns)} for turns in rows if len("".join(turns)) <= 250]
+
+
 TASKS: dict[str, tuple[Callable[[Path], Rows], int, int]] = {
     "labels": (partial(labelled, labels=SIMILAR_LABELS), 320, 300),
     "easy_labels": (partial(labelled, labels=LABELS), 320, 200),
     "dialogues": (dialogues, 160, 60),
     "sentences": (sentences, 160, 100),
     "many_sentences": (sentences, 1600, 100),
+    "solutions": (solutions, 160, 100),
 }
 """The rows of each task, and how many of them train and validate."""
 
