@@ -36,6 +36,7 @@ class _SftData(TypedDict, total=False):
     packing: bool
     task: Text | Sequence[Text]
     loss_distribution: Literal["sampling", "model"]
+    train_on: Literal["responses", "last_response", "all", "by_format"]
 
 
 class _SftReading(TypedDict, total=False):

@@ -30,6 +30,7 @@ from raft.engine.state import host_copy
 from raft.functional.rounding import narrow
 from raft.internals.of_deepspeed import import_silently
 from raft.models._base import record_base
+from raft.models._quantised_record import record_quantisation
 from raft.models._task import ModelTask, shared_by
 from raft.models.lora import write_base_record
 from raft.models.modelfile import write_modelfile
@@ -236,6 +237,7 @@ def _write(
         original = getattr(model, "raft_original_fingerprint", None)
         write_base_record(directory, model.raft_base_fingerprint, model.raft_base_bits, original)
         record_base(directory, base_model)
+        record_quantisation(model, directory)
         if settings := getattr(model, "generation_config", None):
             decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
             write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})

@@ -26,7 +26,7 @@ from raft.internals._half_weights import KeptCopies, Product
 from raft.internals.of_torch import _gains_from_packing, linear_with
 from raft.internals.patching import hidden, patched
 
-QUANTIZED_LAYERS = {"Linear4bit", "Ragged4bit", "Linear8bit"}
+QUANTIZED_LAYERS = {"Linear4bit", "Ragged4bit", "Linear8bit", "QuantizedWithUpdate"}
 # These classes compute a matrix product and nothing else. Their subclasses may not, such as the routers of some
 # mixtures of experts.
 _PLAIN_LAYERS = {"Linear", "FalconLinear", "Conv1D", *QUANTIZED_LAYERS}

@@ -28,10 +28,10 @@ from raft.internals.of_transformers import (
     keep_grouped_experts,
 )
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
+from raft.models._quantized_layer import keep_4bit_layout
 from raft.models.classes import model_class, text_trainable
 from raft.models.flash_attention import widen
 from raft.models.pretrained import MODEL_FLAG, load_config, load_pretrained
-from raft.models.quantization import keep_4bit_layout
 from raft.models.sharding import full_weights
 from raft.models.weights import check_weights, main_dtype
 

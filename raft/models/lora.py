@@ -27,6 +27,7 @@ from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, 
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
 from raft.models._on_disk import is_on_demand
+from raft.models._trained_base import quantisation_of, round_base
 from raft.models.adapter_settings import (
     ADAPTER_WEIGHTS,
     BITS_KEY,
@@ -88,9 +89,10 @@ def attach(
     """
     base = fingerprint(model)
     original = unquantised_fingerprint(model) if is_published_quantised(model) else None
+    quantisation = quantisation_of(model, config.bits)
     with shown_in_fp32(model):
         adapted = adapt(model, config, task=task, modules_to_save=modules_to_save, tokens=tokens)
-    adapted.raft_original_fingerprint = original
+    adapted.raft_original_fingerprint, adapted.raft_quantisation = original, quantisation
     if config.bits and not original:
         quantize(adapted, config.bits)
     adapted.raft_base_fingerprint, adapted.raft_base_bits = base, config.bits
@@ -234,6 +236,8 @@ def _has_score_head(adapter: str) -> bool:
 def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
     """Load a saved adapter on its base model for inference; resizes the base's embeddings to the adapter's vocabulary.
 
+    If the adapter's run has quantised the base, its weights get the quantised values.
+
     Raises:
         UserError: if the kind of adapter is not supported, or it does not match its own settings or the base model.
     """
@@ -283,6 +287,7 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
         unexpected = add_dense_matrices(model, adapter, unexpected)
     check_loaded_keys(adapter, missing, unexpected, name=adapted.active_adapter)
     _take_end_tokens(model, adapter)
+    round_base(adapted, adapter)
     return adapted
 
 
@@ -497,7 +502,8 @@ def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
     for name, weight in model.state_dict(keep_vars=True).items():
         if "lora_" not in name and (name.endswith(".bias") or not name.startswith(tuple(quantized))):
             yield name, weight
-    yield from ((f"{name}weight", matrix_of(layer)) for name, layer in quantized.items())
+    parts = {part for layer in quantized.values() for part in layer.children()}
+    yield from ((f"{name}weight", matrix_of(layer)) for name, layer in quantized.items() if layer not in parts)
 
 
 def _not_plain(model: Any, adapter: str) -> str | None:

@@ -6,7 +6,6 @@ embeddings and the adapter itself keep their precision. Training, sampling and s
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -16,14 +15,14 @@ from torch import nn
 
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.functional.frozen_linear import frozen_linear
 from raft.internals.of_transformers import forget_conversions
+from raft.models._merged_update import layer_name, read_update
+from raft.models._quantized_layer import quantized_layer
 from raft.models.classes import text_trainable
 
-BLOCK_SIZE = 64
 BYTES = {4: 0.516, 8: 1.0}
 """Bytes per weight; with 4 bits, every 64 weights share a scale of 8 bits."""
-_KEPT = {"lm_head", "score", "classifier", "original_module", "modules_to_save"}
+_KEPT = {"lm_head", "score", "classifier", "original_module", "modules_to_save", "token_adapter"}
 
 
 def quantize(model: Any, bits: int) -> None:
@@ -39,10 +38,11 @@ def quantize(model: Any, bits: int) -> None:
     layers = dict(quantizable_layers(model))
     if not layers:
         raise UserError(f"--load_in_{bits}bit: got a model without linear layers to quantise; remove the flag.")
-    convert = _to_4bit if bits == 4 else Linear8bit
+    update = read_update(model)
     for name in list(layers):
         owner, _, child = name.rpartition(".")
-        setattr(model.get_submodule(owner), child, convert(_widened(layers.pop(name))))  # frees one after another
+        quantized = quantized_layer(_widened(layers.pop(name)), bits, update.get(layer_name(name)))
+        setattr(model.get_submodule(owner), child, quantized)  # frees one after another
     for layer in model.modules():  # such as an output head with another name
         _widened(layer)
 
@@ -94,32 +94,6 @@ def quantizable_layers(model: Any) -> Iterator[tuple[str, nn.Linear]]:
             yield name, layer
 
 
-def _to_4bit(layer: nn.Linear) -> nn.Module:
-    """Quantise a layer to NF4, with 8-bit scales."""
-    logging.getLogger("bitsandbytes").setLevel(logging.ERROR)  # it recommends further packages
-    import bitsandbytes
-
-    if layer.in_features % BLOCK_SIZE:
-        return Ragged4bit(layer)
-    dtype = layer.weight.dtype
-    quantized = bitsandbytes.nn.Linear4bit(
-        layer.in_features, layer.out_features, bias=False, compute_dtype=dtype, quant_type="nf4", device="meta"
-    )
-    quantized.weight = bitsandbytes.nn.Params4bit(
-        layer.weight.detach(), requires_grad=False, quant_type="nf4", module=quantized
-    ).to("cpu")
-    quantized.bias = layer.bias
-    keep_4bit_layout(quantized)
-    return quantized
-
-
-def keep_4bit_layout(model: Any) -> None:
-    """Stop bitsandbytes from repacking weights in eval mode on CPUs with AVX512-BF16: gradients would be 78% off."""
-    for layer in model.modules():
-        if hasattr(layer, "support_avx512bf16_for_cpu"):
-            layer.support_avx512bf16_for_cpu = False
-
-
 def is_published_quantised(model: Any) -> bool:
     """Whether a model's files have quantised weights."""
     return bool(getattr(model.config, "quantization_config", None))
@@ -140,59 +114,3 @@ def dequantized(model: Any) -> Any:
     forget_conversions(model)
     warn_once(f"{name} has quantised weights: using them dequantised, which is less exact than its original")
     return text_trainable(model.requires_grad_(True))
-
-
-class Linear8bit(nn.Module):
-    """A frozen linear layer with 8-bit weights and a scale per output; the input keeps its precision.
-
-    bitsandbytes also rounds the input, on a CPU only in eval mode: there, log-probabilities from sampling and training
-    would differ.
-    """
-
-    def __init__(self, layer: nn.Linear) -> None:
-        super().__init__()
-        self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
-        weight = layer.weight.detach()
-        largest = weight.float().abs().amax(1, keepdim=True).clamp(min=1e-30)
-        scale = (largest / 126).bfloat16()  # 126: the rounded scale still covers the largest weight
-        self.values = nn.Parameter((weight / scale.float()).round().to(torch.int8), requires_grad=False)
-        self.scale = nn.Parameter(scale.to(weight.dtype), requires_grad=False)
-
-    @property
-    def weight(self) -> torch.Tensor:
-        """The weights as numbers, (out_features, in_features); DoRA reads them."""
-        return self.values * self.scale
-
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Compute the layer for inputs (..., in_features)."""
-        return frozen_linear(inputs, lambda: self.weight, self.bias)
-
-
-class Ragged4bit(nn.Module):
-    """A frozen NF4 layer whose rows are not a multiple of the block size.
-
-    On CPUs with AVX-512, bitsandbytes 0.50 restores such rows wrongly, by 28 to 40%. Here it gets one block per row.
-    """
-
-    def __init__(self, layer: nn.Linear) -> None:
-        from bitsandbytes.functional import quantize_4bit
-
-        super().__init__()
-        self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
-        flat = layer.weight.detach().flatten()
-        blocks = nn.functional.pad(flat, (0, -len(flat) % BLOCK_SIZE)).view(-1, BLOCK_SIZE)
-        values, self.scales = quantize_4bit(blocks, blocksize=BLOCK_SIZE, compress_statistics=True, quant_type="nf4")
-        self.values = nn.Parameter(values, requires_grad=False)
-
-    @property
-    def weight(self) -> torch.Tensor:
-        """The weights as numbers, (out_features, in_features)."""
-        from bitsandbytes.functional import dequantize_4bit
-
-        self.scales.to(self.values.device)
-        flat: torch.Tensor = dequantize_4bit(self.values.data, self.scales).flatten()
-        return flat[: self.out_features * self.in_features].view(self.out_features, self.in_features)
-
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Compute the layer for inputs (..., in_features)."""
-        return frozen_linear(inputs, lambda: self.weight, self.bias)

@@ -14,8 +14,8 @@ from raft.core.folders import entries
 from raft.data.chat.turns import STOP_STRINGS, SYSTEM
 from raft.data.columns import CHOICES, plain_name
 from raft.models import _serving
+from raft.models._quantised_record import bits_for_other_programs
 from raft.models._task import ModelTask
-from raft.models.adapter_settings import recorded_bits, recorded_original
 from raft.models.tokenizer_files import SETTINGS
 from raft.models.weights import main_dtype
 
@@ -51,7 +51,7 @@ def answering_example(directory: Path, name: str, *, system: str | None = None, 
         chats=any(entries(directory, "*chat_template*")) or bool(settings.get("chat_template")),
         task=task,
         dtype="bfloat16" if main_dtype(directory) == "BF16" else "float32",  # weights are saved as they were trained
-        bits=0 if recorded_original(str(directory)) else recorded_bits(str(directory)),
+        bits=bits_for_other_programs(directory),
     )
     base = public(str(adapter.get("base_model_name_or_path")))
     return f"{code}\n\n{_serving.commands(directory, name, task, adapter, base)}"

@@ -80,7 +80,7 @@ def measured_contract(
     if config.lora.use_lora:
         contract = replace(contract, base_model=config.model.model_name_or_path, base_model_fingerprint=base)
     std = contract.score_std
-    if std is None or config.lora.bits:  # scoring uses the base model without quantisation, which scores differently
+    if std is None or config.lora.bits:  # without bitsandbytes, scoring uses the unquantised base, and only warns
         return contract
     with scoring(engine, tokenizer, contract) as scorer:
         examples = choose_examples(

@@ -18,6 +18,7 @@ from raft.engine.build import loading_for
 from raft.engine.settings import deepspeed_config
 from raft.engine.sums import Sums
 from raft.models._body_dtype import cast_body, loads_narrow
+from raft.models._merged_update import read_update
 from raft.models._on_disk import is_on_demand
 from raft.models.auto import _warn_of_lost_head, has_saved_score_head, load_classifier
 from raft.models.loading import fingerprint
@@ -131,7 +132,7 @@ def _usage(contract: RewardContract, tokenizer: Any, classifier: Any, folder: Pa
     """Say in the card how to score with transformers."""
     if contract.base_model and hasattr(classifier, "raft_value_head"):
         return "Its base has another tool's layout. For transformers, first merge the adapter with `raft merge`."
-    bits = 0 if is_published_quantised(classifier) else bits
+    bits = 0 if is_published_quantised(classifier) or read_update(classifier) else bits
     return scoring_example(contract, tokenizer, classifier.config, public(str(folder)), bits=bits)
 
 

@@ -210,8 +210,7 @@ def test_the_card_loads_an_adapters_base_as_training_did(flags, dtype):
 def test_the_card_loads_a_reward_model_as_training_did_and_scores_in_fp32(flags, dtype):
     write_jsonl(Path("pairs.jsonl"), [{"prompt": f"Late {i}", "chosen": "Yes", "rejected": "No"} for i in range(8)])
     line = "reward --model_name_or_path base --dataset_path pairs.jsonl --learning_rate 0.01 --output_dir run"
-    # raft score does not quantise the base, and a head that is fitted to seven pairs magnifies the difference.
-    raft(f"{line} --dtype {flags} {'--score_head_init transformers' * ('4bit' in flags)}")
+    raft(f"{line} --dtype {flags}")
     names = run_card("run/final")[0]
     assert stored_as(names["model"]) == dtype if dtype else names["model"].dtype == torch.bfloat16
     score = names["score"]("Late", "Yes")

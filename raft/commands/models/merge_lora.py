@@ -32,6 +32,8 @@ from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
 from raft.internals.of_deepspeed import import_silently
 from raft.models import _on_disk, lora, value_heads
+from raft.models._merged_update import read_update, update_after_merge, write_update
+from raft.models._quantised_record import needs_quantised_base
 from raft.models.adapter_settings import adapter_base, as_base_of
 from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.loading import DTYPES
@@ -59,6 +61,7 @@ PROBES = (
     ("def add(a, b):", "    return a + b  # 1 + 1 == 2"),
     ("Как дела? 你好吗?", "Хорошо, спасибо. 很好, 谢谢!"),
 )
+_QUANTISING_AGAIN = "If another program quantises the merged model in the same way, it rounds most of the update away."
 
 
 @dataclass(frozen=True)
@@ -88,6 +91,8 @@ def main(config: MergeConfig) -> str:
         rounded = f"by rounding the weights to {config.merged.dtype}"
         print(f"max {unit} difference {rounded}: {changes.rounding:.1e} (normal; raft evaluate shows its effect)")
     print(f"wrote {output}")
+    if needs_quantised_base(adapter):
+        note(f"{adapter} was trained on a quantised base. {_QUANTISING_AGAIN}")
     if warning := loss_warning(output):
         note(f"warning: {adapter}: {warning}")
     return str(output)
@@ -147,6 +152,7 @@ def merge(
         passes.update()
         return result
 
+    update = update_after_merge(adapted) if needs_quantised_base(adapter) or read_update(adapted) else {}
     model, merged, merging = lora._merge_and_compare(adapted, adapter, probe)
     if is_reward:
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
@@ -157,6 +163,7 @@ def merge(
     with passes, atomic_directory(output) as directory:
         import_silently()
         _on_disk.save(model, directory, dtype)
+        write_update(update, directory)
         passes.update()
         _write_companions(model, tokenizer, directory, (adapter, base), is_reward=is_reward)
         if contract is not None:
@@ -236,6 +243,8 @@ def card(config: MergeConfig, base: str, contract: RewardContract | None, change
     ]
     if warning := loss_warning(Path(config.adapter.adapter)):
         lines.insert(1, card_warning(warning))
+    if needs_quantised_base(config.adapter.adapter):
+        lines.append(f"The adapter was trained on a quantised base. {_QUANTISING_AGAIN}")
     if changes.rounding:
         lines.append(f"Rounding the weights to {dtype} changes {unit} by up to {changes.rounding:.1e}.")
     if is_reward:

@@ -151,7 +151,9 @@ def _with_resolved_dtypes(config: EvaluateConfig) -> EvaluateConfig:
     """Replace the dtype ``auto`` of models and rewards, as a run does."""
     bits = config.lora.bits
     if bits:
-        warn_once(f"--load_in_{bits}bit is ignored: the figures are those of the full base model, not of the run")
+        warn_once(
+            f"--load_in_{bits}bit is ignored: an adapter gets the base of its run, and a full model is not quantised"
+        )
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     reward_dtype = config.reward.reward_dtype
     if reward_dtype == "auto":
