@@ -6,13 +6,16 @@ The run then has an ordinary base model, so its reference policy, its exports an
 from __future__ import annotations
 
 import io
+from collections.abc import Callable
 from contextlib import redirect_stdout
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
 import torch
 
+from raft.cli._extended_start import extended_copy
 from raft.commands.models.merge_lora import find_task, merge
 from raft.commands.models.merge_lora_config import AdapterOptions, MergeConfig, MergedOptions
 from raft.core import distributed
@@ -41,7 +44,15 @@ _OF_CARD = (".md", ".png")  # a card can be rewritten without changing the model
 
 
 def initial_model(config: StageConfig) -> str:
-    """Return the directory or hub name to train from. All ranks call this, and wait while rank 0 merges."""
+    """Return the directory or hub name to train from. All ranks call this, and wait while rank 0 writes a copy."""
+    model = _without_adapter(config)
+    if not (tokens := getattr(getattr(config, "data", None), "add_tokens", None)):
+        return model
+    source = replace(config.model, model_name_or_path=model)
+    return _while_others_wait(config, lambda: extended_copy(source, tokens, _home_of_copies(config, model)))
+
+
+def _without_adapter(config: StageConfig) -> str:
     model = model_in(config.model.model_name_or_path)
     if not needs_merged_copy(model, config.lora):
         if config.run.resume != "true":
@@ -49,31 +60,40 @@ def initial_model(config: StageConfig) -> str:
         return model
     if adapter_task(model) == "SEQ_CLS" and not isinstance(config, RewardModelingConfig):
         raise reward_model_error(MODEL_FLAG, model)
+    return _while_others_wait(config, lambda: _merged_copy(config, model))
+
+
+def _while_others_wait(config: StageConfig, write: Callable[[], str]) -> str:
     silence_libraries()
     distributed.initialize(config.run.ddp_timeout / 60)
     if distributed.world_size() == 1:
-        return _merged_copy(config, model)
+        return write()
     waiting = torch.distributed.new_group(backend="gloo", timeout=_LONGEST_MERGE)
 
-    def merge_and_report() -> str:
+    def write_and_report() -> str:
         try:
-            return _merged_copy(config, model)
+            return write()
         finally:
             torch.distributed.barrier(waiting)
 
     if not distributed.is_main():
         torch.distributed.barrier(waiting)
-    return distributed._from_rank_0(merge_and_report)
+    return distributed._from_rank_0(write_and_report)
+
+
+def _home_of_copies(config: StageConfig, *sources: str) -> Path:
+    """Return the folder that has the run directory. Refuse a run that would delete the sources of its copy."""
+    run = Path(config.run.output_dir or new_run_path("run"))
+    for source in sources if config.run.overwrite_output_dir else ():
+        check_inputs_outside_output_dir(with_derived(config, model_name_or_path=source), run)
+    return (run.resolve() if run.name in ("", "..") else run).parent
 
 
 def _merged_copy(config: StageConfig, adapter: str) -> str:
     """Merge into a folder next to the run directory, unless an earlier run has done so, and return that folder."""
     is_reward = find_task(adapter) == "SEQ_CLS"  # it also warns of weights that are not merged
-    base, run = adapter_base(adapter), Path(config.run.output_dir or new_run_path("run"))
-    for source in (adapter, base) if config.run.overwrite_output_dir else ():
-        check_inputs_outside_output_dir(with_derived(config, model_name_or_path=source), run)
-    dtype = resolve_dtype(config.model.dtype)
-    folder = (run.resolve() if run.name in ("", "..") else run).parent / _name_of(Path(adapter), dtype)
+    base, dtype = adapter_base(adapter), resolve_dtype(config.model.dtype)
+    folder = _home_of_copies(config, adapter, base) / _name_of(Path(adapter), dtype)
     if warning := loss_warning(Path(adapter)):
         note(f"warning: {adapter}: {warning}")
     local = local_base(Path(adapter), read_settings(adapter)["base_model_name_or_path"])

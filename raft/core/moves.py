@@ -27,6 +27,7 @@ def _names(old: str, new: str, names: str) -> dict[str, str]:
 _HELPERS, _STEPS = "api.released_helpers", "api.released_steps"
 MOVES = {
     # From 44c89816
+    **_names("models.end_token", "models._untrained_tokens", "MIN_DISTANCE"),
     **_names("models.quantization", "models._quantized_layer", "BLOCK_SIZE Linear8bit Ragged4bit keep_4bit_layout"),
     **_names("models.weights", "models._weight_files", "MAX_HEADER_BYTES"),
     **_names("onpolicy.checkpoints", "engine._keeping", "MAX_MINUTES"),

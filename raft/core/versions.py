@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
 
-FORMAT = 8
+FORMAT = 9
 """Recorded in environment.json. Formats 1 (raft 0.1.0) and 2 (0.2.0) are recognised by their settings."""
 
 _FORMAT = ContextVar("format", default=FORMAT)
@@ -42,6 +42,7 @@ class Since(Enum):
     ROUTER_LOSS = 3, "mixtures of experts train with their load-balancing loss"
     TRAINED_END_TOKEN = 4, "LoRA also trains an end token that the base never learned"
     NARROW_REWARD_BASE = 8, "raft reward rounds the base to bf16 while it loads, and so before QLoRA quantises it"
+    TRAINED_INPUT_ROWS = 9, "LoRA trains both embeddings of a new token, if they are not tied"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"
     SCORES_OF_CARDS = 4, "reward models without a contract are read as their cards read them"

@@ -32,6 +32,8 @@ def frozen_parts(current: list[str]) -> list[str]:
 
 def lora_options(current: dict[str, Any]) -> dict[str, Any]:
     """Return the options of ``peft.LoraConfig`` that the run's format has. Format 2 adapts every linear layer."""
+    if isinstance(rows := current.get("trainable_token_indices"), dict) and not Since.TRAINED_INPUT_ROWS.applies():
+        current = current | {"trainable_token_indices": dict([*rows.items()][:1])}  # only the output layer
     if Since.LORA_LAYERS.applies():
         return current
     return current | {"exclude_modules": None, "target_parameters": None}

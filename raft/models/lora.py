@@ -28,6 +28,7 @@ from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
 from raft.models._on_disk import is_on_demand
 from raft.models._trained_base import quantisation_of, round_base
+from raft.models._untrained_tokens import is_frozen
 from raft.models.adapter_settings import (
     ADAPTER_WEIGHTS,
     BITS_KEY,
@@ -82,7 +83,7 @@ def attach(
     Args:
         task: peft's task type, ``"CAUSAL_LM"`` or ``"SEQ_CLS"``.
         modules_to_save: modules to train and save in full, such as a score head.
-        tokens: IDs whose rows of the output layer are trained too.
+        tokens: IDs whose embeddings are trained too.
 
     Raises:
         UserError: if a target module does not exist in the model.
@@ -117,6 +118,7 @@ def adapt(
         "target_modules": targets,
         "target_parameters": fused_targets(model, names),
         "exclude_modules": _unfit_modules(model, all_linear=targets == "all-linear"),
+        "trainable_token_indices": _trained_rows(model, config, tokens),
     }
     settings = peft.LoraConfig(
         task_type=task,
@@ -126,7 +128,6 @@ def adapt(
         use_dora=config.use_dora,
         init_lora_weights=True if config.init_lora_weights == "default" else config.init_lora_weights,
         modules_to_save=modules_to_save,
-        trainable_token_indices=_trained_rows(model, tokens),
         bias="none",
         **earlier.lora_options(layers),
     )
@@ -161,14 +162,15 @@ def adapt(
     return adapted
 
 
-def _trained_rows(model: Any, tokens: Sequence[int]) -> list[int] | dict[str, list[int]] | None:
-    """Name rows of the output layer for peft, which takes a list for the embedding and whatever is tied to it."""
+def _trained_rows(model: Any, config: LoraConfig, tokens: Sequence[int]) -> list[int] | dict[str, list[int]] | None:
+    """Name the rows of tokens for peft, which takes a list for the embedding and whatever is tied to it."""
     if not tokens:
         return None
-    head = model.get_output_embeddings()
-    if head.weight is model.get_input_embeddings().weight:
+    head, embedding = model.get_output_embeddings(), model.get_input_embeddings()
+    if head.weight is embedding.weight:
         return [*tokens]
-    return {name: [*tokens] for name, module in model.named_modules() if module is head}
+    names = {module: name for name, module in model.named_modules()}
+    return {names[layer]: [*tokens] for layer in (head, embedding) if layer is head or is_frozen(model, layer, config)}
 
 
 def _unfit_modules(model: Any, *, all_linear: bool) -> str | None:

@@ -28,9 +28,9 @@ from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps
 from raft.engine.preferences import add_reference, preference_batching, preference_loss
 from raft.engine.sums import Sums
+from raft.models._ordinary_tokens import with_ordinary
 from raft.models.auto import check_fits_context
 from raft.models.dropout import disable_dropout
-from raft.models.end_token import end_to_train
 from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
 from raft.models.sharding import layer_by_layer
@@ -45,6 +45,7 @@ from raft.stages._conclusion import conclude
 from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import encode_split, load_data_set, seen_in_run, within_context
 from raft.stages._learning_rate import with_learning_rate
+from raft.stages._new_tokens import NewTokens
 from raft.stages.common import open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit
@@ -60,17 +61,20 @@ def main(config: DPOConfig) -> Path:
     """
     config, run = open_run(config, "dpo")
     tokenizer = load_tokenizer(config.model)
-    template = ConversationTemplate(tokenizer, config.model.template)
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, {"preference"}, run)
+    new = NewTokens.find(config, run, tokenizer, data.rows)
+    tokenizer = with_ordinary(tokenizer, config.model, new.ordinary)
+    template = ConversationTemplate(tokenizer, config.model.template)
     config = config if run.resumes else with_length_of_data(config, data)
     train, held_out = load_pairs(config, template, run, data)
     adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
-    end = partial(end_to_train, lora=config.lora, template=template, has_turns=run.exports_template)
+    chosen = (pair.chosen for pair in train)
+    tokens = partial(new.to_train, lora=config.lora, template=template, has_turns=run.exports_template, rows=chosen)
     config = fit(config, run, train)
     config = with_learning_rate(config, run)
-    engine = build_engine(config, train, held_out, end)
+    engine = build_engine(config, train, held_out, tokens)
     measure_kl = kl_metrics(config, engine, tokenizer, held_out)
 
     def describe(metrics: Sums) -> str:
@@ -85,6 +89,7 @@ def main(config: DPOConfig) -> Path:
     write_seen = partial(_seen.save, seen)
     trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe, write_seen, seen=seen)
     trainer.claim(run, config, engine, tokenizer)
+    new.save(run)
     journal = Journal(run.path / "journal")
     with use_journal(journal), naming(journal.directory):
         trainer = with_reference(trainer, config, engine, run.inputs)

@@ -38,6 +38,7 @@ from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import load_data_set, seen_in_run
 from raft.stages._fitted_head import FittedHead, is_fitted, with_default_head
 from raft.stages._learning_rate import with_learning_rate
+from raft.stages._new_tokens import warn_of_unreadable
 from raft.stages._reward_export import RewardExport, scoring
 from raft.stages._reward_loss import preference_loss
 from raft.stages._reward_pairs import check_margins, encode_pairs, pair_batching, within_context_of
@@ -75,6 +76,7 @@ def main(config: RewardModelingConfig) -> Path:
     classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     config = within_context_of(classifier, config)
     train, held_out, spoiled = encode_pairs(config, data, reader)
+    warn_of_unreadable(classifier, config.lora, tokenizer, (row for pair in train for row in pair.rows))
 
     contract = new_contract(config, reader, classifier)  # before training, since it fails for some templates
     contract = _spoiled_pairs.with_trained_probes(contract, spoiled)

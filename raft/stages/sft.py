@@ -22,7 +22,7 @@ from raft.engine.export import export
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
 from raft.engine.sums import Sums
-from raft.models.end_token import end_to_train
+from raft.models._ordinary_tokens import with_ordinary
 from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
 from raft.onpolicy.task_file import _decoding_in
@@ -32,6 +32,7 @@ from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import load_data_set, seen_in_run, within_context
 from raft.stages._enough_steps import with_enough_steps
 from raft.stages._learning_rate import with_learning_rate
+from raft.stages._new_tokens import NewTokens
 from raft.stages._sft_check import SftCheck
 from raft.stages._sft_rows import KINDS, advise_holding_out, load_data, response_limit, unpack_if_unsupported
 from raft.stages.common import open_run
@@ -62,10 +63,12 @@ def main(config: SFTConfig) -> Path:
 def _train(config: SFTConfig) -> _Trained:
     config, run = open_run(config, "sft")
     tokenizer = load_tokenizer(config.model)
-    record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
-    template = ConversationTemplate(tokenizer, config.model.template)
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, KINDS, run)
+    new = NewTokens.find(config, run, tokenizer, data.rows)
+    tokenizer = with_ordinary(tokenizer, config.model, new.ordinary)
+    record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
+    template = ConversationTemplate(tokenizer, config.model.template)
     config = config if run.resumes else with_length_of_data(config, data)
     train, held_out = load_data(config, template, run, data)
     advise_holding_out(config, data)
@@ -84,9 +87,12 @@ def _train(config: SFTConfig) -> _Trained:
         train, held_out = unpack_if_unsupported(config, module, train, held_out)
         return count_steps(len(train), config.training)
 
-    end = partial(end_to_train, lora=config.lora, template=template, has_turns=run.exports_template)
+    def tokens(model: Any) -> list[int]:
+        named = config.data.add_tokens
+        return new.to_train(model, config.lora, template, has_turns=run.exports_template, rows=train, named=named)
+
     engine = build_policy(
-        config.model, config.lora, config.training, seed=config.run.seed, total_steps=total_steps, tokens=end
+        config.model, config.lora, config.training, seed=config.run.seed, total_steps=total_steps, tokens=tokens
     )
     batching = text_batching([engine], tokenizer)
     longest = max(map(batching.length, [*train, *held_out]))
@@ -102,6 +108,7 @@ def _train(config: SFTConfig) -> _Trained:
     write_seen = partial(_seen.save, seen)
     training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen, seen=seen)
     training.claim(run, config, engine, tokenizer)
+    new.save(run)
     check = SftCheck(engine, training, template, shown)  # before a resumed run loads its checkpoint
     del shown
     metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)

@@ -29,6 +29,7 @@ from raft.data.tally import Tally
 from raft.data.tokens._needed_length import LONGEST, needed_length, rows_to_measure
 from raft.data.tokens.encoding import encode_rows
 from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
+from raft.models._ordinary_tokens import special_in_messages, with_ordinary
 from raft.models.pretrained import load_tokenizer, silence_libraries
 from raft.onpolicy._task import Task
 from raft.rollout.prompts import encode_prompts
@@ -130,6 +131,12 @@ def read(
         data = replace(data, rows=task.as_asked(data.rows))
         task = replace(task, prompt_max_length=limit, is_limit_open=not options.max_length)
         limit = task.prompt_limit(data, template, room=sys.maxsize)
+    elif options.stage != "reward":
+        model = ModelConfig(
+            options.model_name_or_path, template=options.template, trust_remote_code=options.trust_remote_code
+        )
+        if special := special_in_messages(template.tokenizer, model, data.rows):
+            template = ConversationTemplate(with_ordinary(template.tokenizer, model, special), options.template)
     encoders: dict[str, Any] = {"sft": _conversations, "reward": partial(_pairs, reader=reader), "dpo": _preferences}
     encode = encoders.get(options.stage, _prompts)
     is_open = "prompt" not in kinds and not options.max_length and options.overlong != "drop"

@@ -31,8 +31,8 @@ from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
 from raft.engine.state import SNAPSHOT
 from raft.internals.of_deepspeed import read_trained_weights
+from raft.models._ordinary_tokens import with_ordinary
 from raft.models._task import record_task
-from raft.models.end_token import end_to_train
 from raft.models.loading import DTYPES, cast
 from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer, silence_libraries
 from raft.rewards.models.contract import RewardContract
@@ -42,6 +42,7 @@ from raft.runs._settings import groups_of, initial_model_of
 from raft.runs.files import check_output_dir
 from raft.runs.run_directory import ENVIRONMENT
 from raft.stages import _fitted_head, _spoiled_pairs, reward_setup
+from raft.stages._new_tokens import NewTokens
 from raft.stages.reward_config import RewardModelingConfig
 
 
@@ -86,15 +87,17 @@ def find_checkpoint(run: Path, name: str | None) -> Path:
 
 def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     settings, lora = saved.settings, LoraConfig(**saved.settings["lora"])
-    template = ConversationTemplate(tokenizer := load_tokenizer(source), source.template)
+    new = NewTokens.of_run(saved.run)
+    tokenizer = with_ordinary(load_tokenizer(source), source, new.ordinary)
+    template = ConversationTemplate(tokenizer, source.template)
     has_turns = saved.environment.get("exports_template", source.template != "raw")
     if has_turns:
         template.add_to_tokenizer()
     record_sampling(tokenizer, settings.get("sampling", {}).get("stop", ()))
     record_task(tokenizer, flattened(settings), saved.environment.get("shared_by_prompts", {}))
-    end = partial(end_to_train, lora=lora, template=template, has_turns=has_turns)
-    trains_end = any("trainable_tokens" in name for name in saved.weights)
-    module = load_trainable(source, lora, seed=0, tokens=end if trains_end else lambda model: ())
+    tokens = partial(new.to_train, lora=lora, template=template, has_turns=has_turns)
+    trains_tokens = any("trainable_tokens" in name for name in saved.weights)
+    module = load_trainable(source, lora, seed=0, tokens=tokens if trains_tokens else lambda model: ())
     if not is_adapter(source.model_name_or_path) and not all(one.requires_grad for one in module.parameters()):
         saved.check_base(module, source)
     base = source.model_name_or_path

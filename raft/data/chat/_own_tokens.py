@@ -1,0 +1,45 @@
+"""Tell the tokens that were added to a tokenizer for a task from those that lay out conversations."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from raft.data.chat._call_tokens import is_known_call_tag
+from raft.data.chat.jinja_template import apply_template
+from raft.data.chat.markup import CALL_ENDS
+from raft.data.rows import Row
+
+_CHATS = ("user assistant user", "system user", "user assistant tool")
+
+
+def own_tokens(tokenizer: Any, named: Collection[str] = ()) -> dict[str, int]:
+    """Find the tokens beyond the trained vocabulary, and the ``named`` ones, except for markup. Returns their IDs."""
+    size, added = tokenizer.vocab_size, tokenizer.get_added_vocab()
+    found = {text: token for text, token in added.items() if (token >= size and text.strip()) or text in named}
+    if not found:
+        return {}
+    roles = [text for text in tokenizer.special_tokens_map.values() if isinstance(text, str)]
+    written = "\n".join([*roles, *CALL_ENDS, *_written_by_template(tokenizer)])
+    return {text: token for text, token in found.items() if text not in written and not is_known_call_tag(text)}
+
+
+def _written_by_template(tokenizer: Any) -> Iterator[str]:
+    """Yield the template and some of its outputs, because it may put a token together from the name of a role."""
+    if tokenizer.chat_template:
+        yield str(tokenizer.chat_template)
+        for chat in _CHATS:
+            with suppress(Exception):  # a template may reject a role in any way
+                messages = [{"role": role, "content": "."} for role in chat.split()]
+                yield apply_template(tokenizer, messages, add_generation_prompt=True)
+
+
+def spelled_in(rows: Iterable[Row], tokens: Collection[str]) -> set[str]:
+    """Find the tokens that occur in the messages of conversations or pairs."""
+    pattern, found = re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True)))), set[str]()
+    for row in rows if tokens else ():
+        contents = [message["content"] for turns in (row.messages, *row.branches) for message in turns]
+        found.update(pattern.findall("\n".join([*contents, row.chosen or "", row.rejected or ""])))
+    return found
