@@ -9,6 +9,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import chain, islice
 from typing import TypeVar
 
 from raft.core import distributed, signals
@@ -81,11 +82,11 @@ def train_steps(
     """
     trained = {"policy": (engine, loss_fn), **(partners or {})}
     step_size = rows_per_step(engine.training)
-    steps: list[Sequence[int]] = []  # the indices of the rows in each step
-    for epoch in epochs:
-        steps += plan_epoch(len(rows), rows_per_step=step_size, seed=seed, epoch=epoch, num_steps=steps_per_epoch)
+    # Each epoch is planned when it starts, because --max_steps may end the run long before the last one.
+    plan = partial(plan_epoch, len(rows), rows_per_step=step_size, seed=seed, num_steps=steps_per_epoch)
+    steps = chain.from_iterable(plan(epoch=epoch) for epoch in epochs)  # the indices of the rows in each step
 
-    for indices in steps[skip_steps:]:
+    for indices in islice(steps, skip_steps, None):
         if engine.is_done:
             return
         yield _retry_on_oom(partial(_train_on, rows, indices, trained, batching, replay, nonfinite), trained)
