@@ -11,7 +11,6 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import groupby
 from typing import Any
 
 import torch
@@ -23,6 +22,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens
 from raft.data.rows import Row
 from raft.data.split import spread
+from raft.data.tokens._loss_mask import last_span
 from raft.data.tokens.batching import Batch
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.build import num_embeddings
@@ -155,9 +155,8 @@ def _last_responses(rows: Sequence[TokenRow]) -> list[TokenRow]:
     """Take some conversations, each up to the end of its last response, and with only that as its targets."""
     found = []
     for row in spread(rows, NUM_SURVEYED):
-        if not row.loss_mask[0]:  # plain text has no prompt
-            spans = groupby(range(len(row.tokens)), row.loss_mask.__getitem__)
-            *_, last = ([*places] for is_target, places in spans if is_target)
+        last = last_span(row.loss_mask) if row.last_response is None else row.last_response
+        if last.start > 0:  # plain text has no prompt
             whole = TokenRow([*row.tokens[: last[-1] + 1]], [], source=row.source, weight=1)
             found.append(_with_last_targets(whole, len(last)))
     return found

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.split import enough_to_hold_out, spread
+from raft.data.tokens._loss_mask import WITH_MARKUP, last_span
 from raft.data.tokens._sampled import KEY, SampledWith, fitted_as_sampled
 from raft.data.tokens.encoding import Tally, TokenRow, encode_rows, is_as_sampled, unpack
 from raft.engine.build import isolates_documents
@@ -47,6 +47,7 @@ def load_data(
             packing=config.data.packing,
             first_fit=data.packs_first_fit,
             compact=True,
+            train_on=config.data.train_on,
         )
         return encoded.rows, encoded.counts
 
@@ -55,7 +56,8 @@ def load_data(
 
     check_fits_context(config.model, data.rows, lengths, flags="--max_length")
     train, held_out = encode_split(data, encode_part)
-    if config.data.loss_distribution == "sampling":
+    # Prompts and markup were not sampled, so a loss on them must be the plain one.
+    if config.data.loss_distribution == "sampling" and config.data.train_on not in WITH_MARKUP:
         train = _with_sampling_settings(train, data.rows, template, config.model.model_name_or_path)
     return train, held_out
 
@@ -118,8 +120,7 @@ def response_limit(train: Sequence[TokenRow], held_out: Sequence[TokenRow], cont
     """Choose the limit on responses with which to evaluate a model that has learned these rows."""
 
     def last_response(row: TokenRow) -> int:
-        lengths = [len([*tokens]) for is_trained, tokens in groupby(row.loss_mask) if is_trained]
-        return lengths[-1] if lengths else 0
+        return len(last_span(row.loss_mask) if row.last_response is None else row.last_response)
 
     wanted = math.ceil(1.25 * max(map(last_response, spread(train, 1000))))
     room = context - max((len(row.tokens) - last_response(row) for row in held_out), default=0)

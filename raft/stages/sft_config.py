@@ -12,6 +12,7 @@ from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig,
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.origins import is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
+from raft.data.tokens._loss_mask import TrainOn
 from raft.data.tokens._sampled import loss_distribution_argument
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy._defaults import SFT, Default, derive
@@ -33,6 +34,15 @@ class SupervisedDataConfig(DataConfig):
     packing: bool = argument(True, "Pack several plain texts into a row without cross-document attention.")
     task: list[str] = _task_argument()
     loss_distribution: Literal["sampling", "model"] = loss_distribution_argument()
+    train_on: TrainOn = argument(
+        "responses",
+        "Tokens of a conversation that have a loss. all: the prompts too. by_format: as in TRL, all tokens of a "
+        "messages column, but only the completion after a prompt column.",
+        legacy_value="responses",
+    )
+    add_tokens: list[str] = argument(
+        [], "Add these tokens to a copy of the model, and start from that. See docs/models.md.", metavar="TOKEN"
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -21,6 +21,7 @@ from raft.data.chat.tool_calls import UNREADABLE, calls_in, with_calls
 from raft.data.dialogues import PREFILL, assistant
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
+from raft.data.tokens._loss_mask import WITH_MARKUP, TrainOn, chosen_mask, last_span
 from raft.data.tokens.compact import array_fields, compacted
 from raft.data.tokens.each_row import encode_each
 
@@ -48,6 +49,7 @@ class TokenRow:
         values: named values per token, each of length L, that a loss needs besides the tokens, such as advantages.
             The value at position t belongs to token t, which is predicted from position t - 1.
         weight: the row's share of the weight that normalises the step's loss; None: its number of targets.
+        last_response: its positions, if ``--train_on`` has changed the loss mask, which otherwise shows them.
     """
 
     tokens: list[int]
@@ -56,6 +58,7 @@ class TokenRow:
     source: str | None = field(default=None, compare=False)
     values: Mapping[str, Sequence[float]] = field(default_factory=dict)
     weight: int | None = None
+    last_response: range | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         for name, values in self.values.items():
@@ -96,6 +99,7 @@ def encode_rows(
     first_fit: bool = False,
     flag: str = "--max_length",
     compact: bool = False,
+    train_on: TrainOn = "responses",
 ) -> Encoded:
     """Encode conversations (loss on responses) and plain text (loss on every token); UserError if no row is left.
 
@@ -105,12 +109,13 @@ def encode_rows(
         first_fit: see :func:`pack`.
         flag: that sets ``max_length``, for errors.
         compact: see ``raft.data.tokens.compact``.
+        train_on: the tokens of a conversation that have a loss, as in ``raft sft --train_on``.
     """
 
     def encode(row: Row, counts: Tally) -> list[TokenRow]:
         if row.kind == "text":
             return [compacted(part, compact) for part in _encode_text(row, template, max_length, overlong, counts)]
-        token_row = encode_conversation(row, template, max_length, overlong, counts)
+        token_row = encode_conversation(row, template, max_length, overlong, counts, train_on=train_on)
         if token_row is None:
             return []
         return [compacted(token_row, compact)]
@@ -136,7 +141,13 @@ def encode_rows(
 
 
 def encode_conversation(
-    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally
+    row: Row,
+    template: ConversationTemplate,
+    max_length: int,
+    overlong: Overlong,
+    counts: Tally,
+    *,
+    train_on: TrainOn = "responses",
 ) -> TokenRow | None:
     """Encode a conversation; None, and counted, if no response is within the length limit.
 
@@ -144,7 +155,7 @@ def encode_conversation(
     from its text.
     """
     if not _is_episode(row) or _has_own_episode_tokens(row, template):
-        return _encode_row(row, template, max_length, overlong, counts)
+        return _encode_row(row, template, max_length, overlong, counts, train_on)
     as_messages = _with_episode_as_messages(row, template.options.drops_malformed_calls)
     if as_messages is None:
         counts.add(_MALFORMED, row.source)
@@ -152,7 +163,7 @@ def encode_conversation(
     if row.response_tokens:
         counts.remark(FOREIGN_TOKENS, source=row.source)
     try:
-        return _encode_row(as_messages, template, max_length, overlong, counts)
+        return _encode_row(as_messages, template, max_length, overlong, counts, train_on)
     except UserError:
         with row.named():  # a rejected prompt is the user's error, unlike the turns that a model wrote
             template.render_prompt(row.messages[:-1])
@@ -161,7 +172,7 @@ def encode_conversation(
 
 
 def _encode_row(
-    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally
+    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally, train_on: TrainOn
 ) -> TokenRow | None:
     if template.options.drops_malformed_calls and records_malformed_call(row.messages) and not _episode_mask(row):
         counts.add(_MALFORMED, row.source)
@@ -180,14 +191,25 @@ def _encode_row(
         if has_own_tokens:
             tokens, loss_mask = _encode_as_sampled(row, template, counts)
         else:
-            tokens, loss_mask = _encode_messages(row, template, counts)
-    return _within_limit(TokenRow(tokens, loss_mask, source=row.source), max_length, overlong, counts)
+            tokens, loss_mask = _encode_messages(row, template, counts, train_on)
+    last_response = None
+    if train_on != "responses":
+        responses, loss_mask = loss_mask, chosen_mask(loss_mask, train_on, row)
+        last_response = last_span(responses[:max_length])
+    token_row = TokenRow(tokens, loss_mask, source=row.source, last_response=last_response)
+    return _within_limit(token_row, max_length, overlong, counts)
 
 
-def _encode_messages(row: Row, template: ConversationTemplate, counts: Tally) -> tuple[list[int], list[bool]]:
+def _encode_messages(
+    row: Row, template: ConversationTemplate, counts: Tally, train_on: TrainOn
+) -> tuple[list[int], list[bool]]:
     """Encode the text of a conversation; return its token IDs and loss mask."""
     segments = template.segments(row.messages, no_loss=row.no_loss)
     counts.remark(*template.remarks(row.messages, segments), source=row.source)
+    if train_on in WITH_MARKUP and template.template == "chat":
+        text, whole = "".join(segment.text for segment in segments), template.render_whole(row.messages)
+        if whole != text and whole.startswith(text):
+            segments = [*segments, Segment(whole.removeprefix(text))]
     encoded = template.encode_segments(segments)
     if any(segment.is_separate and segment.is_response for segment in encoded):
         counts.remark(MERGED, source=row.source)
