@@ -73,6 +73,7 @@ NAMES_ELSEWHERE = {  # in LMFlow, TRL, LLaMA-Factory, DeepSpeed-Chat and Colossa
     "sft_coef": "loss_weights pref_ftx",
     "stop": "stop_token",
     "system": "system_prompt default_system",
+    "train_on": "train_on_prompt mask_history assistant_only_loss completion_only_loss",
     "use_lora": "use_peft finetuning_type only_optimize_lora",
     "validation_split_percentage": "val_size",
     "value_clip": "cliprange_value",

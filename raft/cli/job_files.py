@@ -6,7 +6,7 @@ import ast
 import operator
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -76,6 +76,8 @@ def read_python(text: str, path: Path) -> Launch:
         inner = partial(value_of, depth=depth + 1)
         if isinstance(node, ast.List):
             return [*map(inner, node.elts)]
+        if isinstance(node, ast.Dict) and all(isinstance(key, ast.Constant) for key in node.keys):
+            return {inner(key): inner(value) for key, value in zip(node.keys, node.values, strict=True) if key}
         if isinstance(node, ast.BinOp) and type(node.op) in OPERATORS:
             operands = [inner(node.left), inner(node.right)]
             if all(type(operand) is int for operand in operands):
@@ -94,7 +96,7 @@ def read_python(text: str, path: Path) -> Launch:
 
     kind = next((kind for kind in TRAINERS if f"{kind}Trainer" in calls), None)
     flags = arguments(f"{kind}Config", "TrainingArguments")
-    if kind is None or not flags:
+    if kind is None or not (flags or _uses_defaults(kind, calls)):
         raise UserError(
             f"{path}: cannot translate this Python script: expected a trainer of TRL ({', '.join(TRAINERS)}) with its "
             f"settings in the script. Translate its YAML file or command, or replace the trainer by {IN_PYTHON}."
@@ -112,7 +114,32 @@ def read_python(text: str, path: Path) -> Launch:
         flags["model_name_or_path"] = loaded["model_name"]
     flags["use_peft"] = bool(calls.keys() & {"LoraConfig", "get_peft_model"}) or flags.get("peft_config") or False
     flags = {k: v for k, v in flags.items() if k not in ("args", "peft_config", "processing_class", "tokenizer")}
-    return Launch(flags, TRAINERS[kind])
+    return Launch(flags | _added_tokens(nodes, value_of), TRAINERS[kind])
+
+
+def _uses_defaults(kind: str, calls: Mapping[str, ast.Call]) -> bool:
+    """Whether an offline trainer gets no settings from outside the script."""
+    trainer = calls[f"{kind}Trainer"]
+    has_settings = len(trainer.args) > 1 or any(keyword.arg in ("args", None) for keyword in trainer.keywords)
+    return kind in ("SFT", "Reward", "DPO") and (f"{kind}Config" in calls or not has_settings)
+
+
+def _added_tokens(nodes: list[ast.AST], value_of: Callable[[ast.expr], Any]) -> dict[str, Any]:
+    """Collect the tokens that a script adds to its tokenizer. One with a role, such as pad_token, keeps that key."""
+    flags: dict[str, Any] = {}
+    for call in sorted((node for node in nodes if isinstance(node, ast.Call)), key=lambda node: node.lineno):
+        if _called(call) not in ("add_tokens", "add_special_tokens"):
+            continue
+        named = [keyword.value for keyword in call.keywords if keyword.arg in ("new_tokens", "special_tokens_dict")]
+        tokens = next(map(value_of, [*call.args, *named]), None)
+        if isinstance(tokens, dict):
+            by_role = dict(tokens)
+            tokens = by_role.pop("additional_special_tokens", None) or by_role.pop("extra_special_tokens", None)
+            flags |= by_role
+        if tokens:
+            added = flags.setdefault("add_tokens", [])
+            added += tokens if isinstance(tokens, list | tuple) else [tokens]
+    return flags
 
 
 def _loading_arguments(nodes: list[ast.AST], names: Mapping[str, ast.expr], kind: str) -> list[ast.keyword]:

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from raft.cli import migration_rules as rules
+from raft.cli._recipe import read_recipe
+from raft.cli._tool_defaults import add_defaults
 from raft.cli.arguments import from_dict
 from raft.cli.command_line import Launch, flags_of, read_launch, read_text
 from raft.cli.commands import COMMANDS
@@ -24,13 +26,6 @@ from raft.core.config import require
 from raft.core.errors import UserError, reason_of
 from raft.core.terminal import visible
 from raft.core.yaml_file import load_yaml
-
-_OF_TRAINER = dict.fromkeys(("sft", "reward", "dpo", "ppo"), 5e-5)  # transformers.TrainingArguments
-_DEFAULT_RATES = {
-    "TRL": {"sft": 2e-5, "reward": 1e-4, "dpo": 1e-6},  # in version 1.21
-    "LLaMA-Factory": _OF_TRAINER,
-    "LMFlow": {"sft": 5e-5, "reward": 5e-5},
-}
 
 
 @dataclass(frozen=True)
@@ -106,8 +101,7 @@ def main(config: MigrateConfig) -> None:
         raise UserError(f"{str(path) if str(path) not in str(error) else ''}: {error}".removeprefix(": ")) from error
     if translation.tool == "another tool" and re.search(r"\braft_align\.py\b", read_text(path)):
         _add_lmflow_constants(translation)  # no flag has shown that the script is LMFlow's
-    _add_default_rate(translation, read_text(path))
-    _add_length_and_stopping(translation, read_text(path))
+    add_defaults(translation, read_recipe(path, launch.flags, is_script=is_script, num_ranks=ranks or 1))
     translation.notes += _first_steps(translation, path)
     print("\n".join(lines_of(translation, path)))
     for note in translation.notes:
@@ -220,30 +214,6 @@ def translate(
         translation.settings["score_head_init"] = "transformers"
         translation.origins["score_head_init"] = "remove this line for a fitted head, which learns more from few pairs"
     return translation
-
-
-def _add_default_rate(translation: Translation, script: str) -> None:
-    """Keep the rate that a script has without naming it, because a run here would choose its own."""
-    is_named = "learning_rate" in translation.settings or translation.unmatched.keys() & {"learning_rate", "lr"}
-    if is_named or translation.command not in _OF_TRAINER:
-        return
-    may_have_another = re.search(r"learning_rate|TrainingArguments|\*\*|--config\b|\$\{?[@*]", script)
-    if (rate := _DEFAULT_RATES.get(translation.tool, {}).get(translation.command)) and not may_have_another:
-        translation.settings["learning_rate"] = rate
-        translation.origins["learning_rate"] = f"the default of {translation.tool}"
-    else:
-        translation.notes.append("set learning_rate to train as before: the defaults here depend on model and data")
-
-
-def _add_length_and_stopping(translation: Translation, script: str) -> None:
-    """Name TRL's limit, which does not follow the data, and let a patience stop the run as it does in other tools."""
-    settings, origins = translation.settings, translation.origins
-    if translation.command not in ("sft", "reward", "dpo"):
-        return
-    if translation.tool == "TRL" and "max_length" not in settings and not re.search(r"max_\w*len", script):
-        translation.notes.append("the default max_length follows the data here; TRL cuts rows at 1024 tokens")
-    if "early_stopping_patience" in settings and "early_stopping" not in settings:
-        settings["early_stopping"], origins["early_stopping"] = "level", "early_stopping_patience"
 
 
 def _add_lmflow_constants(translation: Translation) -> None:

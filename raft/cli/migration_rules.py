@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from raft.cli.flag import TRUE_WORDS
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.data.dialogues import ROLES, TOOL_ROLES
@@ -143,6 +144,9 @@ def _beta(value: Any, job: Job) -> Result:
 
 
 def _warmup_steps(value: Any, job: Job) -> Result:
+    steps = job.settings.get("max_steps")
+    if job.command in ("sft", "reward", "dpo") and isinstance(steps, int) and 1 <= value <= steps:
+        return {"warmup_ratio": value / steps}
     return (
         {"warmup_ratio": value} if 0 < value < 1 else {} if value == 0 else "set warmup_ratio, a fraction of all steps"
     )
@@ -288,14 +292,76 @@ def _num_train_epochs(value: Any, job: Job) -> Result:
     return {"num_train_epochs": value}
 
 
+def _mask_if(chosen: bool, train_on: str) -> Callable[[Any, Job], Result]:
+    """Make the rule for a switch that selects a loss mask if it has the value ``chosen``."""
+
+    def rule(value: Any, job: Job) -> Result:
+        if _is_on(value) != chosen:
+            return {}
+        if job.command != "sft":
+            return "only responses are trained" if train_on == "all" else {}
+        return {"train_on": "responses" if _is_on(job.settings.get("assistant_only_loss")) else train_on}
+
+    return rule
+
+
+def _is_on(value: Any) -> bool:
+    return str(value).lower() in TRUE_WORDS
+
+
+def _packing(value: Any, job: Job) -> Result:
+    """Follow LLaMA-Factory, whose neat_packing turns packing on, but never off."""
+    return {"packing": _is_on(job.settings.get("neat_packing")) or value}
+
+
+def _best_model(value: Any, job: Job) -> Result:
+    if _is_on(value):
+        job.notes.append("load_best_model_at_end: use the run's best/ if it has one; final/ is always the last model")
+    return {}
+
+
+def _listed(value: Any) -> list[str]:
+    return [name.strip() for name in value.split(",")] if isinstance(value, str) else [*value]
+
+
+def _new_tokens(value: Any, job: Job) -> Result:
+    """Join the ordinary and the special tokens, except lists that the script computes."""
+    if job.command != "sft":
+        return _token_rows(value, job)
+    lists = (job.settings.get(key, []) for key in ("add_tokens", "add_special_tokens", "new_special_tokens"))
+    literal = (tokens for tokens in lists if not re.search(r"\$[\w{(]|`", str(tokens)) or tokens is value)
+    return {"add_tokens": [token for tokens in literal for token in _listed(tokens)]}
+
+
+def _saved_modules(value: Any, job: Job) -> Result:
+    """Say what becomes of the modules that peft trains fully next to an adapter."""
+    names = [name for name in _listed(value) if job.command != "reward" or name not in ("score", "classifier")]
+    if not names:  # a reward model's head is always trained
+        return {}
+    if all(re.search(r"embed|lm_head$|wte$", name) for name in names):
+        return _token_rows(value, job)
+    return "LoRA trains no whole modules here: add linear layers to lora_target_modules, or set use_lora: false"
+
+
+def _token_rows(value: Any, job: Job) -> Result:
+    if job.command == "sft":
+        return "of the embeddings and lm_head, only the rows of added tokens are trained here, which needs no setting"
+    return "add and train new tokens with raft sft first"
+
+
 RULES: dict[str, Callable[[Any, Job], Result]] = {
     "adapter_name_or_path": _earlier_stage,
     "actor_lora_dim": _lora_dim,
     "actor_zero_stage": _zero_stage("deepspeed"),
+    "add_special_tokens": _new_tokens,
+    "add_tokens": _new_tokens,
+    "additional_target": _saved_modules,
+    "assistant_only_loss": _mask_if(True, "responses"),
     "attn_implementation": lambda value, job: {"attn_implementation": value or "auto"},
     "beta": _beta,
     "bf16": lambda value, job: {"dtype": "bf16"} if value else {},
     "checkpoint_dir": _earlier_stage,
+    "completion_only_loss": _mask_if(False, "all"),
     "custom_reward_function": _other_scorer,
     "dataset": _dataset,
     "dataset_mixer": _mixer,
@@ -324,6 +390,7 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "data_split": lambda value, job: "every stage uses all rows",
     "dataset_path_list": lambda value, job: {"dataset_path": ",".join(value)},
     "deepspeed": _deepspeed,
+    "disable_group_texts": lambda value, job: {"packing": not _is_on(value)},
     "dtype": lambda value, job: {"dtype": DTYPES.get(value, value)},
     "enable_thinking": lambda value, job: {"chat_template_kwargs": {"enable_thinking": value}},
     "eval_dataset": _eval_dataset,
@@ -338,22 +405,30 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "fp16": lambda value, job: "use dtype: fp16 is not supported" if value else {},
     "generation_batches": _generation_batches,
     "generation_batch_size": lambda value, job: {"raft_batch_size": value / job.settings.get("num_generations", 8)},
+    "load_best_model_at_end": _best_model,
     "logging_strategy": _strategy,
     "lora_dim": _lora_dim,
     "lora_dropout": _full_distribution("lora_dropout", 0),
+    "lora_modules_to_save": _saved_modules,
     "lora_rank": _lora_rank,
     "lora_target": lambda value, job: {"lora_target_modules": "all-linear" if value == "all" else value},
     "loss_type": _loss_type,
+    "mask_history": _mask_if(True, "last_response"),
     "max_samples": _max_samples,
     "model_name_or_path": lambda value, job: (
         {}
         if "sft_model_path" in job.settings or (job.adapter and job.command != "merge")
         else {"model_name_or_path": value}
     ),
+    "modules_to_save": _saved_modules,
+    "neat_packing": lambda value, job: {"packing": True} if _is_on(value) else {},
+    "new_special_tokens": _new_tokens,
     "num_train_epochs": _num_train_epochs,
     "num_warmup_steps": _warmup_steps,
     "optim": lambda value, job: {} if "adamw" in value else "the optimizer is AdamW",
     "output_min_length": lambda value, job: {"output_max_length_from": value},  # of LMFlow
+    "packing": _packing,
+    "packing_strategy": lambda value, job: {} if value in ("bfd", "bfd_split") else "texts are packed as by bfd_split",
     "per_device_generation_batch_size": lambda value, job: (
         {} if "generation_batches" in job.settings else _generation_batches(1, job)
     ),
@@ -370,7 +445,8 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "top_p": _full_distribution("top_p", 1),
     "total_episodes": _episodes,
     "torch_dtype": lambda value, job: {"dtype": DTYPES.get(value, value)},
-    "train_on_prompt": lambda value, job: "only responses are trained" if value else {},
+    "train_on_prompt": _mask_if(True, "all"),
+    "trainable_token_indices": _token_rows,
     "use_flash_attention": lambda value, job: {"attn_implementation": ATTENTION.get(bool(value), "auto")},
     "use_vllm": lambda value, job: {"rollout_backend": "vllm"} if value else {},
     "val_size": lambda value, job: (
@@ -391,7 +467,8 @@ _REASONS = {
     "there is no cache of processed data": "overwrite_cache",
     "one process is enough": "preprocessing_num_workers dataset_num_proc dataloader_num_workers",
     "evaluation uses per_device_train_batch_size": "per_device_eval_batch_size",
-    "responses are always trained alone": "assistant_only_loss completion_only_loss mask_prompt",
+    "responses are always trained alone": "mask_prompt",
+    "the embeddings grow when tokens are added": "resize_vocab",
     "raft push uploads a run": "push_to_hub hub_model_id hub_private_repo hub_strategy",
     "the run has the name of its directory": "run_name exp_id",
     "here it would delete the run in output_dir": "overwrite_output_dir",

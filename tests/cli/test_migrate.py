@@ -122,7 +122,7 @@ def test_llama_factory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> No
     assert main(["migrate", str(tmp_path / "job.yaml")]) == 0
     output, errors = capsys.readouterr()
     assert "lora_r: 8  # lora_rank: 8\n" in output
-    assert errors == "without a counterpart: max_samples, warmup_steps, galore_rank\n"
+    assert errors.endswith("\nwithout a counterpart: max_samples, warmup_steps, galore_rank\n")
     (tmp_path / "run.yaml").write_text(output)
     config = parse(COMMANDS["sft"].load([])[0], ["--config", str(tmp_path / "run.yaml")], prog="raft sft")
     assert (config.lora.lora_r, config.training.deepspeed) == (8, "scripts/deepspeed/zero3_offload.json")
@@ -216,7 +216,8 @@ def test_commands_in_shell_scripts(tmp_path: Path, capsys: pytest.CaptureFixture
     assert settings == {
         "deepspeed": "raft:zero2", "dataset_path": "data/sft", "eval_dataset_path": "data/valid.json",
         "max_length": 512, "use_lora": True, "lora_r": 64, "lora_alpha": 128,
-        "lora_target_modules": ["q_proj", "v_proj"], "learning_rate": 5e-5,
+        "lora_target_modules": ["q_proj", "v_proj"], "learning_rate": 5e-5, "num_train_epochs": 3,
+        "per_device_train_batch_size": 8,
     }  # fmt: skip
 
     script = "NAME=x; \nOUT=out/$NAME\nDIR=$1\npython /my/reward/train.py --reward_funcs accuracy --top_p 0.9 "
@@ -240,7 +241,7 @@ def test_commands_in_shell_scripts(tmp_path: Path, capsys: pytest.CaptureFixture
 
 
 def test_what_is_lost_is_listed(tmp_path: Path) -> None:
-    assert translated(tmp_path, "stage: sft\ntrain_on_prompt: true\n").unmatched.keys() == {"train_on_prompt"}
+    assert translated(tmp_path, "stage: dpo\ntrain_on_prompt: true\n").unmatched.keys() == {"train_on_prompt"}
     found = translated(tmp_path, "reward_funcs: [tag_count]\n")
     assert found.settings["reward"] == ["rewards.py:tag_count"], "which fails until there is such a file"
 

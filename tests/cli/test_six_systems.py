@@ -34,6 +34,9 @@ CHAT = {"dataset_path": "pairs.jsonl", "model_name_or_path": "tiny", "reward_mod
 CHAT |= {"warmup_ratio": 0.05, "deepspeed": "raft:zero3", "report_to": ["tensorboard"], "dtype": "bf16"}
 CHAT |= {"kl_coefficient": 0.1, "reward_clip": 5, "scale_rewards": False, "use_lora": False}
 TUNED = {"model_name_or_path": "tiny", "dataset_path": "chats.jsonl"}
+STEPS = {"num_train_epochs": 3, "per_device_train_batch_size": 8}
+TRL_SFT = TUNED | STEPS | {"max_length": 512, "packing": False, "train_on": "by_format"}
+OF_PEFT = {"lora_target_modules": ["q_proj", "v_proj"]}
 FILES = {
     "step3.sh": (
         f"gpus=8\ntorchrun --nnodes 3 --node_rank \\$RANK --nproc_per_node ${{gpus}} \\ \n main.py {CHAT_FLAGS}",
@@ -54,7 +57,7 @@ FILES = {
         "deepspeed ${args} examples/finetune.py --model_name_or_path $model --dataset_path ${top}/chats.jsonl "
         "--block_size 64 --use_lora 1 --lora_r 4 --save_aggregated_lora 0\\\n --output_dir out | tee log",
         "sft", TUNED | {"dataset_path": "./chats.jsonl", "max_length": 64, "use_lora": True, "lora_r": 4,
-                        "learning_rate": 5e-5},
+                        "learning_rate": 5e-5, "packing": False, "lora_dropout": 0.1, **STEPS, **OF_PEFT},
     ),
     "job.YAML": (
         "apiVersion: kubeflow.org/v1\nkind: PyTorchJob\nspec:\n  pytorchReplicaSpecs:\n    Master: &node\n"
@@ -66,25 +69,27 @@ FILES = {
     "handbook.json": (
         '{\n\t"model_name_or_path": "tiny", "dataset_mixer": {"pairs.jsonl": 1.0}, "dataset_splits": ["train"],\n'
         '\t"beta": "0.01", "output_dir": "out"}',
-        "dpo", TUNED | {"dataset_path": "pairs.jsonl", "beta": 0.01, "learning_rate": 1e-6},
+        "dpo", TUNED | {"dataset_path": "pairs.jsonl", "beta": 0.01, "learning_rate": 1e-6, "max_length": 512,
+                        "lr_scheduler_type": "linear", "warmup_ratio": 0, "validation_split_percentage": 0,
+                        "template": "raw", **STEPS},
     ),
     "mixture.yaml": (
         "model_name_or_path: tiny\noutput_dir: out\ndataset_mixture:\n  datasets: [{id: chats.jsonl, split: train}]\n"
         "  test_split_size: 0.25",
-        "sft", TUNED | {"validation_split_percentage": 25, "learning_rate": 2e-5},
+        "sft", TRL_SFT | {"validation_split_percentage": 25, "learning_rate": 2e-5},
     ),
     "train.py": (
         "rate = 1e-4\nrows = load_dataset('json', data_files='chats.jsonl')\n"
         "settings = trl.SFTConfig(output_dir='out', learning_rate=rate, seed=draw())\n"
         "trl.SFTTrainer('tiny', args=settings, train_dataset=rows, peft_config=LoraConfig(r=4)).train()",
-        "sft", TUNED | {"learning_rate": 1e-4, "lora_r": 4, "use_lora": True},
+        "sft", TRL_SFT | OF_PEFT | {"learning_rate": 1e-4, "lora_alpha": 8, "lora_r": 4, "use_lora": True},
     ),
     "unsloth.py": (
         "rank = 4\nmodel, words = FastLanguageModel.from_pretrained(model_name='tiny', load_in_8bit=True)\n"
         "model = FastLanguageModel.get_peft_model(model, r=rank, lora_alpha=rank * 3 - 1,\n"
         "    use_gradient_checkpointing='unsloth')\nloop = loop + 1\n"
         "SFTTrainer(model=model, args=SFTConfig(output_dir='out', seed=loop), train_dataset='chats.jsonl')",
-        "sft", TUNED | {"use_lora": True, "lora_r": 4, "lora_alpha": 11, "load_in_8bit": True,
+        "sft", TRL_SFT | {"use_lora": True, "lora_r": 4, "lora_alpha": 11, "load_in_8bit": True,
                         "gradient_checkpointing": True, "learning_rate": 2e-5},
     ),
 }  # fmt: skip
