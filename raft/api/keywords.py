@@ -37,6 +37,7 @@ class _SftData(TypedDict, total=False):
     task: Text | Sequence[Text]
     loss_distribution: Literal["sampling", "model"]
     train_on: Literal["responses", "last_response", "all", "by_format"]
+    add_tokens: Text | Sequence[Text]
 
 
 class _SftReading(TypedDict, total=False):
