@@ -55,6 +55,7 @@ EXCLUDED = {
     "benchmarks/checks/guards.py": "it reads files of four public repositories",
     "benchmarks/checks/tricks.py": "a tiny model learns neither the tricks nor a correct response",
     "benchmarks/speed/overhead.py": "it needs a real tokenizer and public dialogues",
+    "benchmarks/speed/stages.py": "it needs TRL, a real model and public dialogues",
     "benchmarks/speed/soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "benchmarks/tasks/step_size.py": "each of its cases names a real model and public data",
     "raft sft --config raft:sql --eval": "an experiment with real models; docs/tasks.md has such commands",

@@ -43,6 +43,9 @@ class Since(Enum):
     TRAINED_END_TOKEN = 4, "LoRA also trains an end token that the base never learned"
     NARROW_REWARD_BASE = 8, "raft reward rounds the base to bf16 while it loads, and so before QLoRA quantises it"
     TRAINED_INPUT_ROWS = 9, "LoRA trains both embeddings of a new token, if they are not tied"
+    QUANTISED_HANDOVER = 9, "an adapter is put on the quantised values of its base"
+    SMALL_CPU_BATCHES = 9, "on CPUs, stages with fixed rows limit the tokens of a micro-batch"
+    FUSED_ADAPTERS = 9, "in fp32, training adds an adapter's output within one product"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"
     SCORES_OF_CARDS = 4, "reward models without a contract are read as their cards read them"

@@ -9,10 +9,12 @@ from __future__ import annotations
 import difflib
 import json
 import re
+import sys
 from typing import Any, NoReturn
 
 from raft.core.errors import UserError
 from raft.core.json_file import MAX_DEPTH, type_name
+from raft.data._plain import is_plain_message
 from raft.data.chat.template_settings import KEY, parse_settings
 from raft.data.chat.tool_calls import calls_in, objects_in, with_calls, with_tools
 
@@ -233,6 +235,8 @@ def parse_messages(value: object, source: str, field: str) -> list[Message]:
 
 def parse_message(value: object, source: str, field: str) -> Message:
     """Parse a message with ``role`` or ``from``, and ``content`` or ``value``."""
+    if is_plain_message(value):
+        return {"role": sys.intern(value["role"]), "content": string(value["content"], source, f"{field}.content")}
     if not isinstance(value, dict):
         raise_field_error(source, field, type_name(value), 'an object with "role" and "content"')
     role_key = "role" if value.get("role") is not None or "from" not in value else "from"

@@ -15,6 +15,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.json_file import type_name
+from raft.data._plain import changed
 from raft.data.chat.tool_calls import split_calls, uses_tools
 from raft.data.columns import PAIR_PROMPTS, ColumnFormat, check_pair_is_complete, describe_unknown, format_of
 from raft.data.dialogues import (
@@ -127,7 +128,7 @@ def _parse(raw: object, source: str, parser: RowParser) -> Row:
     else:
         row = _reply_or_prompt(layout, tidy, source)
     # Reward functions get the columns as the file has them.
-    return replace(row, extra={name: columns.get(name, value) for name, value in row.extra.items()})
+    return changed(row, extra={name: columns.get(name, value) for name, value in row.extra.items()})
 
 
 def _text(columns: dict[str, Any], source: str) -> Row:
@@ -168,7 +169,7 @@ def _reply_or_prompt(layout: ColumnFormat, columns: dict[str, Any], source: str)
             messages = with_flags(messages, flags or [False] * len(messages), source, name)
     messages = _with_system_column(messages, columns, source)
     row = _conversation(messages, source, _extra(layout, columns, source), tokens)
-    return replace(
+    return changed(
         row,
         columns=layout.columns,
         is_dialogue=is_dialogue,

@@ -13,6 +13,7 @@ from raft.core.environment import growing_heap
 from raft.core.errors import UserError
 from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
+from raft.data._plain import changed
 from raft.data._readers import NO_READERS, Readers
 from raft.data.earlier import reader_for, split_for
 from raft.data.files.locations import HELD_OUT, _advice_on_unsplit_file
@@ -154,7 +155,7 @@ def _parse_all(
             examples = {name: value for name, value in raw.items() if value not in (None, "")} | examples
         try:
             converted = [_as_kind(row, kinds, skipped) for row in reader.rows(raw, source)]
-            rows += [replace(row, number=number).with_system(reading.system_message) for row in converted if row]
+            rows += [changed(row, number=number).with_system(reading.system_message) for row in converted if row]
         except UserError as error:
             if reading.invalid_rows == "skip":
                 skipped.add(reason(error, source), source)

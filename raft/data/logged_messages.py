@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, TypeGuard
 
 from raft.core.errors import UserError
+from raft.data._plain import is_plain_message
 from raft.data._printed import structured
 from raft.data.chat.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
 from raft.data.chat.tool_calls import decoded_schema, objects_in
@@ -42,6 +43,8 @@ def tidied(row: Raw, names: Collection[str], source: str) -> Raw:
         return _with_decoded_tools(_with_clean_calls(message, schemas, is_json=is_json))
 
     def tidy(value: Any) -> Any:
+        if isinstance(value, list) and all(map(is_plain_message, value)):
+            return value
         if isinstance(value, dict):
             inner = {key: tidy(value[key]) for key in ("messages", "conversations") if isinstance(value.get(key), list)}
             return value | inner if inner else cleaned(_with_thoughts(value))

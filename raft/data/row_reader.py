@@ -12,6 +12,7 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.data._cells import Cells, truth_of
 from raft.data._json_values import json_text
+from raft.data._plain import changed
 from raft.data._readers import NO_READERS, Readers
 from raft.data.columns import ASKING, REPLIES, ColumnFormat, format_of, plain_name
 from raft.data.dialects import SCALARS, standardized
@@ -184,7 +185,7 @@ class RowReader:
                 parsed = _with_template(parsed, template, in_file | row)
             extra = {**parsed.extra, **references}
             extra |= {name: kept[old] for name in extra if (old := origins.get(name, name)) in as_json}
-            parsed = replace(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
+            parsed = changed(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
             parsed = self.other_columns.completed(parsed, row, origins, self.reading)
             missing = self._asked_for(row, in_file, parsed.extra)
             rows.append(replace(parsed, extra={**parsed.extra, **missing}) if missing else parsed)

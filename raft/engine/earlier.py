@@ -41,6 +41,11 @@ def pair_batching(current: Batching, *, recomputes: bool) -> Batching:
     return current
 
 
+def _fuses_adapters() -> bool:
+    """Whether LoRA in fp32 adds its output within a product, which rounds otherwise than peft."""
+    return Since.FUSED_ADAPTERS.applies()
+
+
 def _was_padded(recomputes: bool) -> bool:
     """Format 2 packed rows only on CPUs, and without gradient checkpointing."""
     return not Since.TREES_ON_GPUS.applies() and (recomputes or distributed.device().type != "cpu")

@@ -39,6 +39,7 @@ from raft.engine.sums import (
     total_weight,
 )
 from raft.functional.engine_memory import BUCKET
+from raft.internals._fused_lora import fuse_adapters
 from raft.internals.of_deepspeed import (
     abandon_backward,
     allow_any_folder_name,
@@ -134,6 +135,8 @@ class Engine:
         if bf16:
             # DeepSpeed's own cast would round to nearest, which erases the small updates of an earlier fine-tuning.
             add_adapters_before_rounding(cast(model, torch.bfloat16))
+        elif self.zero_stage < 3 and earlier._fuses_adapters():
+            fuse_adapters(model)
         model.to(distributed.device())
         self.trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 

@@ -15,7 +15,8 @@ def token_logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: floa
     Returns:
         (...), at most 0.
     """
-    flat = logits.float().reshape(-1, logits.shape[-1]) / temperature
+    flat = logits.float().reshape(-1, logits.shape[-1])
+    flat = flat if temperature == 1 else flat / temperature  # a copy of the logits is large
     return -torch.nn.functional.cross_entropy(flat, tokens.reshape(-1), reduction="none").reshape(tokens.shape)
 
 

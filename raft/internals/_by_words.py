@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import lru_cache
 from itertools import chain
 from typing import Any
 
 _MIN_TEXTS = 1024  # fewer have too few words in common
+_MAX_TOKENS = 1_000_000  # in remembered words, which then take about 100 MB
 _SPACE = "\u2581"  # of SentencePiece
 # None of these has a lookbehind, or matches a space after a visible character.
 _PATTERNS = {
@@ -24,30 +27,49 @@ _PATTERNS = {
     for digits in ("", "{1,3}")
 }
 _REPLACE_SPACES = {"type": "Replace", "pattern": {"String": " "}, "content": _SPACE}
+_Words = tuple[re.Pattern[str] | None, "_Encodings", "_Encodings"]
+_remembered: ContextVar[dict[Any, _Words] | None] = ContextVar("words by tokenizer", default=None)
+
+
+@contextmanager
+def remembering_words() -> Iterator[None]:
+    """Keep the encoded words from call to call within this context, in which no tokenizer may change."""
+    token = _remembered.set({})
+    try:
+        yield
+    finally:
+        _remembered.reset(token)
 
 
 def encoded(backend: Any, texts: Sequence[str]) -> list[list[int]]:
     """Encode texts with a ``tokenizers.Tokenizer`` that neither truncates nor pads; add no special tokens."""
-    gap = _gap(backend) if len(texts) >= _MIN_TEXTS else None
-    if gap is None:  # in parts, because an encoding takes many times the memory of its IDs
-        parts = (texts[start : start + _MIN_TEXTS] for start in range(0, len(texts), _MIN_TEXTS))
-        return [row.ids for part in parts for row in backend.encode_batch_fast(part, add_special_tokens=False)]
-    starts, words = _Encodings(backend, ""), _Encodings(backend, " ")
-    return [
-        starts[first] + [*chain.from_iterable(map(words.__getitem__, others))]
-        for first, *others in map(gap.split, texts)
-    ]
+    known = _remembered.get()
+    if known is not None or len(texts) >= _MIN_TEXTS:
+        known = {} if known is None else known
+        if backend not in known:
+            known[backend] = _gap(backend), _Encodings(backend, ""), _Encodings(backend, " ")
+        gap, starts, words = known[backend]
+        if gap:
+            return [
+                starts[first] + [*chain.from_iterable(map(words.__getitem__, others))]
+                for first, *others in map(gap.split, texts)
+            ]
+    # In parts, because an encoding takes many times the memory of its IDs.
+    parts = (texts[start : start + _MIN_TEXTS] for start in range(0, len(texts), _MIN_TEXTS))
+    return [row.ids for part in parts for row in backend.encode_batch_fast(part, add_special_tokens=False)]
 
 
 class _Encodings(dict[str, list[int]]):
     """The token IDs of each word after a prefix, which are computed at their first use."""
 
     def __init__(self, backend: Any, prefix: str) -> None:
-        self.backend, self.prefix = backend, prefix
+        self.backend, self.prefix, self.num_tokens = backend, prefix, 0
 
     def __missing__(self, word: str) -> list[int]:
         ids: list[int] = self.backend.encode_batch_fast([self.prefix + word], add_special_tokens=False)[0].ids
-        self[word] = ids
+        self.num_tokens += len(ids)
+        if self.num_tokens <= _MAX_TOKENS:
+            self[word] = ids
         return ids
 
 

@@ -20,9 +20,9 @@ from raft.runs.run_directory import ENVIRONMENT
 
 def digest(values: Iterable[Any]) -> str:
     """Digest JSON values in order, as 16 hex digits."""
-    result = xxhash.xxh3_64()
+    result, encoder = xxhash.xxh3_64(), json.JSONEncoder(sort_keys=True, default=_as_text)
     for value in values:
-        result.update(json.dumps(value, sort_keys=True, default=_as_text).encode() + b"\n")
+        result.update(encoder.encode(value).encode() + b"\n")
     return result.hexdigest()
 
 

@@ -41,6 +41,7 @@ class Checkpoints:
     clock: Clock
     num_held_out: int
     held_out_digest: str
+    after_save: Callable[[], None]
     saved_step: int = 0
     saved_at: float = field(init=False)
 
@@ -72,6 +73,7 @@ class Checkpoints:
         save_checkpoint({"model": self.engine}, self.run, step, state)
         if distributed.is_main():
             _keeping.delete_earlier_best(self.run.path, self.progress.exported_best)
+        self.after_save()
         self.saved_step, self.saved_at = step, time.monotonic()
 
     def save_if_due(self) -> None:

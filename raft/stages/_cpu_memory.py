@@ -1,4 +1,4 @@
-"""Warn if training will not fit into the memory of a machine without GPUs, whose system would kill the run.
+"""Keep training within the memory of a machine without GPUs, or warn that its system may kill the run.
 
 A plan takes seconds, so a rough formula first decides whether a run is large enough to need one.
 """
@@ -17,10 +17,13 @@ from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.settings import deepspeed_config
 from raft.models.lora import load_merged_config
+from raft.onpolicy.config import OnPolicyConfig
 from raft.planning.estimate import estimate
 from raft.planning.machine import Machine, format_bytes
 from raft.planning.memo import remembering
 from raft.stages.plans import parts_of
+
+_BUSY_TOKENS, _ACTIVATION_BYTES = 512, 2**30
 
 
 def warn_if_too_large(config: Any, machine: Machine, data: Any) -> None:
@@ -46,22 +49,40 @@ def needed_if_too_large(config: Any, machine: Machine, data: Any) -> int:
     return needed if needed > machine.free else 0
 
 
+def chosen_on_cpus(config: Any, data: Any = None) -> dict[str, Any]:
+    """Limit the micro-batches of a stage with fixed rows, because larger ones only take more memory on a CPU."""
+    if isinstance(config, OnPolicyConfig) or config.training.micro_batch_tokens is not None:
+        return {}
+    if not (per_token := _sizes(config)[1]):
+        return {}
+    limit = _BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / (4 * per_token * _BUSY_TOKENS)))
+    longest = _longest(config, data) if data else config.data.max_length
+    return {"micro_batch_tokens": limit} if config.training.per_device_train_batch_size * longest > limit else {}
+
+
 def _rough_bytes(config: Any, data: Any) -> int:
     """Overestimate the memory for training a dense transformer in fp32; 0 if its sizes are unknown."""
+    num_weights, per_token = _sizes(config)
+    num_copies = 2 if config.lora.use_lora else 6  # with a frozen model, and with gradients and optimizer state
+    num_activations = config.training.per_device_train_batch_size * _longest(config, data) * per_token
+    return int(4 * (num_copies * num_weights + num_activations))
+
+
+def _longest(config: Any, data: Any) -> int:
     if isinstance(data, int):
-        longest = data + config.sampling.output_max_length
-    else:
-        longest = min(max(map(_num_tokens, data or ()), default=0), 2 * config.data.max_length)  # of a pair
+        return int(data + config.sampling.output_max_length)
+    return int(min(max(map(_num_tokens, data or ()), default=0), 2 * config.data.max_length))  # of a pair
+
+
+def _sizes(config: Any) -> tuple[int, int]:
+    """Guess the number of weights, and of activations per token; zeros if they are unknown."""
     name, trust = config.model.model_name_or_path, config.model.trust_remote_code
     try:
         shape = load_merged_config(name, AutoModelForCausalLM, trust_remote_code=trust).get_text_config()
         hidden, num_layers, vocabulary = map(int, (shape.hidden_size, shape.num_hidden_layers, shape.vocab_size))
     except (UserError, AttributeError, TypeError, ValueError):  # an encoder's adapter; loading reports other errors
-        return 0
-    num_weights = (16 * hidden * num_layers + 2 * vocabulary) * hidden
-    num_copies = 2 if config.lora.use_lora else 6  # with a frozen model, and with gradients and optimizer state
-    num_activations = config.training.per_device_train_batch_size * longest * (32 * hidden * num_layers + vocabulary)
-    return int(4 * (num_copies * num_weights + num_activations))
+        return 0, 0
+    return (16 * hidden * num_layers + 2 * vocabulary) * hidden, 32 * hidden * num_layers + vocabulary
 
 
 def _num_tokens(row: TokenRow | PreferencePair | Row) -> int:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core.argument import with_flags
 from raft.core.errors import UserError
 from raft.core.origins import is_given, with_derived
 from raft.core.terminal import note
@@ -21,7 +22,7 @@ from raft.planning.machine import Machine, this_machine
 from raft.planning.memo import remembering
 from raft.planning.models import score_model
 from raft.rewards.models.compatibility import context_length
-from raft.stages._cpu_memory import needed_if_too_large
+from raft.stages._cpu_memory import chosen_on_cpus, needed_if_too_large
 from raft.stages._data_set import context_of
 from raft.stages.fitting import choose
 from raft.stages.reward_config import RewardModelingConfig
@@ -83,7 +84,7 @@ def _fits(config: Any, rows: Sequence[Row], encode: Encoder, machine: Machine) -
     try:
         data = rows if isinstance(config, RewardModelingConfig) else encode(rows, max_length=config.data.max_length)
         if not machine.on_gpu:
-            return not needed_if_too_large(config, machine, data)
+            return not needed_if_too_large(with_flags(config, chosen_on_cpus(config, data)), machine, data)
         with remembering():
             return choose(config, machine, data).needed <= machine.free
     except Exception:  # no row is left, or the model cannot be planned

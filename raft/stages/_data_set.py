@@ -14,6 +14,7 @@ from raft.data import _seen
 from raft.data._kept_split import as_in_run
 from raft.data.loading import Dataset, listed, num_shared
 from raft.data.rows import Row
+from raft.data.tokens._loss_mask import ONLY_PROMPT
 from raft.data.tokens.encoding import IDENTICAL, NO_RESPONSE, TRUNCATED, Tally
 from raft.onpolicy._task import Task
 from raft.onpolicy._unseen import seen_by_model, unknown_training
@@ -107,7 +108,8 @@ def _encode_part(name: str, rows: Sequence[Row], encode: Callable[[Sequence[Row]
 
 def _warn_of_losses(name: str, counts: Tally, encoded: Sequence[Any], num_rows: int) -> None:
     """Warn of rows whose answer the limit has cut. A reward model's rows lose the start of their prompt instead."""
-    losses = {NO_RESPONSE: "their whole answer", IDENTICAL: "all that tells chosen from rejected"}
+    losses = dict.fromkeys((NO_RESPONSE, ONLY_PROMPT), "their whole answer")
+    losses[IDENTICAL] = "all that tells chosen from rejected"
     if any(True in getattr(getattr(row, "chosen", row), "loss_mask", ()) for row in encoded[:1]):
         losses[TRUNCATED] = "the end of their answer, where a model learns to stop"
     for reason, lost in losses.items():

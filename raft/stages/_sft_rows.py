@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from raft.models.pretrained import model_in
 from raft.onpolicy.config import SamplingConfig
 from raft.runs.run_directory import RunDirectory
 from raft.stages._data_set import encode_split, load_data_set
+from raft.stages._kept_tokens import KeptTokens
 from raft.stages.data_config import PairsConfig
 from raft.stages.sft_config import SFTConfig
 
@@ -32,30 +34,32 @@ KINDS = {"conversation", "text"}
 
 
 def load_data(
-    config: SFTConfig, template: ConversationTemplate, run: RunDirectory | None = None, data: Dataset | None = None
+    config: SFTConfig,
+    template: ConversationTemplate,
+    run: RunDirectory | None = None,
+    data: Dataset | None = None,
+    kept: KeptTokens | None = None,
 ) -> tuple[list[TokenRow], list[TokenRow]]:
     """Load, split and tokenise the data, and print how many rows were skipped; ``data``: if it was read."""
     data = data or load_data_set(config, KINDS)
     adopt_template(template, (row.messages for row in data.rows if row.kind == "conversation"), run)
 
+    names = ("max_length", "overlong", "packing", "train_on")
+    options = {name: getattr(config.data, name) for name in names} | {"first_fit": data.packs_first_fit}
+
     def encode_part(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
-        encoded = encode_rows(
-            rows,
-            template,
-            max_length=config.data.max_length,
-            overlong=config.data.overlong,
-            packing=config.data.packing,
-            first_fit=data.packs_first_fit,
-            compact=True,
-            train_on=config.data.train_on,
-        )
+        encoded = encode_rows(rows, template, compact=True, **options)
         return encoded.rows, encoded.counts
+
+    def encode_or_read(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
+        encode = partial(encode_part, rows)
+        return kept.encoded(rows, encode, options) if kept and rows is data.rows else encode()
 
     def lengths(rows: Sequence[Row]) -> list[int]:
         return [len(row.tokens) for row in encode_part(rows)[0]]
 
     check_fits_context(config.model, data.rows, lengths, flags="--max_length")
-    train, held_out = encode_split(data, encode_part)
+    train, held_out = encode_split(data, encode_or_read)
     # Prompts and markup were not sampled, so a loss on them must be the plain one.
     if config.data.loss_distribution == "sampling" and config.data.train_on not in WITH_MARKUP:
         train = _with_sampling_settings(train, data.rows, template, config.model.model_name_or_path)

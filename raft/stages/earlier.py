@@ -13,3 +13,7 @@ def chooses_memory() -> bool:
 def narrows_reward_base() -> bool:
     """Whether ``raft reward`` may load its base in bf16. Earlier formats quantised it from fp32."""
     return Since.NARROW_REWARD_BASE.applies()
+
+
+def _limits_batches_on_cpus() -> bool:
+    return Since.SMALL_CPU_BATCHES.applies()

@@ -20,7 +20,7 @@ from raft.core.config import StageConfig
 from raft.core.errors import UserError, reason_of
 from raft.core.origins import is_given, with_derived
 from raft.core.progress import tqdm
-from raft.core.terminal import warn_once
+from raft.core.terminal import note, warn_once
 from raft.engine.settings import deepspeed_config
 from raft.models.pretrained import is_encoder
 from raft.onpolicy.config import OnPolicyConfig
@@ -31,7 +31,7 @@ from raft.planning.parts import RunParts, numel
 from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory, environment
 from raft.stages import earlier
-from raft.stages._cpu_memory import warn_if_too_large
+from raft.stages._cpu_memory import chosen_on_cpus, warn_if_too_large
 from raft.stages.plans import parts_of
 from raft.stages.reward_config import RewardModelingConfig
 
@@ -72,7 +72,7 @@ class Choice:
 def fit(config: C, run: RunDirectory, data: Any) -> C:
     """Choose the open flags on GPUs, print them, and return the config with them. Call this before loading a model.
 
-    On CPUs, this only warns of a run that does not fit.
+    On CPUs, this only limits the micro-batches, and warns of a run that does not fit.
 
     Args:
         data: see ``raft.stages.plans.parts_of``.
@@ -81,6 +81,9 @@ def fit(config: C, run: RunDirectory, data: Any) -> C:
         UserError: on all ranks, if the run is far from fitting with any choice.
     """
     machine = this_machine(Path(), distributed.world_size())
+    if not machine.on_gpu and earlier._limits_batches_on_cpus() and (flags := chosen_on_cpus(config, data)):
+        run.chosen, config = flags, with_flags(config, flags)
+        note(f"memory: chose --micro_batch_tokens {flags['micro_batch_tokens']}")
     if not machine.on_gpu and _checks_memory(config) and distributed.is_main():
         warn_if_too_large(config, machine, data)
     if not (machine.on_gpu and earlier.chooses_memory()):

@@ -105,7 +105,7 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
     def encode() -> list[TokenRow]:
         rows = load_data_set(config, {"conversation", "text"}).rows
         options: dict[str, Any] = {"max_length": data.max_length, "overlong": data.overlong, "packing": data.packing}
-        return encode_rows(rows, _template(config), **options).rows
+        return encode_rows(rows, _template(config), train_on=data.train_on, **options).rows
 
     batch = _micro_batch(encoded or remembered(("rows", data.max_length), encode), policy, machine)
     passes = [Pass("training", "policy", batch, next_token_loss, trains=True)]

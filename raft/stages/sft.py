@@ -31,6 +31,7 @@ from raft.stages._conclusion import conclude
 from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import load_data_set, seen_in_run, within_context
 from raft.stages._enough_steps import with_enough_steps
+from raft.stages._kept_tokens import KeptTokens
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages._new_tokens import NewTokens
 from raft.stages._sft_check import SftCheck
@@ -70,7 +71,8 @@ def _train(config: SFTConfig) -> _Trained:
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     template = ConversationTemplate(tokenizer, config.model.template)
     config = config if run.resumes else with_length_of_data(config, data)
-    train, held_out = load_data(config, template, run, data)
+    kept = KeptTokens(run, template)
+    train, held_out = load_data(config, template, run, data, kept)
     advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
     doubt = data.doubt
@@ -106,7 +108,9 @@ def _train(config: SFTConfig) -> _Trained:
         limit = response_limit(train, held_out, max_context_length(engine.module.config))
         run.shared_by_prompts |= _decoding_in(config.data.task, limit)
     write_seen = partial(_seen.save, seen)
-    training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen, seen=seen)
+    training = SupervisedTrainer(
+        "sft", train, held_out, next_token_loss, batching, describe, write_seen, seen=seen, after_checkpoint=kept.save
+    )
     training.claim(run, config, engine, tokenizer)
     new.save(run)
     check = SftCheck(engine, training, template, shown)  # before a resumed run loads its checkpoint
@@ -116,6 +120,7 @@ def _train(config: SFTConfig) -> _Trained:
     summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
     summary |= {"num_held_out_rows": len(held_out)} | overlap
     conclude(run, config, engine, training.progress, summary | {"check": check.results()})
+    kept.delete_if_useless()
     if doubt:  # again, where the terminal stops
         note(doubt)
     return _Trained(run.path, bool(held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)

@@ -53,6 +53,7 @@ class SupervisedTrainer:
         as_finished: returns a context in which the model is as it would be if training ended now.
         save_measured: saves the model in a folder, given its held-out metrics; None: as in ``exports/``.
         progress: what training has measured so far.
+        after_checkpoint: called on all ranks after each checkpoint.
     """
 
     name: str
@@ -68,6 +69,7 @@ class SupervisedTrainer:
     as_finished: Callable[[], AbstractContextManager[None]] = nullcontext
     save_measured: Callable[[Path, Sums], object] | None = None
     progress: Progress = field(default_factory=Progress)
+    after_checkpoint: Callable[[], None] = lambda: None
 
     def run(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, *, save_steps: int) -> Sums:
         """Claim the run directory and train."""
@@ -92,7 +94,16 @@ class SupervisedTrainer:
         """
         flags, progress = stopping_flags(config), self.progress
         clock = Clock(engine, flags.max_minutes, engine.total_steps, run.opened_at)
-        checkpoints = Checkpoints(run, config, engine, progress, clock, len(self.held_out), _digest(self.held_out))
+        checkpoints = Checkpoints(
+            run,
+            config,
+            engine,
+            progress,
+            clock,
+            len(self.held_out),
+            _digest(self.held_out),
+            after_save=self.after_checkpoint,
+        )
         interval = Interval.of(config, len(self.rows), len(self.held_out))
         has_choice = any(0 < every < clock.planned for every in (interval.steps, config.data.export_steps))
         progress.restore({})

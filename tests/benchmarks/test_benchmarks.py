@@ -167,6 +167,7 @@ RUN_ELSEWHERE = {
 }
 NOT_RUN = {
     "peers.sh": "it installs TRL from the Internet",
+    "stages.py": "it needs TRL, a real model and public dialogues",
     "dpo.sh": "three full runs of commands that docs/dpo.md has",
     "teacher.py": "a tiny teacher writes no correct query to train on",
     "step_size.py": "each of its cases names a real model and public data",

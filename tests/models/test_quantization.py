@@ -13,9 +13,10 @@ from torch import nn
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.engine.export import save_pretrained
+from raft.models._quantized_layer import Linear8bit
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach
-from raft.models.quantization import BYTES, Linear8bit, quantizable_layers, quantize
+from raft.models.quantization import BYTES, quantizable_layers, quantize
 
 NEEDS_BITSANDBYTES = "bitsandbytes is not installed"
 IDS = torch.tensor([[5, 60, 61, 62, 200, 7]])

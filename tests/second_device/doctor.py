@@ -10,6 +10,8 @@ from contextlib import ExitStack
 from importlib.machinery import ModuleSpec
 from unittest.mock import patch
 
+from raft.models._quantized_layer import Linear8bit
+
 COMMAND = "doctor --gpu --output_dir {out}"
 CASES = {  # name: (ranks, command)
     "doctor": (1, COMMAND),
@@ -24,7 +26,7 @@ LASTING = ExitStack()
 def faults():
     """Map the name of a check to a fault that it must find."""
     from raft.internals import of_peft
-    from raft.models import quantization, varlen
+    from raft.models import varlen
     from tests.rollout.fake_vllm import LLM
     from tests.second_device.graphs import Graph
 
@@ -48,7 +50,7 @@ def faults():
         "CUDA graphs": patch.object(Graph, "replay"),
         "bf16 updates": patch("raft.engine.precision.dither_master_weights"),
         "LoRA": patch.object(of_peft, "_merged_weight", lambda layer: layer.base_layer.weight),
-        "LoRA 8-bit": patch.object(quantization.Linear8bit, "weight", property(restore_wrongly_on_gpu)),
+        "LoRA 8-bit": patch.object(Linear8bit, "weight", property(restore_wrongly_on_gpu)),
         "vLLM": patch.object(LLM, "collective_rpc", keep_first_weights),
     }
 

@@ -31,6 +31,7 @@ from raft.planning.hours import Speed
 from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.models import write_llama
+from raft.stages._cpu_memory import chosen_on_cpus
 from raft.stages._data_length import with_length_of_data
 from raft.stages._data_set import load_data_set, within_context
 from raft.stages._sft_rows import KINDS
@@ -81,7 +82,9 @@ def main(config: Any) -> None:
             chosen = dict(choice.flags)
             if chosen:
                 print(f"the run chooses {choice}")
-            config = with_flags(config, chosen)
+        elif chosen := chosen_on_cpus(config):
+            print(f"the run limits its micro-batches to {chosen['micro_batch_tokens']} tokens")
+        config = with_flags(config, chosen)
         parts, time = parts_of(config, machine), None
         plan = estimate(parts, machine)
         for advice in filter(None, (part.advice for part in parts.passes)):
@@ -100,8 +103,7 @@ def main(config: Any) -> None:
 
 def _planned(config: Any, machine: Machine) -> ResourcePlan:
     """Plan a run with the flags that it would choose; raise UserError if it could not start."""
-    if machine.on_gpu:
-        config = with_flags(config, choose(config, machine).flags)
+    config = with_flags(config, choose(config, machine).flags if machine.on_gpu else chosen_on_cpus(config))
     parts = parts_of(config, machine)
     require(parts.models[0].zero_stage < 3 or _allows_zero3(config), "This run cannot use ZeRO-3.")
     if isinstance(config, OnPolicyConfig):

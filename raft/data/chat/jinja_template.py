@@ -10,6 +10,7 @@ from typing import Any
 from raft.data.chat.clock import seen_by_templates
 from raft.data.chat.template_settings import KEY, settings_of, warn_of_unused, with_defaults
 from raft.data.chat.tool_calls import schemas_of, structured, uses_tools
+from raft.internals._plain_chats import rendered
 
 HERMES = "<tool_call>\n{}\n</tool_call>"
 
@@ -42,6 +43,8 @@ def apply_template(
         arguments["chat_template"] = with_defaults(template, settings)
 
     with seen_by_templates(time):
+        if not (tools or settings) and (text := rendered(tokenizer, turns, add_generation_prompt)):
+            return text
         try:
             return tokenizer.apply_chat_template(turns, tools=tools, **arguments)
         except TypeError:  # some templates loop over the tools even if there are none

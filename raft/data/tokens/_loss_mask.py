@@ -11,6 +11,7 @@ from raft.data.rows import Row
 TrainOn = Literal["responses", "last_response", "all", "by_format"]
 WITH_MARKUP = ("all", "by_format")
 """Choices that also train on what the chat template writes after the last end token, as TRL does."""
+ONLY_PROMPT = "only the prompt is trained on: no response within the length limit"
 
 
 def last_span(loss_mask: Sequence[bool]) -> range:

@@ -6,7 +6,8 @@ A compacted row still reads like any other: each access to such a field gives a 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from functools import cache
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
@@ -36,7 +37,13 @@ def array_fields(**dtypes: str) -> Callable[[type[T]], type[T]]:
 
 def compacted(row: T, wanted: bool = True) -> T:
     """Move the declared lists of a row to arrays, in place."""
-    for name, field in vars(type(row)).items() if wanted else ():
-        if isinstance(field, _ArrayField) and vars(row).get(name):
-            vars(row)[field.key] = np.array(vars(row).pop(name), dtype=field.dtype)
+    values, kind = vars(row), type(row)
+    for name, field in _declared(cast(type, kind)) if wanted else ():
+        if values.get(name):
+            values[field.key] = np.array(values.pop(name), dtype=field.dtype)
     return row
+
+
+@cache
+def _declared(kind: type) -> list[tuple[str, _ArrayField]]:
+    return [(name, field) for name, field in vars(kind).items() if isinstance(field, _ArrayField)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import TypeVar
 
 from raft.core.environment import growing_heap
@@ -11,6 +12,8 @@ from raft.core.forks import map_in_forks
 from raft.core.progress import tqdm
 from raft.data.rows import Row
 from raft.data.tally import Tally
+from raft.internals._by_words import remembering_words
+from raft.internals._plain_chats import rendering_many
 
 T = TypeVar("T")
 ROWS_AT_ONCE = 500
@@ -24,8 +27,14 @@ def encode_each(rows: Sequence[Row], encode: Callable[[Row, Tally], T]) -> tuple
         return [encode(row, counts) for row in rows[start : start + ROWS_AT_ONCE]], counts
 
     results, total = list[T](), Tally()
-    hidden = len(rows) < 10 * ROWS_AT_ONCE or os.environ.get("RANK", "0") != "0"
-    with growing_heap(), tqdm(total=len(rows), desc="encoding", unit="row", leave=False, disable=hidden) as bar:
+    is_large = len(rows) >= 10 * ROWS_AT_ONCE
+    hidden = not is_large or os.environ.get("RANK", "0") != "0"
+    with (
+        growing_heap(),
+        remembering_words() if is_large else nullcontext(),
+        rendering_many() if is_large else nullcontext(),
+        tqdm(total=len(rows), desc="encoding", unit="row", leave=False, disable=hidden) as bar,
+    ):
         for part, counts in map_in_forks(encode_part, range(0, len(rows), ROWS_AT_ONCE)):
             results += part
             total = total.merged(counts)

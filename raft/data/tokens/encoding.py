@@ -21,7 +21,7 @@ from raft.data.chat.tool_calls import UNREADABLE, calls_in, with_calls
 from raft.data.dialogues import PREFILL, assistant
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
-from raft.data.tokens._loss_mask import WITH_MARKUP, TrainOn, chosen_mask, last_span
+from raft.data.tokens._loss_mask import ONLY_PROMPT, WITH_MARKUP, TrainOn, chosen_mask, last_span
 from raft.data.tokens.compact import array_fields, compacted
 from raft.data.tokens.each_row import encode_each
 
@@ -77,7 +77,8 @@ class TokenRow:
     @property
     def num_targets(self) -> int:
         """Number of tokens with a loss. The first token of a document is never predicted."""
-        positions = range(len(self.tokens)) if self.positions is None else self.positions
+        if (positions := self.positions) is None:
+            return sum(self.loss_mask[1:])
         return sum(has_loss and position > 0 for has_loss, position in zip(self.loss_mask, positions, strict=True))
 
 
@@ -196,6 +197,8 @@ def _encode_row(
     if train_on != "responses":
         responses, loss_mask = loss_mask, chosen_mask(loss_mask, train_on, row)
         last_response = last_span(responses[:max_length])
+        if not last_response and overlong == "truncate" and any(loss_mask[1:max_length]):
+            counts.remark(ONLY_PROMPT, source=row.source)
     token_row = TokenRow(tokens, loss_mask, source=row.source, last_response=last_response)
     return _within_limit(token_row, max_length, overlong, counts)
 
