@@ -21,6 +21,7 @@ from raft.core.config import ModelConfig
 from raft.data import _seen
 from raft.internals._on_demand import set_values, source_of
 from raft.internals.of_deepspeed import import_silently
+from raft.internals.of_transformers import forget_conversions
 from raft.models import _on_disk
 from raft.models._merged_update import read_update, write_update
 from raft.models.auto import load_causal_lm
@@ -41,7 +42,8 @@ def extended_copy(source: ModelConfig, tokens: Sequence[str], home: Path) -> str
     local, path = Reference.to(name), Path(name).absolute()
     contents = digest([(local.weights, local.settings) if local else name, *missing])
     folder = home / f"{path.parent.name if path.name in ('final', 'best') else path.name}-extended-{contents[:8]}"
-    print(f"--add_tokens: starting from {folder}, a copy of {name} with {len(missing)} more tokens", flush=True)
+    copy = f"a copy of {name} with {len(missing)} more tokens"
+    print(f"--add_tokens: starting from {folder}, {copy}. Keep it: adapters and --resume need it.", flush=True)
     if not folder.is_dir():
         refuse_unwritable(folder, f"--add_tokens: the copy of {name}")
         home.mkdir(parents=True, exist_ok=True)
@@ -62,6 +64,7 @@ def _write(source: ModelConfig, tokenizer: Any, missing: Sequence[str], director
         stored = None if is_adapter(name) else main_dtype(hub.folder_of(name))
         _on_disk.save(model, directory, {"BF16": torch.bfloat16, "F16": torch.float16}.get(stored or "", torch.float32))
     else:  # it was published quantised
+        forget_conversions(model)
         model.save_pretrained(directory)
     complete_config(model, directory)
     export_tokenizer(tokenizer, directory)

@@ -132,6 +132,10 @@ def _keep_meanings(translation: Translation, recipe: Recipe, tool: str) -> None:
     if (steps := settings.get("max_steps", -1)) > 0:  # an epoch has at least one step
         _set(translation, "num_train_epochs", steps, "an upper bound, so that max_steps decides as it did there")
         translation.unmatched.pop("num_train_epochs", None)
+        if str(warmup := recipe.flags.get("warmup_steps")).isdigit() and 0 < int(str(warmup)) <= steps:
+            _set(translation, "warmup_ratio", int(str(warmup)) / steps, f"warmup_steps: {warmup}")  # over a given ratio
+    elif "max_steps" in translation.unmatched:
+        translation.notes.append("if you set max_steps, raise num_train_epochs too: a run ends at the first of both")
     if "early_stopping_patience" in settings and "early_stopping" not in settings:
         _set(translation, "early_stopping", "level", "early_stopping_patience")
     if settings.get("lora_dropout") and _disables_dropout(translation, recipe, tool):
@@ -213,7 +217,8 @@ def _follow_format(translation: Translation, recipe: Recipe, row: dict[str, Any]
     """Write what TRL decides by the first row of the data."""
     reason, reply = "TRL applies the chat template only to lists of messages", row.get("completion", row.get("chosen"))
     has_markup = re.search(r"Human:|<\|\w+\|>|\[INST\]", str(row))  # such strings are read as turns here
-    if isinstance(reply, str) and isinstance(row.get("prompt"), str) and not has_markup:
+    is_rewritten = recipe.flags.get("formatting_func") or recipe.calls & {"map", "apply_chat_template"}
+    if isinstance(reply, str) and isinstance(row.get("prompt"), str) and not (has_markup or is_rewritten):
         _set(translation, "template", "raw", reason)
         if translation.command == "reward":
             translation.notes.append("a classifier from another tool reads these strings without the EOS that TRL adds")

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
+from raft.core import hub
 from raft.internals.of_peft import adapted_layers
 from raft.models.adapter_settings import PREFIX
 from raft.models.weights import shapes
@@ -29,9 +30,9 @@ def layer_name(name: str) -> str:
 
 
 def read_update(model: Any) -> Update:
-    """Read the update from the directory that a model was loaded from; it is empty for most models."""
-    directory = getattr(model, "name_or_path", "")
-    if not (directory and (file := Path(directory, FILE)).is_file()):
+    """Read the update from the directory or repository that a model was loaded from; it is empty for most models."""
+    source = getattr(model, "name_or_path", "")
+    if not (source and (file := hub.file_in(str(source), FILE))):
         return {}
     names = {name.rpartition(".")[0] for name in shapes(file)}  # fails unless the file is complete
     tensors = load_file(file)

@@ -6,7 +6,7 @@ responses of the training data contain must survive both.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -30,11 +30,18 @@ def special_in_messages(
         return []
     own, added = own_tokens(tokenizer, named), tokenizer.added_tokens_decoder
     special = {text for text, token in own.items() if added[token].special} - {*PAD_TOKENS, *TURN_TOKENS}
-    if not (found := spelled_in(rows, special)):
+    if not (found := spelled_in(rows, special, named)):
         return []
-    file = hub.file_in(model.model_name_or_path, "generation_config.json")
-    ends = json_file.read_object(file).get("eos_token_id") if file else None
-    return sorted(text for text in found if own[text] not in (ends if isinstance(ends, list) else [ends]))
+    reserved = [*_with_roles(model.model_name_or_path)]
+    return sorted(text for text in found if own[text] not in reserved)
+
+
+def _with_roles(model: str) -> Iterator[object]:
+    """Yield the IDs that a model's settings name, such as those of its end tokens and of images."""
+    for file in filter(None, (hub.file_in(model, name) for name in ("config.json", "generation_config.json"))):
+        for key, value in json_file.read_object(file).items():
+            if key.endswith(("_token_id", "_token_index")):
+                yield from value if isinstance(value, list) else [value]
 
 
 def with_ordinary(tokenizer: Any, model: ModelConfig, tokens: Collection[str]) -> Any:

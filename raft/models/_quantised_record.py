@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -33,3 +34,8 @@ def needs_quantised_base(adapter: Path | str) -> bool:
 def bits_for_other_programs(adapter: Path) -> object:
     """Return the bits to which transformers should quantise the base; 0 if its files already have those values."""
     return 0 if recorded_original(str(adapter)) or record_of(adapter).get(UPDATE_KEY) else recorded_bits(str(adapter))
+
+
+def has_rounded_base(adapter: Path) -> bool:
+    """Whether loading an adapter changes the values in its base's files."""
+    return os.path.isdir(adapter) and needs_quantised_base(adapter) and bool(bits_for_other_programs(adapter))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core.folders import entries
-from raft.models._quantised_record import bits_for_other_programs
+from raft.models._quantised_record import UPDATE_KEY, bits_for_other_programs, record_of
 from raft.models._task import ModelTask
 from raft.models.adapter_settings import beyond_plain
 
@@ -33,7 +33,8 @@ def commands(directory: Path, name: str, task: ModelTask, adapter: Mapping[str, 
     rank = max([adapter.get("r", 0), *(adapter.get("rank_pattern") or {}).values()])
     limit = next((limit for limit in _VLLM_RANKS if limit >= rank), None)
     merging = " First merge the adapter with `raft merge --dtype bf16`."
-    if adapter and (limit is None or beyond_plain(adapter) or bits_for_other_programs(directory)):
+    needs_other_base = bits_for_other_programs(directory) or record_of(directory).get(UPDATE_KEY)
+    if adapter and (limit is None or beyond_plain(adapter) or needs_other_base):
         name = "MERGED"
     elif adapter:
         merging = merging.replace("First", "For llama.cpp and Ollama, first")

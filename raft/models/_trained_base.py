@@ -18,6 +18,7 @@ from raft.core.terminal import warn_once
 from raft.functional.rounding import narrow
 from raft.internals._on_demand import OnDemand, set_source, source_of
 from raft.internals.of_peft import matrix_of
+from raft.models import earlier
 from raft.models._merged_update import FILE, layer_name, read_update
 from raft.models._quantised_record import DTYPE_KEY, UPDATE_KEY, record_of
 from raft.models._quantized_layer import quantized_layer
@@ -28,7 +29,7 @@ from raft.models.sharding import full_weights
 
 def quantisation_of(model: Any, bits: int) -> dict[str, Any]:
     """Describe how a run stores its base, for the record of its adapters. Call this before quantising."""
-    if not (bits or is_published_quantised(model)):
+    if not ((bits or is_published_quantised(model)) and earlier._records_quantisation()):
         return {}
     is_bf16 = model.get_input_embeddings().weight.dtype == torch.bfloat16
     return {DTYPE_KEY: "bf16" if is_bf16 else "fp32", UPDATE_KEY: bool(read_update(model))}
@@ -71,5 +72,5 @@ def _obstacle(record: dict[str, Any], bits: int, *, has_update: bool) -> str | N
     if bits == 4 and find_spec("bitsandbytes") is None:
         return f"quantising needs {install_command('quant')}"
     if record.get(UPDATE_KEY) and not has_update:
-        return f"its base must be a directory with {FILE}"
+        return f"its base lacks {FILE}"
     return None

@@ -49,3 +49,8 @@ def tokenizer_check() -> Callable[..., None]:
 def _splits_at_rope_switch() -> bool:
     """Whether LongRoPE's long rows get their own batches. Up to format 5, a journal has mixed ones."""
     return Since.ROPE_BATCHES.applies()
+
+
+def _records_quantisation() -> bool:
+    """Whether a run's adapters belong on the quantised base. Up to format 8, they were put on the original one."""
+    return Since.QUANTISED_HANDOVER.applies()

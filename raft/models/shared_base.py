@@ -22,7 +22,7 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.precision import Dtype, StoredDtype
 from raft.internals.of_peft import add_adapters_before_rounding
-from raft.models._quantised_record import bits_for_other_programs, needs_quantised_base
+from raft.models._quantised_record import has_rounded_base
 from raft.models.adapter_settings import (
     ADAPTER_WEIGHTS,
     FINGERPRINT_FILE,
@@ -73,7 +73,7 @@ class SharedBase:
         bits = self.policy.raft_base_bits
         if bits and recorded_bits(adapter) != bits:
             return f"it was not trained with --load_in_{bits}bit, and would score differently on the quantised base"
-        if not (bits or self.required) and needs_quantised_base(adapter) and bits_for_other_programs(Path(adapter)):
+        if not (bits or self.required) and has_rounded_base(Path(adapter)):
             return "it was trained on a quantised base, and would score differently on the policy's"
         if reason := _not_plain(adapter):
             return reason

@@ -78,7 +78,7 @@ class NewTokens:
             is_needed = lora.use_lora and is_frozen(model, model.get_output_embeddings(), lora)
             last = template.tokenizer.convert_tokens_to_ids((template.end if has_turns else template.eos).strip())
             self.trained = _choose(model, template.tokenizer, rows, named, last) if is_needed else []
-        return [*end, *self.trained]
+        return [*dict.fromkeys([*end, *self.trained])]
 
     def save(self, run: RunDirectory) -> None:
         """Record the choices, if there are any."""
@@ -92,9 +92,10 @@ def _choose(model: Any, tokenizer: Any, rows: Iterable[TokenRow], named: Collect
     for row in rows:
         read.update(tokens := row.tokens)
         written.update(compress(tokens, row.loss_mask))
-    own = read & {*own_tokens(tokenizer, named).values()} if named is not None else set()
+    given = {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
+    own = read & (given | {*own_tokens(tokenizer).values()} - {end}) if named is not None else set()
     others = (written & _added(tokenizer)) - own - {end, tokenizer.bos_token_id}
-    chosen = sorted(token for token in {*own, *untrained(head, others)} - {end} if token < full_shape(head.weight)[0])
+    chosen = sorted(token for token in {*own, *untrained(head, others)} if token < full_shape(head.weight)[0])
     if not chosen:
         return []
     problem = f"LoRA alone cannot teach the added tokens {_listed(tokenizer.convert_ids_to_tokens(chosen))}"

@@ -132,7 +132,7 @@ def _usage(contract: RewardContract, tokenizer: Any, classifier: Any, folder: Pa
     """Say in the card how to score with transformers."""
     if contract.base_model and hasattr(classifier, "raft_value_head"):
         return "Its base has another tool's layout. For transformers, first merge the adapter with `raft merge`."
-    bits = 0 if is_published_quantised(classifier) or read_update(classifier) else bits
+    bits = 0 if not bits or is_published_quantised(classifier) or read_update(classifier) else bits
     return scoring_example(contract, tokenizer, classifier.config, public(str(folder)), bits=bits)
 
 

@@ -95,3 +95,20 @@ def test_a_reward_model_names_the_tokens_that_it_cannot_tell_apart(base, capsys)
     base()
     raft(f"reward --model_name_or_path base {RUN} --validation_split_percentage 0")
     assert "never learned the tokens <pet>, <plant>" in capsys.readouterr().err
+
+
+def test_a_named_token_is_trained_even_if_the_template_has_it(base, tiny_model):
+    base([], template="{# <think> #}" + AutoTokenizer.from_pretrained(tiny_model).chat_template)
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "Hi", "completion": "<think>a</think>b"}])
+    raft(f"sft --model_name_or_path base {RUN} --use_lora --add_tokens <think>,</think>")
+    trained = json.loads(Path("run/new_tokens.json").read_text())["trained"]
+    assert AutoTokenizer.from_pretrained("run/final").convert_ids_to_tokens(trained) == ["<think>", "</think>"]
+
+
+def test_a_special_token_that_one_prompt_quotes_stays_text(base, capsys):
+    tokenizer = base(is_special=True)
+    write_jsonl(Path("rows.jsonl"), [{"prompt": text, "completion": "a"} for text in ["<pet>", *"abcdefghijk"]])
+    raft("preview --model_name_or_path base --dataset_path rows.jsonl --stage sft --json --train_on all")
+    first = json.loads(capsys.readouterr().out.splitlines()[0])
+    assert tokenizer.convert_tokens_to_ids("<pet>") not in first["token_ids"]
+    assert all(first["loss_mask"])

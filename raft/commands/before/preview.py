@@ -165,7 +165,7 @@ def _context(options: PreviewOptions) -> int | None:
 def _conversations(
     rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
 ) -> tuple[list[Shown], Tally]:
-    encoded = encode_rows(rows, template, max_length=limit, overlong=options.overlong)
+    encoded = encode_rows(rows, template, max_length=limit, overlong=options.overlong, train_on=options.train_on)
     by_source = {row.source: row for row in rows}
     return [
         Shown(by_source[row.source or ""], {"": Tokens(row.tokens, row.loss_mask)}) for row in encoded.rows

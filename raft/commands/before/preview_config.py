@@ -10,6 +10,7 @@ from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import argument
 from raft.core.config import Template, require, template_settings_argument
 from raft.data.reading import ReadingConfig, ReadingWithSystem
+from raft.data.tokens._loss_mask import TrainOn
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy.config import SamplingConfig
 from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
@@ -61,6 +62,7 @@ class PreviewOptions:
     trust_remote_code: bool = argument(False, "Run Python code that comes with the tokenizer. Read that code first.")
     chat_template_kwargs: str | None = template_settings_argument()
     task: list[str] = _task_argument()
+    train_on: TrainOn = argument("responses", "With --stage sft, the tokens that have a loss, as in raft sft.")
 
     def __post_init__(self) -> None:
         require(

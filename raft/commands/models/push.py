@@ -25,6 +25,7 @@ MODEL_FILES = (
     "generation_config.json", "adapter_config.json", "adapter_model.safetensors", "adapter_model.bin",
     "raft_adapter.json", "tokenizer.json", "tokenizer.model", "tokenizer_config.json", "special_tokens_map.json",
     "added_tokens.json", "vocab.json", "merges.txt", "chat_template.jinja", "chat_template.json",
+    "update/factors.safetensors",
 )  # fmt: skip
 """Files of an earlier model that would be loaded with the new one; ``HfApi.upload_folder`` deletes only on request."""
 

@@ -31,6 +31,7 @@ from raft.data.earlier import is_spread
 from raft.data.loading import Dataset
 from raft.environments.agent import Agent
 from raft.environments.episodes import RESET_TOKENS, acting
+from raft.models._quantised_record import has_rounded_base
 from raft.models.pretrained import model_in, silence_libraries
 from raft.onpolicy._stored import StoredResponses
 from raft.onpolicy._task import Task
@@ -154,6 +155,9 @@ def _with_resolved_dtypes(config: EvaluateConfig) -> EvaluateConfig:
         warn_once(
             f"--load_in_{bits}bit is ignored: an adapter gets the base of its run, and a full model is not quantised"
         )
+    folders = [(Path(name), Path(name, "final")) for name in config.models]
+    if len({any(map(has_rounded_base, pair)) for pair in folders}) > 1:
+        note("only some of these models are quantised, so their difference includes the error of the quantisation")
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     reward_dtype = config.reward.reward_dtype
     if reward_dtype == "auto":

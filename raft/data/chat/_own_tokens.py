@@ -36,10 +36,14 @@ def _written_by_template(tokenizer: Any) -> Iterator[str]:
                 yield apply_template(tokenizer, messages, add_generation_prompt=True)
 
 
-def spelled_in(rows: Iterable[Row], tokens: Collection[str]) -> set[str]:
-    """Find the tokens that occur in the messages of conversations or pairs."""
-    pattern, found = re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True)))), set[str]()
+def spelled_in(rows: Iterable[Row], tokens: Collection[str], named: Collection[str] = ()) -> set[str]:
+    """Find the tokens that the data uses: in responses, or in a tenth of its prompts. A few prompts only quote them."""
+    pattern = re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))))
+    written, read, num_rows, num_reading = set[str](), set[str](), 0, 0
     for row in rows if tokens else ():
-        contents = [message["content"] for turns in (row.messages, *row.branches) for message in turns]
-        found.update(pattern.findall("\n".join([*contents, row.chosen or "", row.rejected or ""])))
-    return found
+        turns = [turn for turns in (row.messages, *row.branches) for turn in turns]
+        answers = [turn["content"] for turn in turns if turn["role"] == "assistant"]
+        written.update(pattern.findall("\n".join([*answers, row.chosen or "", row.rejected or ""])))
+        read.update(found := pattern.findall("\n".join(one["content"] for one in turns if one["role"] != "assistant")))
+        num_rows, num_reading = num_rows + 1, num_reading + bool(found)
+    return written | (read if 10 * num_reading >= num_rows else read.intersection(named))
