@@ -136,6 +136,8 @@ def _keep_meanings(translation: Translation, recipe: Recipe, tool: str) -> None:
             _set(translation, "warmup_ratio", int(str(warmup)) / steps, f"warmup_steps: {warmup}")  # over a given ratio
     elif "max_steps" in translation.unmatched:
         translation.notes.append("if you set max_steps, raise num_train_epochs too: a run ends at the first of both")
+    if translation.command == "sft" and settings.get("packing"):
+        _set(translation, "pack_conversations", True, "packing")
     if "early_stopping_patience" in settings and "early_stopping" not in settings:
         _set(translation, "early_stopping", "level", "early_stopping_patience")
     if settings.get("lora_dropout") and _disables_dropout(translation, recipe, tool):
@@ -242,11 +244,6 @@ def _other_rows(translation: Translation, tool: str, row: dict[str, Any]) -> Ite
         yield _LONG_ROWS[tool, command]
     if command == "reward" and tool != "TRL":
         yield "a pair over max_length loses the start of its prompt here, and keeps the end of its responses"
-    if settings.get("packing") and not is_text:
-        yield (
-            "packing applies only to plain texts here, so conversations take more and smaller steps. For steps of "
-            "the same size, multiply gradient_accumulation_steps by max_length / (mean tokens per conversation)"
-        )
     if settings.get("packing") and tool != "TRL":
         yield f"packed texts have no cross-document attention here, and may fill more rows than in {tool}"
 

@@ -39,7 +39,7 @@ class OfflineRun:
 
     Attributes:
         evaluations: the held-out metrics, by step.
-        settings: the flags of its training.
+        settings: the flags of its training, and the ``usual_rate`` of its stage.
     """
 
     command: str
@@ -144,6 +144,8 @@ class OfflineRun:
         stops = check.get("num_stops") or any(one["after"]["stops"] for one in check.get("examples", ()))
         if check.get("num_ends", 0) >= LEAST_ROWS and not stops:
             return _Trouble(TOO_LITTLE, "has not learned to stop", more)
+        if check.get("num_added", 0) >= LEAST_ROWS and not check["num_added_written"]:
+            return _Trouble(TOO_LITTLE, "has not learned to write the added tokens", more)
         if 0 in losses and (fall := 1 - losses[max(losses)] / max(losses[0], 1e-9)) < LEAST_FALL:
             text = f"has not lowered its held-out loss by {LEAST_FALL:.0%}"
             if not self._ranks_better():
@@ -169,4 +171,5 @@ class OfflineRun:
         return epochs if epochs and has_moved else epochs | self._scaled_rate(FACTOR)
 
     def _scaled_rate(self, factor: float) -> dict[str, Any]:
-        return {"learning_rate": float(f"{factor * self.settings['learning_rate']:.2g}")}
+        least = self.settings.get("usual_rate", 0.0) if factor > 1 else 0.0
+        return {"learning_rate": float(f"{max(least, factor * self.settings['learning_rate']):.2g}")}

@@ -12,6 +12,7 @@ from raft.reports._supervised import screen_examples
 from raft.reports.verdict_text import screen_verdict
 from raft.runs.run_directory import RunDirectory
 from raft.stages._checkpoints import delete_precaution
+from raft.stages._learning_rate import usual_rate
 from raft.stages._progress import Progress
 from raft.stages.common import finish_run
 
@@ -24,7 +25,7 @@ def conclude(run: RunDirectory, config: Any, engine: Engine, progress: Progress,
     if progress.stopped:
         summary["stopped"] = progress.stopped
     if distributed.is_main():
-        settings = vars(config.training) | vars(config.stopping)
+        settings = vars(config.training) | vars(config.stopping) | {"usual_rate": usual_rate(config)}
         summary["verdict"] = OfflineRun(run.command, summary, progress.evaluations, settings).verdict()
         print(*screen_examples(summary), screen_verdict(run.path, summary), sep="\n")
         if 0 < progress.exported_best == engine.num_steps and not has_card:  # so that they share their weights

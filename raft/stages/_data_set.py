@@ -113,8 +113,8 @@ def _warn_of_losses(name: str, counts: Tally, encoded: Sequence[Any], num_rows: 
     if any(True in getattr(getattr(row, "chosen", row), "loss_mask", ()) for row in encoded[:1]):
         losses[TRUNCATED] = "the end of their answer, where a model learns to stop"
     for reason, lost in losses.items():
-        if counts[reason]:
-            warn_once(
-                f"{counts[reason]} of {num_rows} {name} rows lose {lost} (first: {counts.first[reason]}). Raise "
-                "--max_length, if the model's context allows."
-            )
+        named_already = sum(counts[one] for one in losses if one != TRUNCATED) if reason == TRUNCATED else 0
+        if (count := counts[reason] - named_already) > 0:
+            first = "" if named_already else f" (first: {counts.first[reason]})"
+            remedy = "Raise --max_length, if the model's context allows."
+            warn_once(f"{count} of {num_rows} {name} rows lose {lost}{first}. {remedy}")

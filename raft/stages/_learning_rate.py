@@ -30,6 +30,12 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0) -> C
     return with_derived(config, learning_rate=rate)
 
 
+def usual_rate(config: Any) -> float:
+    """Return the rate of a stage for weights of the usual size."""
+    rows = [row for row in config.defaults if row.flag == "learning_rate"]
+    return float((usual(rows) | derive(rows, vars(config.lora)))["learning_rate"])
+
+
 def _highest_factor(command: str, *, use_lora: bool, num_pairs: int) -> float:
     """Bound the factor on a command's usual rate. PPO without LoRA keeps its own, since that was not measured."""
     if command == "reward" and use_lora:
@@ -44,8 +50,7 @@ def _choose(config: Any, run: RunDirectory, num_pairs: int) -> tuple[float, str]
         return rate, stored.get("learning_rate_reason") or "as at the run's first start"
     if rate is not None and "learning_rate" in given_settings(config):
         return rate, "as given"
-    flags, rows = vars(config.lora), [row for row in config.defaults if row.flag == "learning_rate"]
-    rate = (usual(rows) | derive(rows, flags))["learning_rate"]
+    rate = usual_rate(config)
     reason = f"the usual rate {'with' if config.lora.use_lora else 'without'} LoRA"
     if (highest := _highest_factor(run.command, use_lora=config.lora.use_lora, num_pairs=num_pairs)) == 1:
         return rate, reason

@@ -18,6 +18,7 @@ import torch
 from raft.core import distributed
 from raft.core.errors import reason_of
 from raft.core.terminal import warn_once
+from raft.data.chat._own_tokens import own_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens
 from raft.data.rows import Row
@@ -60,10 +61,16 @@ class SftCheck:
 
     Args:
         rows: the held-out rows as they were read, or the training rows if none are held out.
+        named: the values of ``--add_tokens``.
     """
 
     def __init__(
-        self, engine: Engine, training: SupervisedTrainer, template: ConversationTemplate, rows: Sequence[Row]
+        self,
+        engine: Engine,
+        training: SupervisedTrainer,
+        template: ConversationTemplate,
+        rows: Sequence[Row],
+        named: Sequence[str],
     ) -> None:
         self.engine, self.training, self.tokenizer = engine, training, template.tokenizer
         self.context, self.ends = max_context_length(engine.module.config), end_tokens(self.tokenizer, engine.module)
@@ -75,6 +82,8 @@ class SftCheck:
         texts = (template.encode_document(text)[:-1][: self.context] for text in GENERAL_TEXTS)
         limit = num_embeddings(engine.module)
         self.texts = [TokenRow(ids, [True] * len(ids)) for ids in texts if len(ids) > 1 and max(ids) < limit]
+        self.added = {*own_tokens(self.tokenizer).values(), *self.tokenizer.convert_tokens_to_ids([*named])}
+        self.added -= {*self.ends}
         self.before = self._general_loss(), self._responses()
 
     def results(self) -> dict[str, Any]:
@@ -111,16 +120,21 @@ class SftCheck:
             short = [row for row in self.rows if row.num_targets <= LONGEST_LABEL]
             rows = spread(short, min(max(share, LEAST_ROWS), MOST_ROWS))
         else:
-            rows = [_with_last_targets(row, 1) for row in spread(self.rows, min(share, MOST_ENDS))]
+            rows = [self._with_end_and_added(row) for row in spread(self.rows, min(share, MOST_ENDS))]
         if not rows:
             return {}
         means = self._evaluate(rows, self._count_matches)
-        found: dict[str, Any] = {f"num_{name}": round(means[name] * len(rows)) for name in ("ends", "stops")}
+        counted = ("ends", "stops", "added", "added_written") if means["added"] else ("ends", "stops")
+        found: dict[str, Any] = {f"num_{name}": round(means[name] * len(rows)) for name in counted}
         if is_short and (trained := _last_responses(self.training.rows)):
             usual = Counter(map(_response, trained)).most_common(1)[0][0]
             found |= {"num_rows": len(rows), "exact": means["exact"], "has_labels": are_labels(trained)}
             found["most_common"] = sum(_response(row) == usual for row in rows) / len(rows)
         return found
+
+    def _with_end_and_added(self, row: TokenRow) -> TokenRow:
+        mask = [has_loss and token in self.added for token, has_loss in zip(row.tokens, row.loss_mask, strict=True)]
+        return replace(row, loss_mask=[*mask[:-1], True])
 
     def _count_matches(self, model: Any, batch: Batch) -> LossSums:
         logits, targets = target_logits(model, batch)
@@ -128,7 +142,10 @@ class SftCheck:
         is_end = torch.isin(targets, ends)
         stops = is_end & torch.isin(likeliest, ends)
         exact = (batch.sum_by_row(((likeliest != targets) & ~stops).float()) == 0).sum()
-        return LossSums(exact.float(), {"exact": exact, "ends": is_end.sum(), "stops": stops.sum()})
+        added = torch.tensor([*self.added], dtype=torch.long).to(targets.device)
+        is_added = torch.isin(targets, added)
+        counts = {"added": is_added.sum(), "added_written": (is_added & torch.isin(likeliest, added)).sum()}
+        return LossSums(exact.float(), {"exact": exact, "ends": is_end.sum(), "stops": stops.sum()} | counts)
 
     def _responses(self) -> list[dict[str, Any]]:
         """Decode the examples on rank 0."""

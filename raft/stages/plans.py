@@ -26,6 +26,7 @@ from raft.core.precision import resolve_dtype
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
+from raft.data.tokens._packed_chats import packed_chats
 from raft.data.tokens.batching import (
     PACKED,
     Batch,
@@ -105,7 +106,8 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
     def encode() -> list[TokenRow]:
         rows = load_data_set(config, {"conversation", "text"}).rows
         options: dict[str, Any] = {"max_length": data.max_length, "overlong": data.overlong, "packing": data.packing}
-        return encode_rows(rows, _template(config), train_on=data.train_on, **options).rows
+        single = encode_rows(rows, _template(config), train_on=data.train_on, **options).rows
+        return packed_chats(single, data.max_length) if data.packing and data.pack_conversations else single
 
     batch = _micro_batch(encoded or remembered(("rows", data.max_length), encode), policy, machine)
     passes = [Pass("training", "policy", batch, next_token_loss, trains=True)]

@@ -6,7 +6,7 @@ raft sft --dataset_path conversations.jsonl --output_dir output_models/sft
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,8 @@ from raft.core.terminal import note
 from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
+from raft.data.split import spread
+from raft.data.tokens._packed_chats import packed_chats
 from raft.data.tokens.encoding import refuse_unknown_ids
 from raft.engine.build import build_policy, num_embeddings, text_batching
 from raft.engine.export import export
@@ -34,7 +36,7 @@ from raft.stages._enough_steps import with_enough_steps
 from raft.stages._kept_tokens import KeptTokens
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages._new_tokens import NewTokens
-from raft.stages._sft_check import SftCheck
+from raft.stages._sft_check import NUM_SURVEYED, SftCheck
 from raft.stages._sft_rows import KINDS, advise_holding_out, load_data, response_limit, unpack_if_unsupported
 from raft.stages.common import open_run
 from raft.stages.fitting import fit
@@ -80,7 +82,13 @@ def _train(config: SFTConfig) -> _Trained:
         config = with_derived(config, validation_split_percentage=data.held_out_percentage)
     shown = data.held_out or data.rows
     del data
-    config = fit(config if run.resumes else with_enough_steps(config, run, train), run, train)
+    single = spread(train, NUM_SURVEYED)
+    if config.data.packing and config.data.pack_conversations:
+        train = packed_chats(train, config.data.max_length)
+        note(f"--pack_conversations: {len(train)} rows of up to {config.data.max_length} tokens")
+    elif not run.resumes:
+        config = with_enough_steps(config, run, train)
+    config = fit(config, run, train)
     config = with_learning_rate(config, run)
 
     def total_steps(module: Any) -> int:
@@ -105,7 +113,7 @@ def _train(config: SFTConfig) -> _Trained:
         return f"loss {metrics['loss']:.4f}, perplexity {metrics['perplexity']:.2f}"
 
     if config.data.task:  # the run's models take the decoding of their evaluation along
-        limit = response_limit(train, held_out, max_context_length(engine.module.config))
+        limit = response_limit(single, held_out, max_context_length(engine.module.config))
         run.shared_by_prompts |= _decoding_in(config.data.task, limit)
     write_seen = partial(_seen.save, seen)
     training = SupervisedTrainer(
@@ -113,7 +121,8 @@ def _train(config: SFTConfig) -> _Trained:
     )
     training.claim(run, config, engine, tokenizer)
     new.save(run)
-    check = SftCheck(engine, training, template, shown)  # before a resumed run loads its checkpoint
+    # Before a resumed run loads its checkpoint.
+    check = SftCheck(engine, replace(training, rows=single), template, shown, config.data.add_tokens)
     del shown
     metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)

@@ -43,6 +43,9 @@ class SupervisedDataConfig(DataConfig):
     add_tokens: list[str] = argument(
         [], "Add these tokens to a copy of the model, and start from that. See docs/models.md.", metavar="TOKEN"
     )
+    pack_conversations: bool = argument(
+        False, "With --packing, pack conversations too, which makes fewer and larger steps.", legacy_value=False
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -104,7 +104,7 @@ def test_a_run_resumes_with_its_mask_even_if_it_is_older_than_the_flag(migrate, 
     [
         ("SFTTrainer('a/b', train_dataset='c/d')", {"num_train_epochs": 3, "max_length": 1024}, "template: raw"),
         (trl("max_steps=40, warmup_steps=5"), {"warmup_ratio": 0.125}, "max_steps decides"),
-        (trl("packing=True"), {"packing": True}, "more and smaller steps"),
+        (trl("packing=True"), {"packing": True, "pack_conversations": True}, ""),
         (trl("max_length=None"), {"max_length": None}, "no max_length"),
         (trl("load_best_model_at_end=True"), {}, "use the run's best/"),
         (trl(kind="Reward"), {"use_lora": False, "spoiled_pairs": False, "overlong": "drop", "warmup_ratio": 0}, ""),

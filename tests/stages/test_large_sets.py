@@ -85,3 +85,11 @@ def test_many_chats_are_rendered_as_by_transformers_but_without_it(template, tin
         for _ in range(2):
             assert [apply_template(tokenizer, chat, add_generation_prompt=True) for chat in chats] == expected
             tokenizer.apply_chat_template = None
+
+
+def test_packed_conversations_have_the_loss_of_one_step_on_all_of_them(sft):
+    assert sft("--output_dir packed --pack_conversations --max_length 200") == 0
+    assert sft("--output_dir single --gradient_accumulation_steps 3") == 0
+    (packed,), (single,) = (read_jsonl(Path(run, "metrics.jsonl")) for run in ("packed", "single"))
+    for name in ("train/loss", "train/grad_norm"):
+        assert packed[name] == pytest.approx(single[name], rel=1e-4)

@@ -112,3 +112,12 @@ def test_a_special_token_that_one_prompt_quotes_stays_text(base, capsys):
     first = json.loads(capsys.readouterr().out.splitlines()[0])
     assert tokenizer.convert_tokens_to_ids("<pet>") not in first["token_ids"]
     assert all(first["loss_mask"])
+
+
+def test_the_verdict_names_tokens_that_are_never_written_and_advises_the_usual_rate(base):
+    base()
+    write_jsonl(Path("rows.jsonl"), [{"prompt": f"Q{i}", "completion": f"{i}" + " a<pet>" * 4} for i in range(4)])
+    raft(f"sft --model_name_or_path base {RUN.replace('1e-2', '1e-9')} --use_lora")
+    verdict = json.loads(Path("run/summary.json").read_text())["verdict"]
+    assert verdict["finding"] == "The model has not learned to write the added tokens."
+    assert verdict["flags"]["learning_rate"] == 2e-4

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -21,6 +20,7 @@ from raft.data.chat.tool_calls import UNREADABLE, calls_in, with_calls
 from raft.data.dialogues import PREFILL, assistant
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
+from raft.data.tokens._bins import filled_bins
 from raft.data.tokens._loss_mask import ONLY_PROMPT, WITH_MARKUP, TrainOn, chosen_mask, last_span
 from raft.data.tokens.compact import array_fields, compacted
 from raft.data.tokens.each_row import encode_each
@@ -369,21 +369,8 @@ def pack(
     Args:
         first_fit: take the earliest row with enough space instead of the fullest, as runs of 0.1.0 do.
     """
-    bins: list[list[Sequence[int]]] = []
-    free: list[tuple[int, int]] = []  # tokens left and index of the rows that are not full, sorted
-    for document in sorted(documents, key=len, reverse=True):
-        place = bisect_left(free, (len(document), -1))  # the document fits into this row and all later ones
-        if place == len(free):
-            num_free, index = max_length, len(bins)
-            bins.append([])
-        else:
-            if first_fit:
-                place = min(range(place, len(free)), key=lambda i: free[i][1])
-            num_free, index = free.pop(place)
-        bins[index].append(document)
-        if num_free > len(document):
-            insort(free, (num_free - len(document), index))
-    return [compacted(_packed_row(contents), compact) for contents in bins]
+    bins = filled_bins([*map(len, documents)], max_length, first_fit=first_fit)
+    return [compacted(_packed_row([documents[i] for i in contents]), compact) for contents in bins]
 
 
 def _packed_row(documents: Sequence[Sequence[int]]) -> TokenRow:
