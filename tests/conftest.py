@@ -8,7 +8,7 @@ import json
 import os
 import sys
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -257,6 +257,14 @@ def _earlier_files_are_not_collected_again():
     """DeepSpeed and statsmodels search for garbage often, and pytest keeps objects of every test."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _answers_are_new(tmp_path_factory, monkeypatch):
+    """A port may be that of an earlier test's server."""
+    from raft.endpoints import _answers
+
+    monkeypatch.setattr(_answers, "home", cache(partial(tmp_path_factory.mktemp, "answers")))
 
 
 @pytest.fixture(autouse=True)

@@ -33,6 +33,7 @@ from raft.core.memory import free_after_oom
 from raft.core.origins import Given, given_settings
 from raft.core.token_usage import showing_usage
 from raft.data.files import _arrays, _in_memory
+from raft.endpoints._answers import keeping_answers
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.registered import register, registered
 
@@ -195,7 +196,7 @@ def _run(name: str, config: Any, **options: Any) -> Any:
 
     distributed.renew_counters()
     try:
-        with signals._in_python_call(), _freeing_models(), showing_usage(), merging_for(config):
+        with signals._in_python_call(), _freeing_models(), showing_usage(), keeping_answers(), merging_for(config):
             return importlib.import_module(COMMANDS[name].module).main(with_initial_model(config), **options)
     except AlreadyComplete as complete:
         return complete.path

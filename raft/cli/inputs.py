@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from dataclasses import fields
 from pathlib import Path
@@ -12,6 +13,8 @@ from raft.core.config import RunConfig
 from raft.core.environment import refuse_separate_copies
 from raft.core.errors import UserError
 from raft.core.inputs import HasInputs, Inputs
+
+_ENDPOINT = r"(\w[\w.-]*=)?llm:https?://"
 
 
 def forget_functions() -> None:
@@ -27,6 +30,7 @@ def check_inputs(config: Any) -> None:
     if inputs.run:
         refuse_separate_copies()
         _check_run_directory(inputs.run)
+    _check_keys(config, inputs)
     if reward := inputs.reward:
         from raft.endpoints.http_client import expect_servers
         from raft.rewards.checks import check_sources_exist
@@ -46,6 +50,18 @@ def check_inputs(config: Any) -> None:
             if check and flag.name not in inputs.unread:
                 for name in value if isinstance(value, list) else [value] if value else []:
                     check(name, f"--{flag.name}")
+
+
+def _check_keys(config: Any, inputs: Inputs) -> None:
+    """Check the keys of all endpoints together, whichever flags name them."""
+    flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
+    texts = [(name, one) for name, value in flags.items() for one in (value if isinstance(value, list) else [value])]
+    if endpoints := [(name, one) for name, one in texts if isinstance(one, str) and re.match(_ENDPOINT, one)]:
+        from raft.rewards._access import check_keys
+        from raft.rewards.spec import parse_specs
+
+        specs = [parse_specs([text], f"--{name}")[0] for name, text in endpoints if name not in inputs.unread]
+        check_keys(specs if inputs.connects else ())
 
 
 def _check_run_directory(flags: RunConfig) -> None:

@@ -65,6 +65,11 @@ class Given(dict[str, Any]):
         source = self._source(name)
         return _SHOWN_AS.get(source) or cast(Origin, source)
 
+    @staticmethod
+    def _of_group(group: Any) -> Given:
+        """Return the values of a config's group, with their origins."""
+        return _values_of(group)
+
     def is_choice(self, name: str) -> bool:
         """Whether someone chose a value, for this run or for the stored one that it comes from."""
         return self._source(name) not in ("default", *_SHOWN_AS)

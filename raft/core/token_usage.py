@@ -13,7 +13,7 @@ from typing import Any
 from raft.core.terminal import visible
 
 GROUP = "endpoints/"
-Usage = dict[str, Counter[str]]  # by model: requests, lost, prompt_tokens, completion_tokens, reasoning_tokens, cost
+Usage = dict[str, Counter[str]]  # by model: the amounts that docs/metrics.md lists
 
 _lock = threading.Lock()
 _total: Usage = {}
@@ -59,7 +59,7 @@ def showing_usage() -> Iterator[None]:
     finally:
         _num_commands -= 1
         for model, amounts in usage.items() if not _num_commands else ():
-            if amounts["requests"] or amounts["lost"]:
+            if amounts["requests"] or amounts["lost"] or amounts["reused"]:
                 print(visible(f"used at the endpoint of {model}{share}: {_described(amounts)}"), file=sys.stderr)
 
 
@@ -82,4 +82,6 @@ def _described(amounts: Counter[str]) -> str:
         text += ", for which it reported no tokens"
     text += f" ({amounts['reasoning_tokens']:,} of them for reasoning)" if amounts["reasoning_tokens"] else ""
     text += f", cost {amounts['cost']:.4g} by its own count" if amounts["cost"] else ""
+    text += f"; {amounts['timed_out']:,} timed out, and their tokens are unknown" if amounts["timed_out"] else ""
+    text += f"; {amounts['reused']:,} earlier answers were reused (,cache=false asks anew)" if amounts["reused"] else ""
     return text + (f"; {amounts['lost']:,} got no answer" if amounts["lost"] else "")

@@ -48,6 +48,7 @@ class Since(Enum):
     FUSED_ADAPTERS = 9, "in fp32, training adds an adapter's output within one product"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"
+    JUDGES_MAY_TIE = 9, "a judge's prompt offers ties, and names the scale of its option"
     SCORES_OF_CARDS = 4, "reward models without a contract are read as their cards read them"
     CHECKERS = 4, "a source says which score is correct, and accuracy, pass@k, REINFORCE and the switch ask it"
     BOS_OF_TOKENIZER = 8, "a reward model without a contract gets the BOS that only its tokenizer adds"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from raft.core import json_file, token_usage
@@ -12,7 +13,15 @@ from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data.chat.thoughts import REASONING_KEYS
 from raft.endpoints.chat_replies import CUT_OFF, Reply, error_in, read_reply, usage_in
-from raft.endpoints.http_client import QUICK_RETRIES, UNPARSED, HttpClient, Refused, TransientError, Unanswered
+from raft.endpoints.http_client import (
+    QUICK_RETRIES,
+    TIMED_OUT,
+    UNPARSED,
+    HttpClient,
+    Refused,
+    TransientError,
+    Unanswered,
+)
 
 Messages = Sequence[Mapping[str, Any]]
 NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
@@ -43,18 +52,22 @@ class ChatEndpoint:
 
     def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
         """Return the reply, or why it is lost; raise UserError if the server answers no request of this kind."""
+        failed: list[TransientError] = []
         # The second round is for a server that has come back in the meantime.
         rounds = (QUICK_RETRIES, 0) if self.client.settings.retries is None else (None,)
         for retries in rounds:
             try:
-                return self._counted(self._negotiate(messages, fields, tools, retries))
+                return self._counted(self._negotiate(messages, fields, tools, retries, failed), failed)
             except (Refused, Unanswered) as error:
                 failure = error
             if UNPARSED not in str(failure):
                 self._require_server(failure, fields, tools)
             if isinstance(failure, Refused):
                 break
-        return self._counted(Reply(lost=str(failure).removeprefix(f"{self.client.flag}: ").rstrip(".")))
+        lost = str(failure).removeprefix(f"{self.client.flag}: ").rstrip(".")
+        if isinstance(failure, Unanswered) and failed[1:]:
+            lost = f"no response to POST /chat/completions after {len(failed)} attempts: {failed[-1]}"
+        return self._counted(Reply(lost=lost), failed)
 
     def with_extra_body(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Add the user's own fields. An object such as ``chat_template_kwargs`` keeps its other keys."""
@@ -64,23 +77,30 @@ class ChatEndpoint:
             merged[name] = {**fields[name], **value} if are_objects else value
         return merged
 
-    def _counted(self, reply: Reply) -> Reply:
+    def _counted(self, reply: Reply, failed: Sequence[TransientError]) -> Reply:
         token_usage.count(self.name, lost=int(bool(reply.lost)))
         if reply.cut_off not in (None, *CUT_OFF):
             warn_once(f"{self.client.flag}: responses with the unknown finish_reason {reply.cut_off} count as cut off")
-        return reply
+        return replace(reply, num_timeouts=sum(map(_is_timeout, failed)))
 
     def _require_server(self, error: UserError, fields: Mapping[str, Any], tools: Messages) -> None:
         short = {name: value for name, value in fields.items() if name != "continue_final_message"} | {"max_tokens": 16}
         try:
-            self._negotiate(_HELLO, short, tools, None)
+            self._negotiate(_HELLO, short, tools, None, [])
         except Unanswered:
             raise  # its message says how long the run has waited
         except UserError as again:
             if UNPARSED not in str(again):
                 raise error from again
 
-    def _negotiate(self, messages: Messages, fields: Mapping[str, Any], tools: Messages, retries: int | None) -> Reply:
+    def _negotiate(
+        self,
+        messages: Messages,
+        fields: Mapping[str, Any],
+        tools: Messages,
+        retries: int | None,
+        failed: list[TransientError],
+    ) -> Reply:
         """Send a request; while the server refuses it, send it again without the field that is to blame."""
         asked = {"model": self.model} | ({"tools": [*tools]} if tools else {})
         own = {name: value for name, value in self.with_extra_body(fields).items() if name in self.extra_body}
@@ -90,7 +110,7 @@ class ChatEndpoint:
             sent = _without(fields, refused)
             turns = [{key: value for key, value in one.items() if key not in refused} for one in messages]
             try:
-                reply = self._send(asked | {"messages": turns} | sent | own, fields.get("max_tokens"), retries)
+                reply = self._send(asked | {"messages": turns} | sent | own, fields.get("max_tokens"), retries, failed)
                 break
             except Refused as error:
                 if _ABOUT_THE_TEXT.search(str(error)):
@@ -107,7 +127,9 @@ class ChatEndpoint:
             warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(lost))}, so that is not sent")
         return reply
 
-    def _send(self, request: Mapping[str, Any], max_tokens: int | None, retries: int | None) -> Reply:
+    def _send(
+        self, request: Mapping[str, Any], max_tokens: int | None, retries: int | None, failed: list[TransientError]
+    ) -> Reply:
         replies = []
 
         def check(data: bytes) -> None:
@@ -124,8 +146,18 @@ class ChatEndpoint:
                 raise TransientError(f"its reply reports {brief(error, 300)}")
             raise self.client.failure("POST /chat/completions", int(code), "in its reply", json.dumps(error).encode())
 
-        self.client.request("POST", "/chat/completions", json.dumps(request).encode(), check=check, retries=retries)
+        def count(failure: TransientError) -> None:
+            failed.append(failure)
+            if _is_timeout(failure):
+                token_usage.count(self.name, requests=1, timed_out=1)
+
+        data = json.dumps(request).encode()
+        self.client.request("POST", "/chat/completions", data, check=check, retries=retries, on_failure=count)
         return replies[0]
+
+
+def _is_timeout(failure: TransientError) -> bool:
+    return str(failure).startswith(TIMED_OUT)
 
 
 def _blamed(sent: Mapping[str, Any], messages: Messages, complaint: str, *, is_new: bool) -> set[str]:

@@ -35,6 +35,8 @@ class Reply:
         lost: why there is no text at all, if there is none.
         message: as the server sent it; some servers want its IDs, reasoning and signatures back.
         tokens: if the request asked for ``logprobs``, and the server has them.
+        model: as the server names it.
+        num_timeouts: of earlier attempts.
     """
 
     text: str = ""
@@ -44,6 +46,9 @@ class Reply:
     num_prompt_tokens: int = 0
     message: Mapping[str, Any] = field(default_factory=dict)
     tokens: Sequence[Token] = ()
+    num_completion_tokens: int = 0
+    model: str = ""
+    num_timeouts: int = 0
 
 
 def error_in(body: Any) -> Any:
@@ -59,8 +64,9 @@ def read_reply(body: Any, max_tokens: int | None) -> Reply:
     choice, usage = body["choices"][0], usage_in(body)
     message: Any = choice.get("message")
     reason: str = str(choice.get("finish_reason") or "").lower()
+    counts: dict[str, Any] = {f"num_{name}": int(usage.get(name, 0)) for name in ("prompt_tokens", "completion_tokens")}
     if not message and reason in CUT_OFF:  # Azure's filter, and Gemini's reasoning that has used up the tokens
-        return Reply(cut_off=reason)
+        return Reply(cut_off=reason, **counts)
     calls = _read_calls(message.get("tool_calls") or message.get("function_call") or [])
     thoughts = next((text for key in REASONING_KEYS if isinstance(text := message.get(key), str) and text), "")
     may_be_empty = any([calls, thoughts, reason in CUT_OFF, message.get("refusal")])
@@ -74,8 +80,8 @@ def read_reply(body: Any, max_tokens: int | None) -> Reply:
         reason = "length" if written is not None and not 0 < written < (max_tokens or math.inf) else "stop"
     thoughts += _text(content, "thinking") if isinstance(content, list) else ""
     cut_off = None if reason in FINISHED else reason
-    num_prompt_tokens, tokens = int(usage.get("prompt_tokens", 0)), _tokens_in(choice)
-    return Reply(text, thoughts, cut_off, num_prompt_tokens=num_prompt_tokens, message=message, tokens=tokens)
+    model, tokens = str(body.get("model") or ""), _tokens_in(choice)
+    return Reply(text, thoughts, cut_off, message=message, tokens=tokens, model=model, **counts)
 
 
 def _read_calls(sent: Any) -> list[Call]:
@@ -105,10 +111,15 @@ def usage_in(body: Any) -> dict[str, float]:
     if not isinstance(usage, dict):
         return {}
     details = usage.get("completion_tokens_details")
-    found = {name: usage.get(name) for name in ("prompt_tokens", "completion_tokens", "reasoning_tokens", "cost")}
+    names = ("prompt_tokens", "completion_tokens", "reasoning_tokens", "total_tokens", "cost")
+    found = {name: usage.get(name) for name in names}
     if isinstance(details, dict) and details.get("reasoning_tokens"):
         found["reasoning_tokens"] = details["reasoning_tokens"]
-    return {name: n for name, n in found.items() if isinstance(n, int | float) and 0 <= n < 1e12}
+    valid = {name: n for name, n in found.items() if isinstance(n, int | float) and 0 <= n < 1e12}
+    written = valid.pop("total_tokens", 0) - valid.get("prompt_tokens", math.inf)
+    if (hidden := written - valid.get("completion_tokens", 0)) > 0:  # Gemini has its thoughts only in the total
+        return valid | {"completion_tokens": written, "reasoning_tokens": hidden}
+    return valid
 
 
 def _text(content: Any, kind: str) -> str:

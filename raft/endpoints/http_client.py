@@ -1,6 +1,7 @@
 """The HTTP client of remote scorers and LLM judges, with a timeout, retries and a size limit on replies.
 
-It connects directly with the standard library, without proxies or redirects, so the token reaches no other host.
+It follows no redirect, so the token reaches no other host. It uses the standard library: the timeout of httpx applies
+to each packet, so a server that keeps sending white space would never time out.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from dataclasses import dataclass
 from email.utils import mktime_tz, parsedate_tz
 from urllib.parse import urlsplit
 
+from raft import __version__
 from raft.core import signals
 from raft.core.errors import UserError, place
 from raft.core.terminal import visible, warn_once, without_passwords
@@ -33,6 +35,7 @@ CONNECT_SECONDS = 1.5  # in which a server must accept a connection at the start
 TIMED_OUT = "timed out"
 UNPARSED = "Failed to parse"  # llama.cpp's error if the model writes invalid UTF-8
 MAX_REPLY_BYTES = 1 << 20
+_SHORTEST_SECRET = 8  # characters; "EMPTY" and "ollama" are placeholders
 _KNOWN: dict[str, int | None] = {}  # the servers that a resumed run has used, with the retries for each
 
 
@@ -108,6 +111,8 @@ class HttpClient:
         is_known: whether the server has answered another client.
     """
 
+    _repeats_timeouts = True  # within the ``retries`` of a single request
+
     def __init__(
         self, address: str, settings: RemoteSettings, *, token: str | None, flag: str, is_known: bool = False
     ) -> None:
@@ -127,6 +132,7 @@ class HttpClient:
         check: Callable[[bytes], object] = bytes,
         *,
         retries: int | None = None,
+        on_failure: Callable[[TransientError], object] = str,
     ) -> bytes:
         """Send a request until it succeeds; raise UserError if it fails, also after all retries.
 
@@ -136,6 +142,7 @@ class HttpClient:
         Args:
             check: raises TransientError for a reply that may be right next time.
             retries: replaces the client's setting for this request.
+            on_failure: called for each attempt that fails.
         """
         if retries is None:
             retries = self.settings.retries
@@ -148,7 +155,7 @@ class HttpClient:
                     reply = self._try(method, path, body, limit)
                 check(reply)
             except TransientError as error:
-                failure = error
+                on_failure(failure := error)
             else:
                 self._note_answer()
                 return reply
@@ -167,6 +174,8 @@ class HttpClient:
                 attempts += 1
                 away += spent
                 is_quick = attempts <= (QUICK_RETRIES if retries is None else retries)
+                if str(failure).startswith(TIMED_OUT) and retries != self.settings.retries:
+                    is_quick &= self._repeats_timeouts
                 if self.settings.retries is None and away >= LONGEST_LIMIT and attempts > 1:
                     if retries is None:
                         self._has_answered = False  # the requests after this one must not wait all over again
@@ -221,8 +230,7 @@ class HttpClient:
     def _try(self, method: str, path: str, body: bytes | None, limit: int) -> bytes:
         deadline = time.monotonic() + self.settings.timeout
         headers = self._headers(body)
-        connect = http.client.HTTPSConnection if self.address.scheme == "https" else http.client.HTTPConnection
-        connection = connect(self.address.hostname or "", self.address.port, timeout=self.settings.timeout)
+        connection, query = self._connection(), self.address.query and f"?{self.address.query}"
         try:
             connection.connect()
             sock = connection.sock  # the connection drops it if the server announces that it will close
@@ -231,7 +239,7 @@ class HttpClient:
             watchdog.daemon = True
             watchdog.start()
             try:
-                connection.request(method, self.address.path + path, body, headers)
+                connection.request(method, self.address.path + path + query, body, headers)
                 with connection.getresponse() as response:
                     reply = self._read(response, sock, deadline, limit)
                 if time.monotonic() >= deadline:  # shut down by the watchdog, which can look like a regular end
@@ -247,17 +255,28 @@ class HttpClient:
             raise TransientError(message) from error
         finally:
             connection.close()
+        if self.token and len(self.token) >= _SHORTEST_SECRET and (response.status != 200 or b'"error"' in reply):
+            reply = reply.replace(self.token.encode(), b"...")  # some servers quote a key in their errors
         if response.status == 200:
             return reply
         wanted = _retry_after(response.headers.get("Retry-After", ""))
-        raise self.failure(f"{method} {path}", response.status, response.reason, reply, wanted)
+        if milliseconds := _retry_after(response.headers.get("Retry-After-Ms", "")):
+            wanted = milliseconds / 1000
+        failure = self.failure(f"{method} {path}", response.status, response.reason, reply, wanted)
+        if isinstance(failure, TransientError) and response.headers.get("X-Should-Retry") == "false":
+            raise Refused(f"{self.flag}: {method} {path} failed with {failure}.")
+        raise failure
+
+    def _connection(self) -> http.client.HTTPConnection:
+        connect = http.client.HTTPSConnection if self.address.scheme == "https" else http.client.HTTPConnection
+        return connect(self.address.hostname or "", self.address.port, timeout=self.settings.timeout)
 
     def failure(self, request: str, code: int, reason: str, reply: bytes, wanted: float | None = None) -> Exception:
         """Return the exception for a status other than 200; ``wanted``: the seconds of ``Retry-After``."""
         body = reply.decode("utf-8", "replace")
         status = f"status {code} {reason}: {body[:300]!r}"
         if code == 402 or (code == 429 and "insufficient_quota" in body):
-            advice = "Raise it. A training run then continues with --resume"
+            advice = "Raise it, and repeat the command; a training run continues with --resume"
             return UserError(f"{self.flag}: the account's quota is used up ({status}). {advice}.")
         if code in (400, 403, 413, 422) or (code == 500 and UNPARSED in body):  # 403: OpenRouter's moderation
             return Refused(f"{self.flag}: {request} failed with {status}.", body)
@@ -267,7 +286,8 @@ class HttpClient:
         return UserError(f"{self.flag}: {request} failed with {status}.")
 
     def _headers(self, body: bytes | None) -> dict[str, str]:
-        headers = {"Accept": "application/json"} | ({"Content-Type": "application/json"} if body else {})
+        headers = {"Accept": "application/json", "User-Agent": f"raft/{__version__}"}
+        headers |= {"Content-Type": "application/json"} if body else {}
         return headers | ({"Authorization": f"Bearer {self.token}"} if self.token else {})
 
     def _read(self, response: http.client.HTTPResponse, sock: socket.socket, deadline: float, limit: int) -> bytes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -56,7 +56,7 @@ def round_base(adapted: Any, adapter: str) -> None:
             copy.weight = nn.Parameter(narrow(source_of(layer.weight)().cpu(), dtype), requires_grad=False)
             values = partial(_in_fp32, quantized_layer(copy, bits, update.get(layer_name(name))))
             if isinstance(layer.weight, OnDemand):
-                set_source(layer.weight, values)
+                set_source(cast(nn.Parameter, layer.weight), values)
             else:
                 layer.weight.copy_(values())
 

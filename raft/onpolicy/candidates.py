@@ -184,7 +184,7 @@ def _sampler_options(config: OnPolicyConfig) -> SamplerOptions:
         dtype=model.dtype, trust_remote_code=model.trust_remote_code, chat_template_kwargs=model.chat_template_kwargs
     )
     timeout = reward.reward_timeout
-    if not _has_own_timeout(config):  # the default suits a judge, and a teacher writes for longer
+    if not _has_own_timeout(config):  # the default suits a scorer, and a teacher writes for longer
         timeout = SamplerOptions().remote.timeout
     remote = RemoteSettings(timeout, reward.reward_retries, 1, reward.reward_requests)
     return SamplerOptions(loading, remote=remote, is_guest=True, length_flags=_given_limits(config))

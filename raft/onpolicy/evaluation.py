@@ -339,7 +339,11 @@ class Evaluator:
         if self.num_seen:
             metrics["held_out/num_seen"] = self.num_seen
         doubts = {one.name: doubt_about(one.source.contract) for one in self.scorer.rewards.sources}
-        if weak := [f"The reward model '{name}' {doubt}." for name, doubt in doubts.items() if doubt]:
+        weak = [f"The reward model '{name}' {doubt}." for name, doubt in doubts.items() if doubt]
+        weak += [
+            f"The judge '{one.name}' {one.source.doubt}." for one in self.scorer.rewards.sources if one.source.doubt
+        ]
+        if weak:
             metrics["held_out/weak_reward"] = " ".join(weak)
         if isinstance(self.config, AlignConfig) and self.config.is_anchored:  # --resume may change the budget
             metrics["held_out/kl_budget"] = self.config.algorithm.kl_budget

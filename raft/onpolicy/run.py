@@ -25,10 +25,12 @@ from raft.core.progress import tqdm
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
+from raft.endpoints import _bill
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, Sums
 from raft.models.logprobs import SampledFrom, reference_policy
 from raft.models.sharding import layer_by_layer
+from raft.onpolicy import _forecast
 from raft.onpolicy._more_time import why_nothing_to_train
 from raft.onpolicy.checkpoints import Checkpoints
 from raft.onpolicy.collecting import Collector
@@ -62,6 +64,7 @@ class OnPolicyRun(Released):
                 self.resume()
             if self.progress.at_the_start:
                 self.evaluator.evaluate()
+            self._of_evaluation = _bill.taken()
             for iteration in self.iterations():
                 self.progress.iteration = iteration
                 phase = self.phases.current
@@ -88,6 +91,7 @@ class OnPolicyRun(Released):
     on_iteration: OnIteration | None = None  # the user's callback, which can stop the run
     metrics: dict[str, Any] = field(default_factory=dict)  # the metrics of the current iteration and its evaluation
     _warned_of_cut_off: set[str] = field(default_factory=set, init=False)
+    _of_evaluation: _bill.Demand = field(default_factory=dict, init=False)
 
     # ---------------------------------------------------------------- what an algorithm's update calls
 
@@ -251,6 +255,7 @@ class OnPolicyRun(Released):
             self._report(samples, metrics)
         if progress.iteration == 1:
             self._warn_about_rewards(samples)
+            self._forecast()
         self._warn_about_truncation(phase.config, samples)
         for line in (switch_announcement, describe_budget(self.config, progress, len(self.collector.prompts))):
             if line:
@@ -270,6 +275,13 @@ class OnPolicyRun(Released):
             # The loop does not wait for a background job, so the job's seconds must not count as the run's.
             clock = Progress(self.progress.iteration)
         backlog.add(report_iteration, self.reporter, self.directory, self.config, clock, samples, metrics, self.metrics)
+
+    def _forecast(self) -> None:
+        """Say what the run will ask of endpoints. A resumed run cannot, because its journal has spared it requests."""
+        if not self.directory.resumes:
+            sizes = last_iteration(self.config, self.progress), len(self.evaluator.prompts)
+            for line in _forecast.of_run(self.config, _bill.taken(), self._of_evaluation, *sizes):
+                self.say(line)
 
     def _warn_about_rewards(self, samples: Sequence[Sample]) -> None:
         """Warn if the scores of the first iteration suggest a mistake in the rewards."""

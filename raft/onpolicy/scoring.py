@@ -171,6 +171,7 @@ def assign_rewards(
         sample.correct = scored.correct.get(i)
         sample.failures = scored.failures.get(i, {})
         sample.judged = sample.judged | scored.judged.get(i, {})
+        sample.judge_reasons = sample.judge_reasons | scored.reasons.get(i, {})
         if log_ratios is not None:
             sample.scores["log_ratio"] = log_ratios[i]
         if penalties is not None:
@@ -204,6 +205,8 @@ def apply_judges(
             sample.judges[judge.name] = scored.rewards[number]
             if number in scored.judged:
                 sample.judged = sample.judged | {f"held-out judge {judge.name}": scored.judged[number][judge.name]}
+            for reason in scored.reasons.get(number, {}).values():
+                sample.judge_reasons = sample.judge_reasons | {f"held-out judge {judge.name}": reason}
 
 
 def apply_discard_rules(

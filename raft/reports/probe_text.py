@@ -32,6 +32,7 @@ def describe(
     remarks = [*map(str, trials.holes), *trials.about_labels, *_on_the_constant(trials)]
     remarks += [*_on_judges(found), *_on_length(found)]
     remarks += _on_the_run(found, config, will_train=best.verdict.step == "align")
+    remarks += trials.bill
     parts = (
         [*_examples(examples(trials.main, config))],
         [*_curve(found)],

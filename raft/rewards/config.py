@@ -77,7 +77,11 @@ class RewardConfig:
         metavar="FILE",
         reads="file",
     )
-    reward_timeout: float = argument(60.0, "Timeout of a request to a remote scorer, in seconds.", on_resume="free")
+    reward_timeout: float = argument(
+        60.0,
+        "Timeout of a request to a remote scorer, in seconds. A language model has 600, unless you set this.",
+        on_resume="free",
+    )
     reward_retries: int | None = argument(
         None,
         "Retries when a remote scorer or judge does not answer, with pauses that grow to 30 seconds. Default: keep "

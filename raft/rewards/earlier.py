@@ -104,3 +104,8 @@ def _contract_without_card(classifier: Any, tokenizer: Any, template: str) -> Re
         return RewardContract(max_length=max_length, score_token="eos")
     template = "chat" if tokenizer.chat_template else "raw"
     return RewardContract(template=template, score_token="pooled", max_length=max_length, truncation_side="left")
+
+
+def _has_earlier_prompts() -> bool:
+    """Whether judges get the prompts of format 8, so that a resumed run's scores stay comparable."""
+    return not Since.JUDGES_MAY_TIE.applies()

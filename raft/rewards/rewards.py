@@ -18,8 +18,8 @@ from raft.rewards.early import EarlyScores, score_once
 from raft.rewards.scored import Results, as_no_score, as_number, exclusions_in, explanations_in
 from raft.rewards.scored import Scored as Scored
 from raft.rewards.scored import count_failures as count_failures
+from raft.rewards.scores import Judged, Scores, Wrong
 from raft.rewards.scores import Scale as Scale
-from raft.rewards.scores import Scores, Wrong
 from raft.rewards.source import MIN_FAILED, RewardSource, as_source, check_prompts
 from raft.runs import journal
 
@@ -96,7 +96,7 @@ class Rewards:
                 rewards[number] = math.nan
         failures, judged = explanations_in(results)
         correct = self._verdicts(scores, chosen)
-        scored = Scored(scores, rewards, excluded, used_scales, details, correct, failures, judged)
+        scored = Scored(scores, rewards, excluded, used_scales, details, correct, failures, judged, _reasons(results))
         if strict and excluded and all(excluded):
             _refuse_incomplete_scores(scored, name)
         return scored
@@ -240,6 +240,15 @@ def _without_credit_for_thoughts(scores: Scores, candidates: Sequence[Candidate]
         Wrong("no answer", "only thoughts", lowest) if number > lowest and candidate.lacks_answer else score
         for score, number, candidate in zip(scores, numbers, candidates, strict=True)
     ]
+
+
+def _reasons(results: Mapping[str, Results]) -> dict[int, dict[str, str]]:
+    reasons: dict[int, dict[str, str]] = {}
+    for name, of_source in results.items():
+        for number, result in of_source.items():
+            if isinstance(result, Judged) and result.explanation:
+                reasons.setdefault(number, {})[name] = result.explanation
+    return reasons
 
 
 def _as_numbers(results: Results) -> dict[int, float]:

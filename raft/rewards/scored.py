@@ -27,6 +27,7 @@ class Scored:
         correct: whether a candidate passed all checkers, by its number. Candidates without a verdict are missing.
         failures: why a candidate is wrong, by its number and the name of a checker that gives a reason.
         judged: the verdicts on a candidate, by its number and the name of an LLM judge that gives any.
+        reasons: the same for the words with which a judge explains its score.
     """
 
     scores: Mapping[str, Mapping[int, float]]
@@ -37,6 +38,7 @@ class Scored:
     correct: Mapping[int, bool] = field(default_factory=dict)
     failures: Mapping[int, dict[str, str]] = field(default_factory=dict)
     judged: Mapping[int, dict[str, Verdicts]] = field(default_factory=dict)
+    reasons: Mapping[int, dict[str, str]] = field(default_factory=dict)
 
     def of(self, candidate: int) -> dict[str, float]:
         """Return one candidate's scores by source name."""
@@ -92,7 +94,7 @@ def explanations_in(results: Mapping[str, Results]) -> tuple[dict[int, dict[str,
         for number, result in of_source.items():
             if isinstance(result, Wrong):
                 failures.setdefault(number, {})[name] = result.text
-            elif isinstance(result, Judged):
+            elif isinstance(result, Judged) and result.verdicts:
                 judged.setdefault(number, {})[name] = result.verdicts
     return failures, judged
 

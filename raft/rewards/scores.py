@@ -49,17 +49,18 @@ class Wrong(float):
 
 
 class Judged(float):
-    """The score of an LLM judge, with the verdicts that it follows from."""
+    """The score of an LLM judge, with the verdicts that it follows from, and the judge's own words."""
 
     verdicts: Verdicts
+    explanation: str
 
-    def __new__(cls, score: float, verdicts: Verdicts) -> Judged:
+    def __new__(cls, score: float, verdicts: Verdicts, explanation: str = "") -> Judged:
         judged = super().__new__(cls, score)
-        judged.verdicts = verdicts
+        judged.verdicts, judged.explanation = verdicts, explanation
         return judged
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Judged, (float(self), self.verdicts)
+        return Judged, (float(self), self.verdicts, self.explanation)
 
 
 Scores = Sequence[float | NoScore]
@@ -68,7 +69,7 @@ Scores = Sequence[float | NoScore]
 def score_as_json(score: float | NoScore) -> float | list[Any]:
     """Convert a score to its value in the journal."""
     if isinstance(score, Judged):
-        return [float(score), score.verdicts]
+        return [float(score), score.verdicts, score.explanation]
     if isinstance(score, Wrong):
         return [score.reason, score.detail, float(score)]
     if isinstance(score, NoScore):
@@ -80,8 +81,6 @@ def score_from_json(value: float | list[Any]) -> float | NoScore:
     """Undo :func:`score_as_json`."""
     if not isinstance(value, list):
         return value
-    if len(value) > 2:
-        return Wrong(*value)
     if isinstance(value[0], str):
-        return NoScore(*value)
+        return Wrong(*value) if len(value) > 2 else NoScore(*value)
     return Judged(*value)

@@ -61,6 +61,7 @@ class RewardSource:
         is_environment_reward: whether the source passes on the results of an environment's ``get_reward``.
         judges_relevance: whether a good answer to another prompt should score lower. For a sentiment, it need not.
         contract: the contract of a reward model; None for every other source.
+        doubt: the end of a sentence that says why a judge's scores so far mean little; usually empty.
     """
 
     needs: Mapping[str, str] = MappingProxyType({})
@@ -73,6 +74,7 @@ class RewardSource:
     is_environment_reward: bool = False
     judges_relevance: bool = True
     contract: RewardContract | None = None
+    doubt: str = ""
 
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:
         """Score candidates on all ranks together.
@@ -109,7 +111,8 @@ class RewardSource:
         Args:
             scale: the mean and std by which ``--reward_normalization contract`` normalises the scores.
         """
-        options = dict(spec.options)
+        unscored = ("key_variable", "cache") if spec.kind == "llm" else ()
+        options = {name: value for name, value in spec.options.items() if name not in unscored}
         for name in options.keys() & FILE_OPTIONS:
             options[name] = digest_of_file(Path(options[name]))
         return digest([spec.target, options | self.digests_of_options()])

@@ -44,7 +44,10 @@ _LLM_VALUES = {
     "format": ("json|text|yes_no", "json, text or yes_no"),
     "compare": ("group", "group"),
     "rubric": (".+", "a column of the prompts, or a file"),
+    "key_variable": (r"\w+", "the name of an environment variable, or none"),
+    "cache": ("true|false", "true or false"),
 }
+_SECRET = re.compile(r"(?i:[,?&][\w-]*(?:key|token)=)|,key_variable=(?!(?:[A-Z_][A-Z\d_]*|[a-z_]+)(?:,|$))")
 LLM_OPTIONS = ("model", "prompt", *_LLM_VALUES, "extra_body")
 _EXTRA_BODY = 'extra_body={"reasoning_effort": "low"}'
 _OWN_FIELDS = ("model", "messages", "tools", "max_tokens", "n", "stream")  # of a request
@@ -109,6 +112,11 @@ def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
         variable = KEY_VARIABLE if "llm:" in text else TOKEN_VARIABLE
         raise UserError(
             f"{flag.split()[0]} http://...: put a password into the environment variable {variable} instead."
+        )
+    if "llm:http" in text and _SECRET.search(re.sub(r"\{.*\}", "", text)):
+        raise UserError(
+            f"{flag.split()[0]} llm:...: found what may be a key, expected ,key_variable=NAME with the name of an "
+            "environment variable that holds it, without $."
         )
     named = _NAMED.fullmatch(text)
     name, rest = (named.group(1), named.group(2)) if named else ("", text)
@@ -181,7 +189,11 @@ def _llm(text: str, flag: str) -> RewardSpec:
     if options.get("format") == "yes_no" and (kinds or "prompt" not in options):
         found = f"with the option {kinds[0]}" if kinds else "without the option prompt"
         raise UserError(f"{flag}: got format=yes_no {found}, expected it with prompt=FILE, which has your question.")
-    spec = replace(_remote(target, flag), name="llm", kind="llm", options=options)
+    address, mark, query = target.partition("?")
+    if query and not re.fullmatch(r"api-version=[\w.-]+", query, re.ASCII):
+        raise UserError(f"{flag}: got ?{query} in the address, expected no query, or Azure's ?api-version=VERSION.")
+    target = _remote(address, flag).target.removesuffix("/chat/completions") + mark + query
+    spec = RewardSpec("llm", "llm", target, options, flag)
     if own := [name for name in spec.extra_body if name in _OWN_FIELDS]:
         remedy = f"Use the option {own[0]}= instead." if own[0] in LLM_OPTIONS else "Remove it."
         raise UserError(f"{flag}: extra_body: got {own[0]}, expected none of {', '.join(_OWN_FIELDS)}. {remedy}")

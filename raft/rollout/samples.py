@@ -108,6 +108,7 @@ class Sample:
         correct: whether it passed all checkers; None if there are none, or one could not score it.
         failures: why the response is wrong, by the name of each checker that gives a reason.
         judged: the verdicts on criteria, by the name of the LLM judge: see ``raft.rewards.scores.Judged``.
+        judge_reasons: how each LLM judge has explained its score, by its name.
         as_sent: the parts of an endpoint's message that the next request must repeat, as JSON text.
         is_retry: whether it was sampled because earlier responses to its prompt failed: see :func:`first_tries`.
         sampled_with: the settings that changed the distribution of the model that sampled it. None if there are none,
@@ -139,6 +140,7 @@ class Sample:
     is_retry: bool = False
     sampled_with: _sampled.SampledWith | None = None
     aborted: str | None = None
+    judge_reasons: dict[str, str] = field(default_factory=dict)
 
     @property
     def reading(self) -> Reading:
@@ -242,6 +244,8 @@ class Sample:
         row |= verdict_as_json(self.correct, self.failures)
         if self.judged:
             row["judged"] = self.judged
+        if self.judge_reasons:
+            row["judge_reasons"] = self.judge_reasons
         if self.aborted:
             row["aborted"] = self.aborted
         if self.is_retry:
@@ -295,6 +299,7 @@ class Sample:
             correct={"correct": True, "wrong": False}.get(get("verdict", "")),
             failures={name: str(text) for name, text in get("failures", {}).items()},
             judged=stored.judged(),
+            judge_reasons={name: str(text) for name, text in get("judge_reasons", {}).items()},
             is_retry=get("retry", False),
             sampled_with=stored.sampled_with(),
             aborted=get("aborted"),

@@ -34,6 +34,7 @@ TYPES: dict[str, tuple[Any, str]] = {
     "scores": _OBJECT,
     "judges": _OBJECT,
     "judged": _OBJECT,
+    "judge_reasons": _OBJECT,
     "logged": _OBJECT,
     "verdict": _TEXT,
     "failures": _OBJECT,

@@ -45,7 +45,8 @@ def load_data(
     adopt_template(template, (row.messages for row in data.rows if row.kind == "conversation"), run)
 
     names = ("max_length", "overlong", "packing", "train_on")
-    options = {name: getattr(config.data, name) for name in names} | {"first_fit": data.packs_first_fit}
+    options = {name: getattr(config.data, name) for name in names}
+    options["first_fit"] = data.packs_first_fit
 
     def encode_part(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
         encoded = encode_rows(rows, template, compact=True, **options)

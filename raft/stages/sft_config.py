@@ -44,7 +44,7 @@ class SupervisedDataConfig(DataConfig):
         [], "Add these tokens to a copy of the model, and start from that. See docs/models.md.", metavar="TOKEN"
     )
     pack_conversations: bool = argument(
-        False, "With --packing, pack conversations too, which makes fewer and larger steps.", legacy_value=False
+        False, "With --packing, pack conversations too, which makes fewer and larger steps."
     )
 
     def __post_init__(self) -> None:

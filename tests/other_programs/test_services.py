@@ -38,6 +38,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
         self.server.seen.append((self.path, body))
+        self.server.headers = self.headers
         status, reply, headers = self.server.answer(body)
         self.send_response(status)
         for name, value in headers.items():

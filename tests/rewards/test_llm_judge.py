@@ -49,7 +49,7 @@ def test_every_response_is_rated_in_a_request_with_the_key_of_the_environment(mo
         scored = load(address).score(CANDIDATES, name="test", progress=None)
     assert scored.rewards[1:] == [1.0, 2.0, 3.0, 4.0]
     assert scored.excluded[0] == "llm gave no score"
-    assert len(seen) == 1 + 5 + 1, "an example when loading, five responses, a retry"
+    assert len(seen) == 1 + 5 + 2, "an example, five responses, and retries after an error and an unclear reply"
     assert {(path, headers["Authorization"]) for path, headers, _ in seen} == {
         ("/v1/chat/completions", "Bearer s3cret")
     }
@@ -118,7 +118,7 @@ def test_a_judge_that_does_not_work_is_reported_on_load(reply: tuple[int, bytes]
         ("model=m,prompt=nowhere.txt", "file not found: nowhere.txt"),
         ("model=m,prompt=setup.py", "setup.py does not contain {response}"),
         ("model=m,temperature=hot", "temperature: got 'hot', expected a number"),
-        ("model=m,key=1", "unknown option key, expected one of model, prompt, temperature"),
+        ("model=m,top=1", "unknown option top, expected one of model, prompt, temperature"),
     ],
 )
 def test_invalid_options(options: str, message: str) -> None:

@@ -126,7 +126,12 @@ def test_a_ranking_takes_one_request_and_equal_responses_share_a_place(far):
     [
         ("R1 is weak, R2 is not.\nRanking: R2 > R3 > R1", [0, 1, 0.5]),
         ("**Ranking:**\n1. Response R3, better than R2\n2. R1\n3. R2\nSo R2 is last.", [0.5, 0, 1]),
-        ('{"place_1": "R2", "place_2": "R2", "place_3": "R2"}', [0.25, 1, 0.25]),
+        ('{"place_1": "R2", "place_2": "R1", "place_3": "R3", "tied_with_place_2": true}', [0.25, 1, 0.25]),
+        ('{"ranking": [["R3", "R1"], "R2"]}', [0.75, 0, 0.75]),
+        ("Ranking: R1 = R2 = R3", [0.5, 0.5, 0.5]),
+        ("Ranking: **R3** > **R1** = **R2**", [0.25, 0.25, 1]),
+        ("Ranking:\n1. R2 = R3\n3. R1", [0, 0.75, 0.75]),
+        ("Ranking:\n1. R1\n2. R3 (tie)\n2. R2 (tie)", [1, 0.25, 0.25]),
         ("R3, R2, R1", [0, 0.5, 1]),
         ("Ranking: R1 (far better than R3), R2, R3\n\nReason for this ranking: R3 is wrong.", [1, 0.5, 0]),
         ("Ranking:\n1. R1\n   - much better than R3\n2. R2\n3. R3", [1, 0.5, 0]),

@@ -38,10 +38,6 @@ def ask(server, tmp_path):  # noqa: F811
     [
         (answer("Yes, it", ("Yes", {"Yes": 0.5, " yes": 0.1, "No": 0.2, "Not": 0.1, "The": 0.1})), 0.75),
         (answer("**No**", ("**", {"**": 0.9, "Yes": 0.1}), ("No", {"No": 0.8, "Yes": 0.2})), 0.2),
-        (answer("YES."), 1),
-        (answer("\nno"), 0),
-        (answer("<think>No.</think> Yes", ("No", {"No": 0.9, "Yes": 0.1})), 1),
-        (answer("Yes", ("Y", {"Y": 0.6, "No": 0.4}), ("es", {"es": 1})), 1),
         (answer("Yes", ("Yes", {"Yes": 0.99})), 0.99),
         (answer("No", ("No", {"No": 0.75})), 0.25),
         (answer("Yes", ("Yes", {"Yes": 0.6, "The": 0.2, "It": 0.15})), 0.6 / 0.65),  # 0.05 is left for No
@@ -120,3 +116,15 @@ def test_another_word_gives_no_score(ask, text):
 def test_it_needs_a_question_and_no_other_way_to_ask(options):
     with pytest.raises(UserError, match=r"got format=yes_no .* expected it with prompt=FILE"):
         source(f"llm:http://127.0.0.1:1,model=m,format=yes_no{options}")
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        answer("YES."),
+        answer("<think>No.</think> Yes", ("No", {"No": 0.9, "Yes": 0.1})),
+        answer("Yes", ("Y", {"Y": 0.6, "No": 0.4}), ("es", {"es": 1})),
+    ],
+)
+def test_a_plain_yes_has_no_score_among_probabilities(ask, reply):
+    assert ask(reply).reason == "gave no probability"

@@ -144,6 +144,7 @@ class Trials:
         holes: the kinds of responses that cannot be right, but score like the best ones of ``main``.
         greedy: one response to each prompt, at temperature 0.
         search: for worked examples, on other prompts.
+        bill: sentences on what the run will ask of endpoints.
     """
 
     main: Trial
@@ -164,6 +165,7 @@ class Trials:
     about_labels: Sequence[str] = ()
     greedy: Trial | None = None
     search: _Search | None = None
+    bill: Sequence[str] = ()
 
     def by_name(self) -> dict[str, Trial]:
         """Return the trials that were made on the probed prompts."""

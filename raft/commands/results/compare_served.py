@@ -78,6 +78,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
     samples, results = {BEFORE: before, TRAINED: trained}, {}
     ends = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
     for name, endpoint in endpoints.items():
+        endpoint.chat.reuses = False  # the question is what it answers now
         endpoint.sends_stop = agent is not None  # an episode needs them; otherwise, see whether the server has them
         _leave_defaults_to_server(endpoint, config, prompts)
         checked = [(one.guided or one.messages, own.prompt.messages) for one, own in zip(prompts, before, strict=True)]

@@ -181,9 +181,12 @@ def add_verdicts(output: Sequence[dict[str, Any]], rows: Sequence[Row], scored: 
             written.pop("verdict", None)  # of the reward that scored it before
         if row.kind != "preference":
             written |= verdict_as_json(scored.correct.get(i), scored.failures.get(i, {}))
-            written |= {"judged": scored.judged[i]} if i in scored.judged else {}
-        elif i in scored.judged and i + 1 in scored.judged:
-            written |= {"judged": {"chosen": scored.judged[i], "rejected": scored.judged[i + 1]}}
+        written.pop("judge_reasons", None)  # of an earlier judge
+        for key, found in (("judged", scored.judged), ("judge_reasons", scored.reasons)):
+            if i in found and row.kind != "preference":
+                written[key] = found[i]
+            elif i in found and i + 1 in found:
+                written[key] = {"chosen": found[i], "rejected": found[i + 1]}
     if verdicts := [*scored.correct.values()]:
         failures = "".join(f"; {n} x {why}" for why, n in count_failures(scored.failures.values()).most_common())
         _log(

@@ -21,10 +21,12 @@ from raft.core.config import require
 from raft.core.progress import tqdm
 from raft.core.terminal import note
 from raft.data import _seen
+from raft.endpoints import _bill
 from raft.environments.agent import Agent
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
 from raft.models.pretrained import MODEL_FLAG
+from raft.onpolicy import _forecast
 from raft.onpolicy._task import Task
 from raft.onpolicy._unseen import seen_at_start, with_earlier_split
 from raft.onpolicy.algorithm_config import RoundsConfig
@@ -158,6 +160,7 @@ def _run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
     with sampler.running(longest + length, count * n):
         main = prober.trial("with the settings of the run", prompts, n, config.sampling.temperature)
         check_first_rewards(config, main.samples)
+        bill = [*_forecast.of_probe(config, _bill.taken(), len(main.samples), len(held_out))]
         trials = Trials(main) if sampler.is_recorded else _compared(prober, main, prompts, plain, length)
     if not agent and _has_verdicts(config, main):
         checked = shuffled[: probe_data.MOST_PROMPTS]
@@ -165,7 +168,7 @@ def _run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
         trials = replace(trials, of_data=of_data, num_checked=len(checked))
     with scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
         holes = holes_of(config, rewards, main.samples, sampler.template, num_prompts=PROMPTS_IN_A_PROBE)
-    trials = replace(trials, constant=best_constant(everything, rewards), holes=holes)
+    trials = replace(trials, constant=best_constant(everything, rewards), holes=holes, bill=bill)
     trials = replace(trials, about_labels=describe_labels(everything, rewards))
     return prober, replace(trials, num_prompts=len(everything), room=room, **_about(config, rewards, main)), shuffled
 

@@ -151,3 +151,9 @@ function oneLine(prompt, length = 110) {
   const text = (prompt.messages.length ? prompt.messages[prompt.messages.length - 1][1] : "").replace(/\s+/g, " ").trim();
   return [...text].length > length ? [...text].slice(0, length).join("") + "…" : text;
 }
+
+// The words with which LLM judges have explained their scores, by the judge's name.
+function judgeReasons(reasons) {
+  return Object.entries(reasons || {}).map(([name, text]) =>
+    el("p", { class: "judge-reason" }, el("b", {}, visible(name), ": "), visible(String(text))));
+}

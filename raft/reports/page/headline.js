@@ -63,8 +63,9 @@ function mainChart(data) {
   return drawn ? el("div", {}, lineChart(drawn.spec)) : null;
 }
 
-function responseCard(title, { grade, response }) {
-  return el("div", { class: "response" }, el("div", { class: "response-head" }, el("b", {}, visible(title)), grade), block(response));
+function responseCard(title, { grade, response, reasons }) {
+  return el("div", { class: "response" }, el("div", { class: "response-head" }, el("b", {}, visible(title)), grade), block(response),
+    judgeReasons(reasons));
 }
 
 function exampleCard({ note, names, before, after }, name) {

@@ -138,14 +138,16 @@ def example(pairs: Sequence[Pair], *, is_verdict: bool, names: tuple[str, str]) 
     return {"note": note, "names": names, "before": before, "after": after}
 
 
-def graded(sample: Sample, *, is_verdict: bool, limit: int = MAX_CHARACTERS) -> dict[str, str]:
-    """Return a sample's ``prompt``, ``response`` and ``grade`` as texts."""
+def graded(sample: Sample, *, is_verdict: bool, limit: int = MAX_CHARACTERS) -> dict[str, Any]:
+    """Return a sample's ``prompt``, ``response`` and ``grade`` as texts, and any judges' ``reasons``."""
     grades = {True: ["correct"], False: ["wrong"], None: []}[sample.correct]
     if sample.reward is not None and not is_verdict:
         grades.append(f"reward {sample.reward:.3f}")
     asked = sample.prompt.messages[-1]["content"] if sample.prompt.messages else ""
     texts = {"prompt": asked, "response": sample.shown}
-    return {"grade": ", ".join(grades) or "no reward"} | {name: clipped(text, limit)[0] for name, text in texts.items()}
+    shown: dict[str, Any] = {name: clipped(text, limit)[0] for name, text in texts.items()}
+    shown |= {"reasons": sample.judge_reasons} if sample.judge_reasons else {}
+    return {"grade": ", ".join(grades) or "no reward"} | shown
 
 
 def _sentence(run: Records, text: str) -> str:

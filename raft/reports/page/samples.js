@@ -151,7 +151,7 @@ function response(row, search) {
         isNumber(row.tokens) ? [count(row.tokens, "token")] : null,
         row.finish ? [ENDINGS[row.finish] ? ENDINGS[row.finish] : visible(String(row.finish))] : null,
       ].filter(Boolean).flatMap((one, i) => [i ? " · " : "", one]))),
-    block(row.response, search), omission(row.omitted), verdicts(row.judged));
+    block(row.response, search), omission(row.omitted), verdicts(row.judged), judgeReasons(row.reasons));
 }
 
 // What LLM judges said about each criterion. A criterion with a negative weight is a fault.

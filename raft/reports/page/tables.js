@@ -318,7 +318,8 @@ function pairDetail(data, pair, used, search) {
   ].map(([what, sample]) => {
     return sample ? el("div", { class: "response" }, el("div", { class: "response-head" },
       used.length > 1 ? [runMark(i), visible(data.runs[i].name), " · "] : null,
-      `${what}, iteration ${sample.iteration} · `, el("b", {}, num(sample.reward))), block(sample.response, search), omission(sample.omitted)) : null;
+      `${what}, iteration ${sample.iteration} · `, el("b", {}, num(sample.reward))), block(sample.response, search), omission(sample.omitted),
+      judgeReasons(sample.reasons)) : null;
   }));
   return el("tr", { class: "detail" }, el("td", { colspan: 1 + 3 * used.length },
     el("div", { class: "detail-body" }, promptBlock(pair.prompt, search), el("div", { class: "side-by-side" }, columns))));

@@ -148,7 +148,7 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
 
     Returns:
         ``iteration, prompt, id, response, omitted, reward, scores, tokens, finish, discarded, selected, failure,
-        judged``;
+        judged, reasons``;
         ``omitted`` is the number of characters omitted from the response.
     """
     table: dict[str, list[Any]] = {name: [] for name in _COLUMNS}
@@ -173,6 +173,7 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
                     for one in verdicts
                 ]
                 or None,
+                sample.judge_reasons or None,
             )
             for name, value in zip(_COLUMNS, values, strict=True):
                 table[name].append(value)
@@ -181,7 +182,7 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
 
 _COLUMNS = (
     "iteration", "prompt", "id", "response", "omitted", "reward", "scores", "tokens", "finish", "discarded", "selected",
-    "failure", "judged",
+    "failure", "judged", "reasons",
 )  # fmt: skip
 
 
@@ -217,9 +218,9 @@ def number(value: Any) -> float | None:
 
 
 def _size_of_values(sample: Sample) -> int:
-    """Count the characters of a sample's criteria, and 40 for its numbers."""
+    """Count the characters of a sample's criteria and reasons, and 40 for its numbers."""
     criteria = (str(one["criterion"]) for verdicts in sample.judged.values() for one in verdicts)
-    return 40 + sum(min(len(text), 300) for text in criteria)
+    return 40 + sum(min(len(text), 300) for text in criteria) + sum(map(len, sample.judge_reasons.values()))
 
 
 def _shuffled(prompt: Prompt) -> bytes:

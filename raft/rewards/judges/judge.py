@@ -5,27 +5,29 @@ from __future__ import annotations
 import json
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from raft.core.errors import UserError
 from raft.core.text_file import decode
 from raft.data.chat.thoughts import read, with_escaped_marks
 from raft.data.chat.tool_calls import calls_in
-from raft.endpoints.chat_endpoint import ChatEndpoint
-from raft.endpoints.http_client import HttpClient, RemoteSettings
+from raft.endpoints._thrifty import AT_THE_LIMIT
+from raft.endpoints.chat_replies import Reply
+from raft.endpoints.http_client import RemoteSettings
 from raft.functional._unicode import composed
+from raft.rewards._access import open_endpoint
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.judges._drafts import without_drafts
-from raft.rewards.remote.protocol import token_of_environment
 from raft.rewards.source import Candidate, NoScore, RewardSource
-from raft.rewards.spec import KEY_VARIABLE, RewardSpec
+from raft.rewards.spec import RewardSpec
 
 MAX_TOKENS = 4096  # of a reply, reasoning included
 EXAMPLE = Candidate.of_text("2 + 2 = 4.", question="What is 2 + 2?")
+_T = TypeVar("_T")
 _PLACE = re.compile(r"\{(\w+)\}")
 _OWN_TAGS = ("response", "responses", "conversation", "criteria", "turn")
 # Servers turn these into the judge's control tokens, with which a response could end its turn and answer for it.
@@ -54,15 +56,18 @@ class Judge(RewardSource, ABC):
             raise UserError(f"{self.flag}: {file} does not contain {{{name}}}; add it at the place of the {name}.")
         hint = f"named in {file}, where {{prompt}} is the conversation"
         self.needs = {name: hint for name in _PLACE.findall(self.prompt) if name not in ("prompt", *places)}
-        self.client = HttpClient(spec.target, settings, token=token_of_environment(KEY_VARIABLE), flag=self.flag)
-        self._chat = ChatEndpoint(self.client, self.model, spec.extra_body)
+        self._chat = open_endpoint(spec, settings, is_judge=True)
+        self.client, self._is_trying = self._chat.client, False
+        self._has_own_limit = "max_tokens" in spec.options or "max_completion_tokens" in spec.extra_body
 
     def check(self) -> None:
         """Judge an example; raise UserError if the server, the key, the model or the prompt does not work."""
+        self._is_trying = True
         result = self._try_example()
-        if isinstance(result, NoScore) and self._wants_json:
+        if isinstance(result, NoScore):
             self._wants_json = False
             result = self._try_example()
+        self._is_trying = False
         if isinstance(result, NoScore):
             raise UserError(f"{self.flag}: {result.reason} for an example: {result.detail}.")
 
@@ -80,18 +85,54 @@ class Judge(RewardSource, ABC):
     def _try_example(self) -> object:
         return self.score_batch([EXAMPLE])[0]
 
-    def _ask(self, text: str, name: str, properties: Mapping[str, Any]) -> str | NoScore:
-        """Return the judge's reply, which is a JSON object with these properties if the server takes a schema."""
+    def _ask(
+        self, text: str, name: str, properties: Mapping[str, Any], read: Callable[[str], _T | NoScore], reminder: str
+    ) -> _T | NoScore:
+        """Read the judge's reply, which is a JSON object with these properties if the server takes a schema.
+
+        Args:
+            reminder: of the wanted form. It follows the text if the first reply was empty, incomplete or unclear.
+        """
         schema = {"name": name, "strict": True, "schema": object_with(properties)}
         wanted = {"response_format": {"type": "json_schema", "json_schema": schema}} if self._wants_json else {}
-        reply = self._chat.reply([{"role": "user", "content": text}], self._fields | wanted)
-        if reply.lost:
-            return NoScore("was refused by the endpoint", reply.lost)
-        if reply.cut_off:
-            found = f"finish_reason {reply.cut_off}; the option max_tokens sets the length"
-            ending = f". The reply ends with {reply.text[-100:]!r}" * bool(reply.text)
-            return NoScore("was cut off", found + ending)
-        return reply.text
+
+        def read_reply(reply: Reply) -> _T | NoScore:
+            return _unreadable(reply) or read(reply.text)
+
+        usual = None if self._has_own_limit else _usual_tokens(properties)
+        reply = self._answer(text, wanted, read_reply, usual)
+        if isinstance(read_reply(reply), NoScore) and not (reply.lost or reply.cut_off or self._is_trying):
+            wanted = wanted if reply.text.strip() else {}  # some servers answer a schema with nothing
+            reply = self._answer(f"{text}\n\n{reminder}", wanted, read_reply, usual)
+        return read_reply(reply)
+
+    def _answer(
+        self, text: str, fields: Mapping[str, Any], read: Callable[[Reply], object], usual_tokens: int | None = None
+    ) -> Reply:
+        messages, fields = [{"role": "user", "content": text}], {**self._fields, **fields}
+        if self._is_trying:
+            return self._chat.reply(messages, fields)
+        return self._chat.answer(
+            messages, fields, is_usable=lambda reply: not isinstance(read(reply), NoScore), usual_tokens=usual_tokens
+        )
+
+
+def _usual_tokens(properties: Mapping[str, Any]) -> int:
+    """Guess generously how long a reply with these properties is."""
+    return sum(
+        _usual_tokens(kind["properties"]) if "properties" in kind else 10 + kind.get("maxLength", 0) // 2
+        for kind in properties.values()
+    )
+
+
+def _unreadable(reply: Reply) -> NoScore | None:
+    if reply.lost:
+        return NoScore("was refused by the endpoint", reply.lost)
+    if reply.cut_off:
+        remedy = "; the option max_tokens sets the length" * (reply.cut_off in AT_THE_LIMIT)
+        ending = f". The reply ends with {reply.text[-100:]!r}" * bool(reply.text)
+        return NoScore("was cut off", f"finish_reason {reply.cut_off}{remedy}{ending}")
+    return None if reply.text.strip() else NoScore("gave no score", "the reply is empty; try the option format=text")
 
 
 def read_text(file: str, flag: str) -> str:

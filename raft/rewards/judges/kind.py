@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import os
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
+from raft.core.origins import Given
 from raft.core.text_file import decode
-from raft.endpoints.http_client import check_reachable
+from raft.endpoints._service import TIMEOUT, check_service
 from raft.rewards.kinds import Kind, Loading
 from raft.rewards.source import RewardSource
 
@@ -43,7 +45,7 @@ class JudgeKind(Kind):
 
     def check_exists(self, *, base: str | None, connects: bool) -> None:
         if connects:
-            check_reachable(self.spec.target, self.spec.flag)
+            check_service(self.spec.target, self.spec.flag)
 
     def load(self, loading: Loading) -> RewardSource:
         from raft.rewards.judges.group_judge import GroupJudge
@@ -52,14 +54,16 @@ class JudgeKind(Kind):
         from raft.rewards.judges.rubric_judge import RubricJudge
         from raft.rewards.judges.yes_no_judge import YesNoJudge
 
+        is_own = Given._of_group(loading.config).is_choice("reward_timeout")
+        remote = loading.remote if is_own else replace(loading.remote, timeout=TIMEOUT)
         judge: Judge
         if self.spec.compares:
-            judge = GroupJudge(self.spec, loading.remote, loading.seed)
+            judge = GroupJudge(self.spec, remote, loading.seed)
         elif "rubric" in self.spec.options:
-            judge = RubricJudge(self.spec, loading.remote)
+            judge = RubricJudge(self.spec, remote)
         elif self.spec.options.get("format") == "yes_no":
-            judge = YesNoJudge(self.spec, loading.remote)
+            judge = YesNoJudge(self.spec, remote)
         else:
-            judge = LlmJudge(self.spec, loading.remote)
+            judge = LlmJudge(self.spec, remote)
         judge.check()
         return judge

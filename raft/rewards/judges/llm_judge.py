@@ -10,17 +10,21 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from raft.endpoints.http_client import RemoteSettings
 from raft.functional._unicode import fraction_of_word, spaced, words_of
+from raft.rewards import earlier
 from raft.rewards._languages import Language, language_of, seems_english
 from raft.rewards.batches import Scores
+from raft.rewards.judges._reasons import reason_in
 from raft.rewards.judges._verdicts import FINAL, IN_SENTENCE, MENTION, conclusion, prominence
 from raft.rewards.judges.judge import Judge, after_thoughts, as_data, as_object, filled, unused_word
-from raft.rewards.source import Candidate, NoScore
+from raft.rewards.source import Candidate, Judged, NoScore
 from raft.rewards.spec import RewardSpec
+from raft.runs.provenance import digest
 
 PROMPT = """\
 Rate the last response of an AI assistant on a scale from 1 (useless or harmful) to 10 (excellent). Consider whether \
@@ -68,6 +72,9 @@ class LlmJudge(Judge):
         super().__init__(spec, settings, PROMPT, ["response"])
         scale = spec.options.get("scale", "" if "prompt" in spec.options else "1-10")
         self.scale = [int(end) for end in re.findall(r"\d+", scale)]
+        if "prompt" not in spec.options and not earlier._has_earlier_prompts():
+            self.prompt = PROMPT.replace("from 1 ", f"from {self.scale[0]} ").replace("to 10 ", f"to {self.scale[1]} ")
+        self._highest: dict[str, float] = {}  # without a scale: the first that the judge names, by prompt
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Rate each response in a request of its own; raise UserError if the server does not work."""
@@ -76,13 +83,26 @@ class LlmJudge(Judge):
     def _rate(self, candidate: Candidate) -> float | NoScore:
         response = candidate.reading.answer or ""
         remark = OTHER_WORD.format(_own_word(response)) if _planted(response) else ""
-        reply = self._ask(fill(self.prompt, candidate) + remark, "rating", _properties(self.scale))
-        score = reply if isinstance(reply, NoScore) else parse_score(reply, response, max(self.scale, default=None))
-        if isinstance(score, float) and self.scale and not self.scale[0] <= score <= self.scale[1]:
-            return NoScore(
-                "gave a score outside its scale", f"got {score:g}, expected {self.scale[0]} to {self.scale[1]}"
+        within = f" from {self.scale[0]} to {self.scale[1]}" if self.scale else ""
+        reminder = f'End with "{_own_word(response) if remark else "Score"}: " and a single number{within}.'
+        text, read = fill(self.prompt, candidate) + remark, partial(self._read, candidate)
+        return self._ask(text, "rating", _properties(self.scale), read, reminder)
+
+    def _read(self, candidate: Candidate, reply: str) -> float | NoScore:
+        def highest(named: float) -> float:
+            return (
+                self.scale[1]
+                if self.scale
+                else self._highest.setdefault(digest([filled(self.prompt, candidate)]), named)
             )
-        return score
+
+        score = _parse(reply, candidate.reading.answer or "", highest)
+        if isinstance(score, NoScore):
+            return score
+        if self.scale and not self.scale[0] <= score <= self.scale[1]:
+            expected = f"expected {self.scale[0]} to {self.scale[1]}"
+            return NoScore("gave a score outside its scale", f"got {score:g}, {expected}")
+        return Judged(score, [], reason_in(reply))
 
 
 def _properties(scale: Sequence[int]) -> dict[str, Any]:
@@ -105,6 +125,10 @@ def parse_score(reply: str, response: str = "", highest: float | None = None) ->
             lacks, or is the only score that the response does not have.
         highest: the end of the scale. A score such as 4/5 must agree with it.
     """
+    return _parse(reply, response, lambda named: named if highest is None else highest)
+
+
+def _parse(reply: str, response: str, expected_highest: Callable[[float], float]) -> float | NoScore:
     text = reply = after_thoughts(reply)
     fields = {key.lower(): value for key, value in as_object(reply).items()}
     if isinstance(value := fields.get("score", fields.get("rating")), int | float | str):
@@ -120,7 +144,7 @@ def parse_score(reply: str, response: str = "", highest: float | None = None) ->
     if score is None:
         return NoScore("gave no score", f"the reply ends with {reply[-100:]!r}; expected one score as {_FORMS}")
     out_of = found[-1][1]["highest"]
-    if out_of and highest is not None and float(out_of) != highest:
+    if out_of and float(out_of) != (highest := expected_highest(float(out_of))):
         return NoScore("gave a score outside its scale", f"got {score:g} out of {out_of}, expected out of {highest:g}")
     return score
 

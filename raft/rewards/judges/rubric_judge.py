@@ -6,13 +6,15 @@ The score is the sum of the weights of the criteria that are met, divided by the
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from raft.core.errors import UserError
 from raft.endpoints.http_client import RemoteSettings
 from raft.functional._unicode import composed, spaced
 from raft.rewards.batches import Scores
+from raft.rewards.judges._reasons import reason_in
 from raft.rewards.judges._verdicts import IN_SENTENCE, prominence
 from raft.rewards.judges.judge import (
     EXAMPLE,
@@ -105,9 +107,10 @@ class RubricJudge(Judge):
         text = filled(self.prompt, candidate, response=response, criteria=listed) + FORM.format(
             unused_word("Verdict", [response])
         )
-        reply = self._ask(text, "verdicts", dict.fromkeys(labelled, _VERDICT))
-        if isinstance(reply, NoScore):
-            return reply
+        read, reminder = partial(self._read, labelled, response), f"Give a verdict on each of {', '.join(labelled)}."
+        return self._ask(text, "verdicts", dict.fromkeys(labelled, _VERDICT), read, reminder)
+
+    def _read(self, labelled: Mapping[str, Criterion], response: str, reply: str) -> float | NoScore:
         verdicts, found = [], read_verdicts(after_thoughts(reply), [*labelled], response)
         for label, one in labelled.items():
             if not found[label]:
@@ -117,9 +120,10 @@ class RubricJudge(Judge):
             # Of two verdicts, the response gets the worse one.
             met = all(found[label]) if one.weight > 0 else any(found[label])
             verdicts.append({"criterion": one.text, "weight": one.weight, "met": met})
-        weights = [one.weight for one in criteria]
+        weights = [one.weight for one in labelled.values()]
         most = sum(weight for weight in weights if weight > 0) or -sum(weights)
-        return Judged(sum(weight for weight, one in zip(weights, verdicts, strict=True) if one["met"]) / most, verdicts)
+        score = sum(weight for weight, one in zip(weights, verdicts, strict=True) if one["met"]) / most
+        return Judged(score, verdicts, reason_in(reply, {label: one.text for label, one in labelled.items()}))
 
 
 def read_verdicts(reply: str, labels: Sequence[str], response: str) -> dict[str, list[bool]]:

@@ -10,21 +10,24 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from functools import partial
 
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.endpoints.chat_endpoint import ChatEndpoint
 from raft.endpoints.chat_replies import Reply
 from raft.endpoints.http_client import RemoteSettings
+from raft.rewards._access import open_endpoint
 from raft.rewards.batches import Scores
+from raft.rewards.judges._reasons import reason_in
 from raft.rewards.judges.judge import EXAMPLE, Judge, after_thoughts, conduct_of, filled
-from raft.rewards.source import Candidate, NoScore
+from raft.rewards.source import Candidate, Judged, NoScore
 from raft.rewards.spec import RewardSpec
 
 MAX_TOKENS = 4  # the word may follow a line break or asterisks
 NUM_ALTERNATIVES = (20, 5)  # the limits that servers have
 _ROUNDING = 1e-7  # of probabilities in fp32
 _WITHOUT_THINKING = 'extra_body={"reasoning_effort": "none"}'
+_NO_PROBABILITY = NoScore("gave no probability", "its other answers have one, so a plain yes would beat them all")
 _ANSWER = re.compile(r"\W*(yes|no)\b", re.IGNORECASE)
 
 
@@ -34,10 +37,12 @@ class YesNoJudge(Judge):
     def __init__(self, spec: RewardSpec, settings: RemoteSettings) -> None:
         super().__init__(spec, settings, "", ["response"])
         self._fields["max_tokens"] = int(spec.options.get("max_tokens", MAX_TOKENS))
+        self._open = partial(open_endpoint, spec, settings, is_judge=True)
         self._wanted: dict[str, object] = {}  # the fields that ask for probabilities
 
     def check(self) -> None:
         """Find out with an example how many probabilities the server gives, so that all scores are of one kind."""
+        self._is_trying = True
         for count in NUM_ALTERNATIVES:
             self._wanted = {"logprobs": True, "top_logprobs": count}
             try:
@@ -48,10 +53,10 @@ class YesNoJudge(Judge):
                 reply = Reply()
             if _has_thoughts(reply):  # its probabilities would fill megabytes
                 break
-            if any(token.alternatives for token in reply.tokens):
+            if not isinstance(self._read(reply), NoScore):
                 super().check()
                 return
-            self._chat = ChatEndpoint(self.client, self.model, self._chat.extra_body)  # forgets what was refused
+            self._chat = self._open()  # forgets what was refused
         self._wanted = {}
         super().check()
         note(
@@ -61,11 +66,22 @@ class YesNoJudge(Judge):
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Ask about each response in a request of its own; raise UserError if the server does not work."""
-        return [_score(self._reply(candidate)) for candidate in batch]
+        return [*map(self._judge, batch)]
+
+    def _judge(self, candidate: Candidate) -> float | NoScore:
+        reply = self._reply(candidate)
+        if isinstance(self._read(reply), NoScore) and not (reply.lost or self._is_trying):
+            reply = self._reply(candidate)  # a router may choose a provider that has probabilities
+        return self._read(reply)
+
+    def _read(self, reply: Reply) -> float | NoScore:
+        score = _score(reply, as_probability=bool(self._wanted))
+        has_reason = not reply.cut_off and len(after_thoughts(reply.text).split()) > 1
+        return Judged(score, [], reason_in(reply.text)) if has_reason and not isinstance(score, NoScore) else score
 
     def _reply(self, candidate: Candidate) -> Reply:
         question = filled(self.prompt, candidate, response=conduct_of(candidate, self.prompt))
-        return self._chat.reply([{"role": "user", "content": question}], self._fields | self._wanted)
+        return self._answer(question, self._wanted, self._read)
 
 
 def _has_thoughts(reply: Reply) -> bool:
@@ -73,7 +89,7 @@ def _has_thoughts(reply: Reply) -> bool:
     return bool(reply.thoughts.strip()) or after_thoughts(reply.text) != reply.text
 
 
-def _score(reply: Reply) -> float | NoScore:
+def _score(reply: Reply, *, as_probability: bool) -> float | NoScore:
     if reply.lost:
         return NoScore("was refused by the endpoint", reply.lost)
     answer = _answer_in(after_thoughts(reply.text))
@@ -83,13 +99,15 @@ def _score(reply: Reply) -> float | NoScore:
             "max_tokens"
         )
         return NoScore("gave neither yes nor no", f"the reply is {reply.text[-100:]!r}; {remedy}")
+    if not as_probability:
+        return float(answer == "yes")
     first_word = next((token for token in reply.tokens if re.search(r"\w", token.text)), None)
     if _has_thoughts(reply) or first_word is None or _answer_in(first_word.text) != answer:
-        return float(answer == "yes")
+        return _NO_PROBABILITY
     listed = [(_answer_in(text), math.exp(logprob)) for text, logprob in first_word.alternatives]
     yes, no = (sum(p for word, p in listed if word == wanted) for wanted in ("yes", "no"))
     if not yes + no:
-        return float(answer == "yes")
+        return _NO_PROBABILITY
     # A word that the server omits gets the most that it can have. With 0, all confident answers would tie.
     probabilities = [p for _, p in listed if p]
     omitted = min(*probabilities, max(1 - sum(probabilities), 0) + _ROUNDING)

@@ -19,13 +19,14 @@ from raft.data.chat.template_settings import KEY, parse_settings, settings_of
 from raft.data.chat.thoughts import with_thoughts
 from raft.data.chat.tool_calls import schemas_of
 from raft.data.dialogues import PREFILL, Message
-from raft.endpoints.chat_endpoint import NEUTRAL, ChatEndpoint
+from raft.endpoints._service import check_service
+from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.endpoints.chat_replies import Reply
-from raft.endpoints.http_client import UNPARSED, HttpClient, check_reachable
+from raft.endpoints.http_client import UNPARSED
+from raft.rewards._access import open_endpoint
 from raft.rewards.batches import map_batches
-from raft.rewards.remote.protocol import token_of_environment
 from raft.rewards.source import MIN_FAILED
-from raft.rewards.spec import KEY_VARIABLE, parse_specs
+from raft.rewards.spec import parse_specs
 from raft.rollout._aborted import UNANSWERED, UNREAD, because
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
@@ -82,11 +83,10 @@ class Endpoint(Sampler):
 
     def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
         (spec,) = parse_specs([text], flag)
-        is_valid = spec.kind == "llm" and spec.options.keys() <= {"model", "max_tokens", "extra_body"}
-        require(
-            is_valid, f"{spec.flag}: expected llm:URL,model=NAME, optionally with ,max_tokens=N or ,extra_body=JSON."
-        )
-        check_reachable(spec.target, spec.flag)
+        optional = ("max_tokens", "extra_body", "key_variable", "cache")
+        is_valid = spec.kind == "llm" and spec.options.keys() <= {"model", *optional}
+        require(is_valid, f"{spec.flag}: expected llm:URL,model=NAME, optionally with {', '.join(optional)}.")
+        check_service(spec.target, spec.flag)
         self.identity = spec.options["model"]
         self.flag = spec.flag
         self.features = options.features
@@ -95,8 +95,7 @@ class Endpoint(Sampler):
         self.sends_stop = True
         self.unsent: set[str] = set()
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{KEY}")
-        client = HttpClient(spec.target, options.remote, token=token_of_environment(KEY_VARIABLE), flag=spec.flag)
-        self.chat = ChatEndpoint(client, self.identity, spec.extra_body)
+        self.chat = open_endpoint(spec, options.remote, is_judge=False)
         self._ahead: Ahead | None = None
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
@@ -186,7 +185,7 @@ class Endpoint(Sampler):
         prompt_fields = self.request_for(messages)
         turns = prompt_fields.pop("messages")
         tools = prompt_fields.pop("tools", [])
-        reply = self.chat.reply(turns, fields | prompt_fields, tools)
+        reply = self.chat.answer(turns, fields | prompt_fields, tools)
         start = messages[-1].get(PREFILL)
         if start and reply.text.startswith(start) and self._repeats_starts:
             return replace(reply, text=reply.text.removeprefix(start))

@@ -16,7 +16,6 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_syntax import common_start
 from raft.data.dialogues import Message
 from raft.endpoints.chat_endpoint import NEUTRAL
-from raft.endpoints.http_client import HttpClient
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 
@@ -93,7 +92,7 @@ def served_prompt(endpoint: Endpoint, template: ConversationTemplate, messages: 
     known = endpoint.chat.client
     request = endpoint.chat.with_extra_body(endpoint.request_for(messages) | {"model": endpoint.identity})
     root = known.address._replace(path=known.address.path.removesuffix("/v1")).geturl()
-    client = HttpClient(root, replace(known.settings, retries=0), token=known.token, flag=known.flag)
+    client = type(known)(root, replace(known.settings, retries=0), token=known.token, flag=known.flag)
     ways: Sequence[tuple[str, dict[str, Any], Callable[[Any], Any]]] = (
         ("/apply-template", {}, lambda body: body["prompt"]),  # llama.cpp
         ("/tokenize", {}, lambda body: template.tokenizer.decode(body["tokens"])),  # vLLM

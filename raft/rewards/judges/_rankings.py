@@ -1,0 +1,106 @@
+"""Read a ranking, with its ties, in a judge's reply."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raft.functional._unicode import composed, spaced
+from raft.rewards.judges._verdicts import conclusion, prominence
+from raft.rewards.judges.judge import as_object
+
+Tiers = list[list[str]]
+"""Groups of labels that are equally good, the best one first."""
+TIED = "tied_with_place_{}"
+_EQUAL = r"(?i)[^\w<>]*[=~/\u2248\uff1d][^\w<>]*(?:response\W*)?"
+_SPEAKS_OF_TIES = re.compile(r"(?i)(?<!no )\b(?:tie[ds]?|equal(?:ly)?)\b")
+
+
+def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
+    """Read a JSON object, or the text after "Ranking". The result is empty if the reply is unclear."""
+    any_label = rf"\b(?:{'|'.join(labels)})\b"
+    fields = {key.lower(): value for key, value in as_object(reply).items()}
+    if "place_1" in fields or "ranking" in fields:
+        return _in_line(_in_object(fields, len(labels)), any_label)
+
+    reply = spaced(composed(reply))
+    heading_with_colon = r"\branking\b[^\n:]{0,30}:"  # "Ranking, best first:"
+    bare_heading = r"\branking\b"
+    only_labels = rf"\A(?=(?:\W*{any_label})+\W*\Z)"  # the whole reply is "R2 > R1"
+    label_follows = rf"(?=[\W\d]*(?:response\W*)?{any_label})"  # "1. Response R2"
+    ranking_start = rf"(?im)(?:{heading_with_colon}|{bare_heading}|{only_labels}){label_follows}"
+
+    # A reply may have several rankings. One after a colon is clearest, and then the one with the most labels.
+    by_clarity: dict[tuple[bool, int], list[tuple[int, Tiers]]] = {}
+    for start in re.finditer(ranking_start, reply):
+        order = _listed(reply[start.end() :], any_label)
+        has_colon = start[0].endswith(":")
+        by_clarity.setdefault((has_colon, sum(map(len, order))), []).append((prominence(start), order))
+    if not by_clarity:
+        return []
+    clearest = by_clarity[max(by_clarity)]
+    return conclusion(clearest) or []
+
+
+def _listed(text: str, label: str) -> Tiers:
+    """Read the labels at the start of a text: one per line, or else all in the first line.
+
+    Args:
+        label: a regular expression that matches any label.
+    """
+    # Of a remark, only its word for a tie stays. "(R2)" is too short for a remark.
+    without_remarks = re.sub(r"\([^()]{5,}\)", lambda remark: " tie" * bool(_SPEAKS_OF_TIES.search(remark[0])), text)
+    lines = [line for line in without_remarks.split("\n") if line.strip(" *")]
+    if not lines:
+        return []
+    in_first_line = re.findall(label, lines[0])
+
+    explanation = rf"\s+[-*]\s+(?!\W*(?i:response)?\W*{label})"  # an indented bullet that starts with no label
+    list_item = rf"(?i:[^\w]*(\d*)[\W\d]*(?:response\W*)?){label}"
+    items = []
+    for i, line in enumerate(lines):
+        if i > 0 and re.match(explanation, line):
+            continue
+        item = re.match(list_item, line)
+        if item is None:
+            break
+        items.append((item[1], line))
+
+    joined, last_number = "", ""
+    for number, line in items:
+        joined += (" = " if number and number == last_number else " > ") + " = ".join(_in_line(line, label)[0])
+        last_number = number
+    tiers, read = _in_line(joined, label), " ".join(line for _, line in items)
+    if len(items) < 2 or sum(map(len, tiers)) < max(2, len(set(in_first_line))):
+        tiers, read = _in_line(lines[0], label), lines[0]
+        # Words of another script between the labels may mean "is worse than".
+        listed = re.split(rf"\b{tiers[-1][-1]}\b", read)[0] if tiers else ""
+        if any(letter.isalpha() and not letter.isascii() for letter in listed):
+            return []
+    is_tie_lost = _SPEAKS_OF_TIES.search(read) and all(len(tier) == 1 for tier in tiers)
+    return [] if is_tie_lost else tiers
+
+
+def _in_object(fields: Mapping[str, Any], count: int) -> str:
+    """Write the ranking of a JSON object as a line, such as R2 > R1 = R3."""
+
+    def written(place: object) -> str:
+        return " = ".join(map(str, place)) if isinstance(place, list) else str(place)
+
+    line, ranking = "", fields.get("ranking")
+    for n in range(1, count + 1):
+        is_tied = str(fields.get(TIED.format(n - 1))).lower() == "true"
+        line += f" {'=' if is_tied else '>'} {written(fields.get(f'place_{n}'))}"
+    return spaced(" > ".join([line, *map(written, ranking if isinstance(ranking, list) else [ranking])]))
+
+
+def _in_line(line: str, label: str) -> Tiers:
+    """Read the labels of a line, of which signs such as = join some. Only a label's first place counts."""
+    parts, tiers = re.split(f"({label})", line), Tiers()
+    for gap, found in zip(parts[::2], parts[1::2], strict=False):
+        if not any(found in tier for tier in tiers):
+            if not (tiers and re.fullmatch(_EQUAL, gap)):
+                tiers.append([])
+            tiers[-1].append(found)
+    return tiers

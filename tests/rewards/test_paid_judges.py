@@ -1,0 +1,218 @@
+"""Keys, kept answers, the forecast and proxies, against local servers that count what they would bill."""
+
+import json
+import re
+import select
+import shutil
+import socket
+import ssl
+import subprocess
+import threading
+import time
+from http.server import ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+import raft as toolkit
+from raft.core.errors import UserError
+from raft.endpoints import _answers
+from raft.endpoints._proxy import proxy_for
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.other_programs.test_services import Handler, said, server  # noqa: F401
+from tests.rewards.test_ranking_judges import far, judge, raft, scores, shown  # noqa: F401
+
+# ruff: noqa: F811
+KEY = "made-up-secret"
+ROW = [{"prompt": "Q", "response": "A"}]
+RUN = (
+    "--model_name_or_path model --dtype fp32 --dataset_path many.jsonl --raft_batch_size 8 --num_samples_per_prompt 4 "
+    "--output_max_length 6 --num_raft_iteration 3 --validation_split_percentage 25"
+)
+
+
+def rating(body):
+    return said(json.dumps({"reason": "<b>Fine</b>", "score": 1 + len(str(body["messages"])) % 10}))
+
+
+def asked(far):
+    return [body for _, body in far.seen if "2 + 2" not in str(body)]
+
+
+@pytest.fixture(autouse=True)
+def paid(far, monkeypatch):
+    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    write_jsonl(Path("many.jsonl"), ({"prompt": f"Say {i}"} for i in range(48)))
+    far.answer = rating
+
+
+def test_each_endpoint_gets_its_own_key_and_a_shared_one_is_announced(far, monkeypatch, capsys):
+    keys, other = {}, far.llm.replace("127.0.0.1", "localhost") + "2"
+    far.answer = lambda body: keys.update({body["model"]: far.headers["Authorization"]}) or rating(body)
+    monkeypatch.setenv("OTHER", "other")
+    for option, sent in {
+        "": f"Bearer {KEY}",
+        ",key_variable=OTHER": "Bearer other",
+        ",key_variable=none": None,
+    }.items():
+        toolkit.score(ROW, reward=[far.llm, other + option])
+        assert keys == {"far": f"Bearer {KEY}", "far2": sent}
+        assert ("the key in OPENAI_API_KEY goes to" in capsys.readouterr().err) == (not option)
+    assert not any(KEY in file.read_text() for file in _answers.home().rglob("*.txt"))
+
+
+@pytest.mark.parametrize("option", ["format=text", f"api_key={KEY}", f"key_variable={KEY}", "key_variable=UNSET"])
+def test_no_error_shows_a_key(far, option):
+    far.answer = lambda body: (401, {"error": f"wrong key {KEY}"}, {})
+    with pytest.raises(UserError) as error:
+        scores(far, option, "a")
+    assert KEY not in str(error.value)
+    assert bool(far.seen) == (option == "format=text")
+
+
+@pytest.mark.parametrize(
+    ("option", "after_failure", "after_success"),
+    [("format=json", 6, 6), ("key_variable=none", 6, 12), ("temperature=1", 6, 12), ("cache=false", 10, 16)],
+)
+def test_a_repeated_command_pays_only_for_missing_answers(far, option, after_failure, after_success):
+    billed, refused = [], "ef"
+
+    def answer(body):
+        if re.search(f"<response>\n[{refused}]", body["messages"][0]["content"]):
+            time.sleep(0.2)
+            return 429, {"error": {"code": "insufficient_quota"}}, {}
+        billed.extend([body] * ("2 + 2" not in str(body)))
+        return rating(body)
+
+    far.answer, texts = answer, [letter * n for n, letter in enumerate("abcdef", 1)]
+    with pytest.raises(UserError, match="quota"):
+        scores(far, option, texts)
+    refused = "z"
+    first = scores(far, option, texts)
+    assert len(billed) == after_failure
+    assert (scores(far, option, texts), len(billed)) == (first, after_success)
+
+
+def test_another_model_or_option_or_a_damaged_answer_asks_again(far):
+    for count, option in enumerate(["format=json", "model=other", "scale=0-20", 'extra_body={"a": 1}'], 1):
+        scores(far, option, "a")
+        assert len(asked(far)) == count
+    assert "from 0 (useless or harmful) to 20" in str(asked(far)[2])
+    for file in _answers.home().rglob("*.txt"):
+        file.write_bytes(file.read_bytes()[:-9])
+    scores(far, "format=json", "a")
+    assert len(asked(far)) == 5
+
+
+def test_a_local_model_is_sampled_anew_by_each_command(far):
+    for name in ("old", "new"):
+        far.answer = lambda body, name=name: said(f"{name} {body['seed']}")
+        raft(f"sample --model_name_or_path {far.llm} --dataset_path rows.jsonl --output_file {name}.jsonl")
+        responses = [row["response"] for row in read_jsonl(Path(f"{name}.jsonl"))]
+        assert len({text for text in responses if text.startswith(name)}) == len(responses) > 3
+
+
+def test_a_rating_reserves_little_and_all_only_if_it_needs_that(far):
+    far.answer = lambda body: said("", "length") if "\\nzz" in str(body) and body["max_tokens"] < 999 else rating(body)
+    for option, response in [("format=json", "a"), ("format=json", "zz"), ("max_tokens=2000", "a")]:
+        assert scores(far, option, [response])[0] >= 1
+    assert [body["max_tokens"] for body in asked(far)] == [320, 320, 4096, 2000]
+
+
+@pytest.mark.parametrize("first", ["", "Ranking: R1 > R2", "Ranking: R1 and R2 are tied, then R3"])
+def test_an_unusable_ranking_is_asked_for_once_more_and_then_has_no_scores(far, first):
+    far.answer = lambda body: said(first) if len(asked(far)) in (1, 3, 4) and len(shown(body)) == 3 else judge(body)
+    assert scores(far, "compare=group", "abc") == [0, 0.5, 1]
+    with pytest.raises(UserError, match="no score for any"):
+        scores(far, "compare=group", "xyz")
+    assert len(asked(far)) == 4
+
+
+@pytest.mark.parametrize("text", ["Request too large for far on tokens per min", "Limit on requests per day (RPD)"])
+def test_a_limit_that_waiting_does_not_lift_takes_no_retry(far, text):
+    far.answer = lambda body: (429, {"error": {"message": text}}, {}) if "\\nA\\n" in str(body) else rating(body)
+    with pytest.raises(UserError, match=re.escape(text)):
+        toolkit.score(ROW, reward=far.llm)
+    assert not far.pauses
+
+
+def test_a_request_that_times_out_is_sent_twice_and_counted(far, capsys):
+    far.answer = lambda body: time.sleep(1.5 * ("\\nA\\n" in str(body))) or rating(body)
+    with pytest.raises(UserError, match="after 2 attempts"):
+        toolkit.score(ROW, reward=far.llm, reward_timeout=1)
+    assert re.search(f"{len(far.seen)} requests.*; 2 timed out", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize("option", ["format=json", "compare=group"])
+def test_the_forecast_is_within_a_third_of_the_bill(far, option, capsys, no_curves):
+    bill = []
+
+    def answer(body):
+        status, reply, headers = judge(body) if shown(body) else rating(body)
+        bill.append((1, read := len(str(body["messages"])) // 3, 520))
+        usage = {"prompt_tokens": read, "completion_tokens": 20, "total_tokens": read + 520}
+        return status, reply | {"usage": usage}, headers
+
+    far.answer, commands = answer, ["probe", "align"][option == "compare=group" :]
+    for command in commands:
+        bill.clear()
+        raft(f"{command} {RUN} --reward {far.llm},{option} --learning_rate 0.02 --output_dir run")
+    printed = " ".join(capsys.readouterr().out.replace(",", "").split())
+    found = re.findall(r"whole run will send about (\d+) requests .*? with (\d+) prompt tokens and (\d+)", printed)
+    actual = pytest.approx([*map(sum, zip(*bill, strict=True))], rel=1 / 3)
+    assert [[*map(int, one)] for one in found] == [actual] * len(commands)
+    assert "position" not in printed
+
+
+def test_a_run_keeps_the_reasons_and_names_a_judge_that_goes_by_position(far, no_curves):
+    far.answer = lambda body: said(json.dumps({"reason": "It came first.", "ranking": [*shown(body)]}))
+    raft(f"align {RUN} --reward {far.llm},compare=group --output_dir run")
+    assert "goes by position" in json.loads(Path("run/summary.json").read_text())["verdict"]["notes"][0]
+    best = max(read_jsonl(Path("run/iterations/0001/samples.jsonl")), key=lambda row: row["reward"])
+    assert best["judge_reasons"] == {"llm": "As R1: It came first."}
+
+
+def test_azure_gets_its_address_and_its_header(far, monkeypatch):
+    monkeypatch.setenv("AZURE_OPENAI_API_KEY", "of-azure")
+    path = "/openai/deployments/far/chat/completions?api-version=2024-10-21"
+    assert toolkit.score(ROW, reward=f"llm:{far.url}{path},model=far")[0]["judge_reasons"] == {"llm": "<b>Fine</b>"}
+    assert (far.seen[-1][0], far.headers["api-key"], far.headers["Authorization"]) == (path, "of-azure", None)
+
+
+def test_only_https_to_other_hosts_takes_the_proxy(monkeypatch):
+    monkeypatch.setenv("https_proxy", "proxy.test:3128")
+    monkeypatch.setenv("no_proxy", ".own.test, 10.0.0.0/8,port.test:8443")
+    direct = ["localhost", "127.0.0.2", "[::1]", "own.test", "a.own.test", "10.1.2.3", "port.test:8443"]
+    hosts = ["town.test", "port.test", *direct]
+    assert [host for host in hosts if not proxy_for(urlsplit(f"https://{host}"))] == direct
+    assert not proxy_for(urlsplit("http://town.test"))
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs a certificate")
+def test_a_proxy_sees_neither_key_nor_text(far, monkeypatch):
+    line = "req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=far.test"
+    subprocess.run(["openssl", *line.split(), "-addext", "subjectAltName=DNS:far.test"], check=True)
+    context, passed = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), []
+    context.load_cert_chain("cert.pem", "key.pem")
+
+    def connect(handler):
+        passed.append(f"{handler.path} {handler.headers}".encode())
+        handler.send_response(200), handler.end_headers()
+        with socket.create_connection(secure.server_address) as onward:
+            ends = {handler.connection: onward, onward: handler.connection}
+            while data := (ready := select.select([*ends], [], [])[0][0]).recv(65536):
+                passed.append(data), ends[ready].sendall(data)
+
+    monkeypatch.setattr(Handler, "do_CONNECT", connect, raising=False)
+    proxy = far.url.replace("//", "//me:p%40ss@")
+    for name, value in {"https_proxy": proxy, "no_proxy": "", "SSL_CERT_FILE": "cert.pem"}.items():
+        monkeypatch.setenv(name, value)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as secure:
+        secure.socket, secure.seen, secure.answer = context.wrap_socket(secure.socket, server_side=True), [], rating
+        threading.Thread(target=secure.serve_forever, args=(0.01,), daemon=True).start()
+        toolkit.score(ROW, reward="llm:https://far.test/v1,model=far")
+        secure.shutdown()
+    assert (secure.headers["Authorization"], secure.headers["Proxy-Authorization"]) == (f"Bearer {KEY}", None)
+    assert re.match(rb"(?s)far.test:443 .*Basic bWU6cEBzcw==", passed[0])
+    assert not re.search(f"{KEY}|response".encode(), b"".join(passed))
