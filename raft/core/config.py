@@ -180,7 +180,7 @@ class TrainingConfig:
     micro_batch_tokens: int | None = argument(
         None,
         "Maximum tokens per micro-batch; a longer sequence gets one of its own. An optimizer step keeps its sequences. "
-        "0: no limit. none: as many as fit on the GPU.",
+        "0: no limit. none: as many as fit on the GPU; on CPUs, 512 or more for sft, reward and dpo.",
         on_resume="free",
     )
 

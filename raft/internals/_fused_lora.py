@@ -26,6 +26,7 @@ def fuse_adapters(model: nn.Module) -> None:
 
 def _fused_forward(layer: Any, inputs: torch.Tensor, *arguments: Any, **options: Any) -> Any:
     is_plain = not (layer.lora_variant or any(layer.lora_bias.values()) or arguments or options)
+    is_plain &= inputs.dtype == torch.float32 and not torch.is_autocast_enabled(inputs.device.type)
     if not (is_plain and torch.is_grad_enabled()) or layer.disable_adapters or layer.merged:
         return type(layer).forward(layer, inputs, *arguments, **options)
     rows = inputs.reshape(-1, inputs.shape[-1])

@@ -57,7 +57,8 @@ def chosen_on_cpus(config: Any, data: Any = None) -> dict[str, Any]:
         return {}
     limit = _BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / (4 * per_token * _BUSY_TOKENS)))
     longest = _longest(config, data) if data else config.data.max_length
-    return {"micro_batch_tokens": limit} if config.training.per_device_train_batch_size * longest > limit else {}
+    saves_much = config.training.per_device_train_batch_size * longest > 2 * limit  # else the passes cost more
+    return {"micro_batch_tokens": limit} if saves_much else {}
 
 
 def _rough_bytes(config: Any, data: Any) -> int:

@@ -15,7 +15,7 @@ from raft.data._kept_split import as_in_run
 from raft.data.loading import Dataset, listed, num_shared
 from raft.data.rows import Row
 from raft.data.tokens._loss_mask import ONLY_PROMPT
-from raft.data.tokens.encoding import IDENTICAL, NO_RESPONSE, TRUNCATED, Tally
+from raft.data.tokens.encoding import IDENTICAL, NO_RESPONSE, TRUNCATED, Tally, TokenRow
 from raft.onpolicy._task import Task
 from raft.onpolicy._unseen import seen_by_model, unknown_training
 from raft.onpolicy.task_defaults import _context_length
@@ -113,7 +113,8 @@ def _warn_of_losses(name: str, counts: Tally, encoded: Sequence[Any], num_rows: 
     if any(True in getattr(getattr(row, "chosen", row), "loss_mask", ()) for row in encoded[:1]):
         losses[TRUNCATED] = "the end of their answer, where a model learns to stop"
     for reason, lost in losses.items():
-        named_already = sum(counts[one] for one in losses if one != TRUNCATED) if reason == TRUNCATED else 0
+        includes_others = reason == TRUNCATED and isinstance(encoded[0], TokenRow)  # pairs are counted only once
+        named_already = includes_others * (counts[NO_RESPONSE] + counts[ONLY_PROMPT])
         if (count := counts[reason] - named_already) > 0:
             first = "" if named_already else f" (first: {counts.first[reason]})"
             remedy = "Raise --max_length, if the model's context allows."

@@ -75,6 +75,8 @@ class NewTokens:
         """
         end = end_to_train(model, lora, template, has_turns=has_turns)
         if self.trained is None:
+            if markup := [text for text in named or () if text in template.texts.control_tokens]:
+                warn_once(f"--add_tokens: in a message, {_listed(markup)} stays text, as all markup of the chat does")
             is_needed = lora.use_lora and is_frozen(model, model.get_output_embeddings(), lora)
             last = template.tokenizer.convert_tokens_to_ids((template.end if has_turns else template.eos).strip())
             self.trained = _choose(model, template.tokenizer, rows, named, last) if is_needed else []

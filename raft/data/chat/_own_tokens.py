@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
+from raft.core.terminal import note
 from raft.data.chat._call_tokens import is_known_call_tag
 from raft.data.chat.jinja_template import apply_template
 from raft.data.chat.markup import CALL_ENDS
@@ -39,11 +41,14 @@ def _written_by_template(tokenizer: Any) -> Iterator[str]:
 def spelled_in(rows: Iterable[Row], tokens: Collection[str], named: Collection[str] = ()) -> set[str]:
     """Find the tokens that the data uses: in responses, or in a tenth of its prompts. A few prompts only quote them."""
     pattern = re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))))
-    written, read, num_rows, num_reading = set[str](), set[str](), 0, 0
+    written, read, num_rows = set[str](), Counter[str](), 0
     for row in rows if tokens else ():
         turns = [turn for turns in (row.messages, *row.branches) for turn in turns]
         answers = [turn["content"] for turn in turns if turn["role"] == "assistant"]
         written.update(pattern.findall("\n".join([*answers, row.chosen or "", row.rejected or ""])))
-        read.update(found := pattern.findall("\n".join(one["content"] for one in turns if one["role"] != "assistant")))
-        num_rows, num_reading = num_rows + 1, num_reading + bool(found)
-    return written | (read if 10 * num_reading >= num_rows else read.intersection(named))
+        read.update({*pattern.findall("\n".join(one["content"] for one in turns if one["role"] != "assistant"))})
+        num_rows += 1
+    used = written | {text for text, count in read.items() if 10 * count >= num_rows or text in named}
+    if rare := sorted(read.keys() - used):
+        note(f"rare special tokens in prompts stay text, unless raft sft --add_tokens names them: {' '.join(rare[:5])}")
+    return used

@@ -10,10 +10,9 @@ from raft.data.tokens.encoding import TokenRow
 
 
 def packed_chats(rows: Sequence[TokenRow], max_length: int) -> list[TokenRow]:
-    """Join rows with their loss masks. Those with values per token, such as a model's own samples, stay alone."""
-    plain = [row for row in rows if not row.values]
-    bins = filled_bins([len(row.tokens) for row in plain], max_length)
-    return [_joined([plain[i] for i in contents]) for contents in bins] + [row for row in rows if row.values]
+    """Join rows with their loss masks and values."""
+    bins = filled_bins([len(row.tokens) for row in rows], max_length)
+    return [_joined([rows[i] for i in contents]) for contents in bins]
 
 
 def _joined(rows: Sequence[TokenRow]) -> TokenRow:
@@ -22,4 +21,5 @@ def _joined(rows: Sequence[TokenRow]) -> TokenRow:
         tokens += row.tokens
         loss_mask += row.loss_mask
         positions += row.positions or range(len(row.tokens))
-    return compacted(TokenRow(tokens, loss_mask, positions))
+    values = {name: [value for row in rows for value in row.values[name]] for name in rows[0].values}
+    return compacted(TokenRow(tokens, loss_mask, positions, values=values))
