@@ -196,7 +196,13 @@ def _run(name: str, config: Any, **options: Any) -> Any:
 
     distributed.renew_counters()
     try:
-        with signals._in_python_call(), _freeing_models(), showing_usage(), keeping_answers(), merging_for(config):
+        with (
+            signals._in_python_call(),
+            _freeing_models(),
+            showing_usage(),
+            keeping_answers(config),
+            merging_for(config),
+        ):
             return importlib.import_module(COMMANDS[name].module).main(with_initial_model(config), **options)
     except AlreadyComplete as complete:
         return complete.path

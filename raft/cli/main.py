@@ -85,7 +85,7 @@ def _run(argv: Sequence[str] | None) -> int:
         arguments = rewrite_dry_run(arguments)
         command = COMMANDS[arguments[0]]
         config = agreed_config(command, lambda: _load_command(arguments, prog, owns_process=argv is None))
-        with showing_usage(), keeping_answers(), merging_for(config):
+        with showing_usage(), keeping_answers(config), merging_for(config):
             importlib.import_module(command.module).main(with_initial_model(config))
     except UnknownFlags as error:
         # They may be the flags of another toolkit. The message then shows the same command for this one.

@@ -10,7 +10,6 @@ import hashlib
 import json
 import os
 import secrets
-import shutil
 import threading
 import time
 from collections import Counter
@@ -24,11 +23,11 @@ from weakref import WeakValueDictionary
 from raft.core.terminal import warn_once
 from raft.endpoints.chat_replies import Reply, Token
 
-DAYS = {"paid": 30, "unfinished": 1}
-"""How long answers last. The unfinished ones are also deleted as soon as a command with their endpoint succeeds."""
+DAYS = {"stable": 30, "changing": 1}
+"""How long answers last, by whether the model behind a name is expected to stay the same."""
 _KEY_LENGTH = 32
 _lock = threading.Lock()
-_commands: list[dict[Path, Answers]] = []  # the open stores; a reward function may call a command of its own
+_commands: list[tuple[str, dict[Path, Answers]]] = []  # each with its stores; a reward function may call a command
 
 
 def home() -> Path:
@@ -36,37 +35,42 @@ def home() -> Path:
 
 
 @contextmanager
-def keeping_answers() -> Iterator[None]:
+def keeping_answers(config: Any) -> Iterator[None]:
     """The scope of a command. Outside it, no answer is kept or reused."""
-    _commands.append(stores := dict[Path, Answers]())
+    outputs = [getattr(group, "output_file", None) for group in vars(config).values()]
+    _commands.append((f"{type(config).__name__} {outputs}", stores := dict[Path, Answers]()))
     try:
         yield
     finally:
         _commands.pop()
-    for folder in stores:
-        if folder.parent.name == "unfinished":
-            shutil.rmtree(folder, ignore_errors=True)
+    for store in stores.values():
+        store.finish()
 
 
-def answers_of(endpoint: object, *, lasting: bool) -> Answers | None:
-    """Return the store of an endpoint, which JSON values identify."""
-    folder = home() / ("paid" if lasting else "unfinished") / _digest(endpoint)
+def answers_of(endpoint: object, *, is_stable: bool, is_repeatable: bool) -> Answers | None:
+    """Return the store of an endpoint, which JSON values identify.
+
+    Unless its model is stable and its requests are repeatable, answers only serve to finish an interrupted command.
+    """
+    if not _commands:
+        return None
+    (command, stores), is_lasting = _commands[0], is_stable and is_repeatable
     with _lock:
-        for stores in _commands[:1]:
-            if folder not in stores:
-                _delete_expired()
-                stores[folder] = Answers(folder)
-            return stores[folder]
-    return None
+        folder = home() / ("stable" if is_stable else "changing") / _digest([endpoint, is_lasting or command])
+        if folder not in stores:
+            _delete_expired()
+            stores[folder] = Answers(folder, is_lasting=is_lasting)
+        return stores[folder]
 
 
 class Answers:
     """The answers of one model at one address."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_lasting: bool) -> None:
         self._file, self._places = folder / f"{secrets.token_hex(8)}.txt", dict[bytes, tuple[Path, int]]()
         self._turns: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
         self._num_drawn = Counter[str]()
+        self._is_lasting, self._used = is_lasting, {self._file}
         with suppress(OSError):
             for path in sorted(folder.glob("*.txt"), key=os.path.getmtime):
                 with path.open("rb") as file:
@@ -91,12 +95,21 @@ class Answers:
                 self._write(key, reply)
             return reply
 
+    def finish(self) -> None:
+        """Delete the files that were only kept to finish the command."""
+        if not self._is_lasting:
+            with suppress(OSError):  # the folder may have those of another command
+                for path in [*self._used]:
+                    path.unlink(missing_ok=True)
+                self._file.parent.rmdir()
+
     def _read(self, key: bytes) -> Reply | None:
         with suppress(OSError, KeyError, ValueError, TypeError):  # a killed process leaves half a line
             path, start = self._places[key]
             with path.open("rb") as file:
                 file.seek(start)
                 if file.read(_KEY_LENGTH) == key:  # another command may have deleted the file that had it
+                    self._used.add(path)
                     fields = json.loads(file.readline())
                     return Reply(**fields | {"tokens": [Token(**token) for token in fields["tokens"]]})
         return None

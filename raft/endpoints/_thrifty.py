@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from raft.core import token_usage
 from raft.endpoints import _bill
-from raft.endpoints._answers import answers_of
+from raft.endpoints._answers import Answers, answers_of
 from raft.endpoints._proxy import is_local
 from raft.endpoints.chat_endpoint import ChatEndpoint, Messages
 from raft.endpoints.chat_replies import Reply
+from raft.endpoints.http_client import Refused
 
 AT_THE_LIMIT = ("length", "max_tokens", "model_length")
 _CHARACTERS_PER_TOKEN = 4  # if the server reports no tokens
@@ -23,11 +25,12 @@ class ThriftyEndpoint(ChatEndpoint):
     """Adds :meth:`answer`. The inherited ``reply`` always asks, as a test of the server must.
 
     Attributes:
-        reuses: whether answers are kept and reused.
+        reuses: whether answers are kept for later commands; None: if they seem to be paid for.
         is_judge: else it samples. A local model that samples may have new weights under the same name tomorrow.
     """
 
-    reuses, is_judge = True, False
+    reuses: bool | None = None
+    is_judge = False
     _needed, _served = 0, ""
 
     def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
@@ -54,19 +57,19 @@ class ThriftyEndpoint(ChatEndpoint):
         sent: list[Reply] = []
 
         def send() -> Reply:
-            if usual_tokens and (limit := max(usual_tokens, self._needed)) < fields["max_tokens"]:
-                sent.append(self.reply(messages, {**fields, "max_tokens": limit}, tools))
+            limit = max(usual_tokens or 0, self._needed)
+            is_reduced = bool(usual_tokens) and limit < fields["max_tokens"]
+            if is_reduced and (short := self._unless_refused(messages, {**fields, "max_tokens": limit}, tools)):
+                sent.append(short)
             if not sent or sent[0].cut_off in AT_THE_LIMIT:
                 sent.append(self.reply(messages, fields, tools))
+                if is_reduced and len(sent) == 1 and not sent[0].lost:  # the server has refused the limit
+                    self._needed = fields["max_tokens"]
             return replace(sent[-1], num_timeouts=0)
 
-        whole, address = self.with_extra_body(fields), self.client.address
-        is_random, is_near = bool(whole.get("temperature")), is_local(address.hostname or "")
-        is_repeatable = not is_random or "seed" in whole
-        lasting = bool(self.client.token) and is_repeatable and (self.is_judge or not is_near)
-        # llama.cpp ignores the name in a request. Its reply to a judge's example shows which model it has.
-        endpoint = address.geturl(), self.model, self._served if is_near and self.is_judge else ""
-        kept = answers_of(endpoint, lasting=lasting) if self.reuses else None
+        whole = self.with_extra_body(fields)
+        is_random = bool(whole.get("temperature"))
+        kept = self._store(is_repeatable=not is_random or "seed" in whole)
         reply = kept.once([messages, whole, tools], send, is_usable, is_random=is_random) if kept else send()
         token_usage.count(self.name, reused=int(not sent))
         for one in sent or [reply]:
@@ -74,6 +77,24 @@ class ThriftyEndpoint(ChatEndpoint):
             read = one.num_prompt_tokens or len(json.dumps(messages, ensure_ascii=False)) // _CHARACTERS_PER_TOKEN
             _bill.add(self.client.flag, self.name, requests=count, read=count * read, written=count * _written(one))
         return reply
+
+    def _unless_refused(self, messages: Messages, fields: Mapping[str, Any], tools: Messages) -> Reply | None:
+        with suppress(Refused):
+            reply = self.reply(messages, fields, tools)
+            if not reply.is_refused:
+                return reply
+            token_usage.count(self.name, lost=-1)  # it is asked for again
+        return None
+
+    def _store(self, *, is_repeatable: bool) -> Answers | None:
+        if self.reuses is False:
+            return None
+        address, is_paid = self.client.address, bool(self.client.token)
+        is_near = is_local(address.hostname or "")
+        # llama.cpp ignores the name in a request. Its reply to a judge's example shows which model it has.
+        endpoint = address.geturl(), self.model, self._served if is_near and self.is_judge else ""
+        is_stable = self.reuses or (is_paid and (self.is_judge or not is_near))
+        return answers_of(endpoint, is_stable=is_stable, is_repeatable=is_repeatable)
 
 
 def _written(reply: Reply) -> int:

@@ -28,6 +28,8 @@ NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """Values without an effect. They are sent because local servers would otherwise apply values of their own."""
 _TOO_LONG = re.compile(r"(?i)context[ _](length|size|window)|max_model_len|max_\w*tokens\W* (is too large|exceeded)")
 _ABOUT_THE_TEXT = re.compile(rf"{UNPARSED}|status 403|content_filter|content management policy")
+# Errors that show a working model: some services refuse a reply that the limit has cut off.
+_HAS_WRITTEN = re.compile(rf"{UNPARSED}|failed_generation|output limit was reached")
 SENT_BACK = ("reasoning_details", *REASONING_KEYS)
 """Keys of an earlier answer that some servers require, and others refuse."""
 _HELLO = [{"role": "user", "content": "Hi"}]
@@ -67,7 +69,7 @@ class ChatEndpoint:
         lost = str(failure).removeprefix(f"{self.client.flag}: ").rstrip(".")
         if isinstance(failure, Unanswered) and failed[1:]:
             lost = f"no response to POST /chat/completions after {len(failed)} attempts: {failed[-1]}"
-        return self._counted(Reply(lost=lost), failed)
+        return self._counted(Reply(lost=lost, is_refused=isinstance(failure, Refused)), failed)
 
     def with_extra_body(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Add the user's own fields. An object such as ``chat_template_kwargs`` keeps its other keys."""
@@ -90,7 +92,7 @@ class ChatEndpoint:
         except Unanswered:
             raise  # its message says how long the run has waited
         except UserError as again:
-            if UNPARSED not in str(again):
+            if not _HAS_WRITTEN.search(getattr(again, "body", "") or str(again)):
                 raise error from again
 
     def _negotiate(
@@ -113,7 +115,7 @@ class ChatEndpoint:
                 reply = self._send(asked | {"messages": turns} | sent | own, fields.get("max_tokens"), retries, failed)
                 break
             except Refused as error:
-                if _ABOUT_THE_TEXT.search(str(error)):
+                if _ABOUT_THE_TEXT.search(str(error)) or _HAS_WRITTEN.search(error.body):
                     raise
                 if _TOO_LONG.search(error.body):  # without a limit, the reply may have all that the prompt leaves
                     if fields.pop("max_tokens", None) is None:
@@ -150,6 +152,7 @@ class ChatEndpoint:
             failed.append(failure)
             if _is_timeout(failure):
                 token_usage.count(self.name, requests=1, timed_out=1)
+                warn_once(f"{self.client.flag}: a request {failure}, and may be billed all the same", in_trials=True)
 
         data = json.dumps(request).encode()
         self.client.request("POST", "/chat/completions", data, check=check, retries=retries, on_failure=count)

@@ -37,6 +37,7 @@ class Reply:
         tokens: if the request asked for ``logprobs``, and the server has them.
         model: as the server names it.
         num_timeouts: of earlier attempts.
+        is_refused: whether it is lost because the server has rejected the request.
     """
 
     text: str = ""
@@ -49,6 +50,7 @@ class Reply:
     num_completion_tokens: int = 0
     model: str = ""
     num_timeouts: int = 0
+    is_refused: bool = False
 
 
 def error_in(body: Any) -> Any:

@@ -166,7 +166,8 @@ class HttpClient:
                 seconds = max(pause, failure.pause)
                 limited += seconds
                 if limited > LONGEST_LIMIT:
-                    raise UserError(f"{unanswered} after {LONGEST_LIMIT:g} s: {failure}.") from failure
+                    when = f"for the next {seconds:.0f} s" if seconds > LONGEST_LIMIT else f"after {LONGEST_LIMIT:g} s"
+                    raise UserError(f"{unanswered} {when}: {failure}.") from failure
                 if limited > ANNOUNCED_FROM:
                     busy = f"the server is busy or limits requests; waiting up to {LONGEST_LIMIT:g} s"
                     warn_once(f"{self.flag}: {busy}", in_trials=True)

@@ -20,7 +20,7 @@ AZURE_VARIABLE = "AZURE_OPENAI_API_KEY"
 def open_endpoint(spec: RewardSpec, settings: RemoteSettings, *, is_judge: bool) -> ThriftyEndpoint:
     client = ServiceClient(spec.target, settings, token=_key_of(spec), flag=spec.flag)
     endpoint = ThriftyEndpoint(client, spec.options["model"], spec.extra_body)
-    endpoint.is_judge, endpoint.reuses = is_judge, spec.options.get("cache") != "false"
+    endpoint.is_judge, endpoint.reuses = is_judge, {"true": True, "false": False}.get(spec.options.get("cache", ""))
     return endpoint
 
 
@@ -42,7 +42,7 @@ def check_keys(specs: Iterable[RewardSpec]) -> None:
 def _variable_of(spec: RewardSpec) -> str:
     address = urlsplit(spec.target)
     is_azure = address.query or (str(address.hostname).endswith(".azure.com") and not os.environ.get(KEY_VARIABLE))
-    return spec.options.get("key_variable", AZURE_VARIABLE if is_azure and os.getenv(AZURE_VARIABLE) else KEY_VARIABLE)
+    return spec.options.get("key_variable", AZURE_VARIABLE if is_azure else KEY_VARIABLE)
 
 
 def _key_of(spec: RewardSpec) -> str | None:
@@ -51,4 +51,6 @@ def _key_of(spec: RewardSpec) -> str | None:
     key = token_of_environment(variable)
     if key is None and "key_variable" in spec.options:
         raise UserError(f"{spec.flag}: the environment variable {variable} is not set, expected a key in it.")
+    if key is None and variable == AZURE_VARIABLE:
+        warn_once(f"{spec.flag}: no key is sent. Set {variable}, or name another variable with key_variable.")
     return key

@@ -15,6 +15,7 @@ from raft.rewards.candidate import Candidate, HasPrompt, with_all_columns
 from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import Normalization
 from raft.rewards.early import EarlyScores, score_once
+from raft.rewards.judges._one_scale import on_one_scale
 from raft.rewards.scored import Results, as_no_score, as_number, exclusions_in, explanations_in
 from raft.rewards.scored import Scored as Scored
 from raft.rewards.scored import count_failures as count_failures
@@ -150,7 +151,7 @@ class Rewards:
             if not numbers:
                 return {}
             asked = [candidates[number] for number in numbers]
-            scores = score_once(named.source, asked, known, f"{name}/{named.name}", progress)
+            scores = on_one_scale(score_once(named.source, asked, known, f"{name}/{named.name}", progress), asked)
             if named.name in self.checkers:
                 scores = _without_credit_for_thoughts(scores, asked, self.checkers[named.name])
             return dict(zip(numbers, scores, strict=True))

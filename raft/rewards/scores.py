@@ -53,14 +53,15 @@ class Judged(float):
 
     verdicts: Verdicts
     explanation: str
+    out_of: float  # the end of the scale that the judge has named, or 0
 
-    def __new__(cls, score: float, verdicts: Verdicts, explanation: str = "") -> Judged:
+    def __new__(cls, score: float, verdicts: Verdicts, explanation: str = "", out_of: float = 0.0) -> Judged:
         judged = super().__new__(cls, score)
-        judged.verdicts, judged.explanation = verdicts, explanation
+        judged.verdicts, judged.explanation, judged.out_of = verdicts, explanation, out_of
         return judged
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Judged, (float(self), self.verdicts, self.explanation)
+        return Judged, (float(self), self.verdicts, self.explanation, self.out_of)
 
 
 Scores = Sequence[float | NoScore]
@@ -69,7 +70,7 @@ Scores = Sequence[float | NoScore]
 def score_as_json(score: float | NoScore) -> float | list[Any]:
     """Convert a score to its value in the journal."""
     if isinstance(score, Judged):
-        return [float(score), score.verdicts, score.explanation]
+        return [float(score), score.verdicts, score.explanation, score.out_of]
     if isinstance(score, Wrong):
         return [score.reason, score.detail, float(score)]
     if isinstance(score, NoScore):

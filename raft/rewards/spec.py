@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -47,7 +48,6 @@ _LLM_VALUES = {
     "key_variable": (r"\w+", "the name of an environment variable, or none"),
     "cache": ("true|false", "true or false"),
 }
-_SECRET = re.compile(r"(?i:[,?&][\w-]*(?:key|token)=)|,key_variable=(?!(?:[A-Z_][A-Z\d_]*|[a-z_]+)(?:,|$))")
 LLM_OPTIONS = ("model", "prompt", *_LLM_VALUES, "extra_body")
 _EXTRA_BODY = 'extra_body={"reasoning_effort": "low"}'
 _OWN_FIELDS = ("model", "messages", "tools", "max_tokens", "n", "stream")  # of a request
@@ -113,7 +113,7 @@ def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
         raise UserError(
             f"{flag.split()[0]} http://...: put a password into the environment variable {variable} instead."
         )
-    if "llm:http" in text and _SECRET.search(re.sub(r"\{.*\}", "", text)):
+    if "llm:http" in text and _may_have_key(text):
         raise UserError(
             f"{flag.split()[0]} llm:...: found what may be a key, expected ,key_variable=NAME with the name of an "
             "environment variable that holds it, without $."
@@ -144,6 +144,14 @@ def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
             raise UserError(f"{flag}: correct: got {correct[1]!r}, expected a number, after a function or an address.")
         spec = replace(spec, options=spec.options | {"correct": correct[1]})
     return (replace(spec, name=name) if name else spec), bool(name)
+
+
+def _may_have_key(text: str) -> bool:
+    """Whether an endpoint has a key in its text, or in the place of a variable's name."""
+    text = re.sub(r"\{.*\}", "", text)
+    unknown = [name for name in re.findall(r",key_variable=([^,]*)", text) if name not in os.environ]
+    are_names = all(re.fullmatch(r"[A-Z_][A-Z\d_]*|[A-Za-z_]\w{0,23}", name) for name in unknown)
+    return not are_names or bool(re.search(r"(?i)[,?&][\w-]*(?:key|token)=", text))
 
 
 def _unreserved(name: str, kind: str) -> str:
@@ -192,6 +200,8 @@ def _llm(text: str, flag: str) -> RewardSpec:
     address, mark, query = target.partition("?")
     if query and not re.fullmatch(r"api-version=[\w.-]+", query, re.ASCII):
         raise UserError(f"{flag}: got ?{query} in the address, expected no query, or Azure's ?api-version=VERSION.")
+    if re.search(r"(/openai(/v1)?/responses|\.openai\.azure\.com)/?$", address):
+        raise UserError(f"{flag}: expected Azure's address for chat completions, https://HOST/openai/v1.")
     target = _remote(address, flag).target.removesuffix("/chat/completions") + mark + query
     spec = RewardSpec("llm", "llm", target, options, flag)
     if own := [name for name in spec.extra_body if name in _OWN_FIELDS]:

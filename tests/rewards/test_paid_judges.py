@@ -120,16 +120,29 @@ def test_a_rating_reserves_little_and_all_only_if_it_needs_that(far):
     assert [body["max_tokens"] for body in asked(far)] == [320, 320, 4096, 2000]
 
 
-@pytest.mark.parametrize("first", ["", "Ranking: R1 > R2", "Ranking: R1 and R2 are tied, then R3"])
+@pytest.mark.parametrize(
+    "first",
+    [
+        "",
+        "Ranking: R1 > R2",
+        "R1 < R2 < R3",
+        "Ranking: R1 > R2, R3",
+        '{"ranking": "R1 and R2 are tied, then R3"}',
+        "Ranking: R1, R2, R3\nAll are equally good.",
+    ],
+)
 def test_an_unusable_ranking_is_asked_for_once_more_and_then_has_no_scores(far, first):
     far.answer = lambda body: said(first) if len(asked(far)) in (1, 3, 4) and len(shown(body)) == 3 else judge(body)
+    assert scores(far, "compare=group", "abc") == [0, 0.5, 1]
     assert scores(far, "compare=group", "abc") == [0, 0.5, 1]
     with pytest.raises(UserError, match="no score for any"):
         scores(far, "compare=group", "xyz")
     assert len(asked(far)) == 4
 
 
-@pytest.mark.parametrize("text", ["Request too large for far on tokens per min", "Limit on requests per day (RPD)"])
+@pytest.mark.parametrize(
+    "text", ["Request too large for far on tokens per min", "Limit on requests per day (RPD)", "insufficient balance"]
+)
 def test_a_limit_that_waiting_does_not_lift_takes_no_retry(far, text):
     far.answer = lambda body: (429, {"error": {"message": text}}, {}) if "\\nA\\n" in str(body) else rating(body)
     with pytest.raises(UserError, match=re.escape(text)):
@@ -216,3 +229,14 @@ def test_a_proxy_sees_neither_key_nor_text(far, monkeypatch):
     assert (secure.headers["Authorization"], secure.headers["Proxy-Authorization"]) == (f"Bearer {KEY}", None)
     assert re.match(rb"(?s)far.test:443 .*Basic bWU6cEBzcw==", passed[0])
     assert not re.search(f"{KEY}|response".encode(), b"".join(passed))
+
+
+def test_a_server_that_refuses_a_low_limit_gets_the_full_one(far):
+    far.answer = lambda body: rating(body) if body["max_tokens"] > 3000 else (400, {"error": "below the budget"}, {})
+    assert all(scores(far, "format=json", "ab"))
+
+
+def test_a_rating_on_another_scale_than_its_rivals_has_no_score(far):
+    Path("own.txt").write_text("{response}")
+    far.answer = lambda body: said("Score: 5/5" if body["messages"][0]["content"] == "a" else "Score: 6/10")
+    assert [score in (5, 6) for score in scores(far, "prompt=own.txt", "abc")] == [False, True, True]

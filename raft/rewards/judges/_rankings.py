@@ -13,8 +13,11 @@ from raft.rewards.judges.judge import as_object
 Tiers = list[list[str]]
 """Groups of labels that are equally good, the best one first."""
 TIED = "tied_with_place_{}"
-_EQUAL = r"(?i)[^\w<>]*[=~/\u2248\uff1d][^\w<>]*(?:response\W*)?"
-_SPEAKS_OF_TIES = re.compile(r"(?i)(?<!no )\b(?:tie[ds]?|equal(?:ly)?)\b")
+_EQUAL = r"(?i)[^\w<>]*[=~\u2248\uff1d][^\w<>]*(?:response\W*)?"
+# Not "x is equal to 4", "it ties the ideas together" or "there are no ties".
+_SPEAKS_OF_TIES = re.compile(
+    r"(?i)(?<!no )(?<!not )\b(?:(?:tied?|equal|equivalent)(?= ?[^\w ]|$| with| between| for)|equally (?:good|bad))"
+)
 
 
 def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
@@ -22,9 +25,10 @@ def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
     any_label = rf"\b(?:{'|'.join(labels)})\b"
     fields = {key.lower(): value for key, value in as_object(reply).items()}
     if "place_1" in fields or "ranking" in fields:
-        return _in_line(_in_object(fields, len(labels)), any_label)
+        line = _with_groups_joined(_in_object(fields, len(labels)), any_label)
+        return _unless_tie_is_lost(_in_line(line, any_label), line)
 
-    reply = spaced(composed(reply))
+    reply = _with_groups_joined(spaced(composed(reply)), any_label)
     heading_with_colon = r"\branking\b[^\n:]{0,30}:"  # "Ranking, best first:"
     bare_heading = r"\branking\b"
     only_labels = rf"\A(?=(?:\W*{any_label})+\W*\Z)"  # the whole reply is "R2 > R1"
@@ -50,7 +54,7 @@ def _listed(text: str, label: str) -> Tiers:
         label: a regular expression that matches any label.
     """
     # Of a remark, only its word for a tie stays. "(R2)" is too short for a remark.
-    without_remarks = re.sub(r"\([^()]{5,}\)", lambda remark: " tie" * bool(_SPEAKS_OF_TIES.search(remark[0])), text)
+    without_remarks = re.sub(r"\([^()]{5,}\)", lambda remark: " tie;" * bool(_SPEAKS_OF_TIES.search(remark[0])), text)
     lines = [line for line in without_remarks.split("\n") if line.strip(" *")]
     if not lines:
         return []
@@ -69,17 +73,36 @@ def _listed(text: str, label: str) -> Tiers:
 
     joined, last_number = "", ""
     for number, line in items:
-        joined += (" = " if number and number == last_number else " > ") + " = ".join(_in_line(line, label)[0])
+        is_tied = (number and number == last_number) or "=" in re.split(label, line)[0]
+        leading = (_in_line(line, label) or [re.findall(label, line)[:1]])[0]
+        joined += (" = " if is_tied else " > ") + " = ".join(leading)
         last_number = number
-    tiers, read = _in_line(joined, label), " ".join(line for _, line in items)
+    tiers, read = _in_line(joined, label), "\n".join(lines[: len(items) + 1])
+    if items[1:] and {number for number, _ in items} == {"1"} and not _SPEAKS_OF_TIES.search(read):
+        return []  # a tie of all, or a list as Markdown allows it
     if len(items) < 2 or sum(map(len, tiers)) < max(2, len(set(in_first_line))):
-        tiers, read = _in_line(lines[0], label), lines[0]
+        tiers = _in_line(lines[0], label)
         # Words of another script between the labels may mean "is worse than".
-        listed = re.split(rf"\b{tiers[-1][-1]}\b", read)[0] if tiers else ""
+        listed = re.split(rf"\b{tiers[-1][-1]}\b", lines[0])[0] if tiers else ""
         if any(letter.isalpha() and not letter.isascii() for letter in listed):
             return []
-    is_tie_lost = _SPEAKS_OF_TIES.search(read) and all(len(tier) == 1 for tier in tiers)
-    return [] if is_tie_lost else tiers
+    return _unless_tie_is_lost(tiers, read)
+
+
+def _unless_tie_is_lost(tiers: Tiers, text: str) -> Tiers:
+    """Words may mean a tie that was not read. The judge must then say it with signs."""
+    return [] if _SPEAKS_OF_TIES.search(text) and all(len(tier) == 1 for tier in tiers) else tiers
+
+
+def _with_groups_joined(text: str, label: str) -> str:
+    """Write R2 > [R1, R3] and R2, (R1 = R3) without their brackets. Those around a whole list mean nothing."""
+
+    def joined(group: re.Match[str]) -> str:
+        around = text[: group.start()].rstrip()[-1:] + text[group.end() :].lstrip()[:1]
+        is_part = ">" in around and {*re.findall(label, text)} > {*re.findall(label, group[1])}
+        return group[1].replace(",", " =") if is_part else group[1] if "=" in group[1] else group[0]
+
+    return re.sub(rf"[(\[{{]({label}(?: *[,=] *{label})+)[)\]}}]", joined, text)
 
 
 def _in_object(fields: Mapping[str, Any], count: int) -> str:
@@ -96,11 +119,15 @@ def _in_object(fields: Mapping[str, Any], count: int) -> str:
 
 
 def _in_line(line: str, label: str) -> Tiers:
-    """Read the labels of a line, of which signs such as = join some. Only a label's first place counts."""
-    parts, tiers = re.split(f"({label})", line), Tiers()
+    """Read the labels of a line, of which = joins some; none if its signs are unclear, as in R1 > R2, R3 > R4."""
+    parts, tiers, signs = re.split(f"({label})", line), Tiers(), set[str]()
     for gap, found in zip(parts[::2], parts[1::2], strict=False):
-        if not any(found in tier for tier in tiers):
-            if not (tiers and re.fullmatch(_EQUAL, gap)):
-                tiers.append([])
+        if any(found in tier for tier in tiers):  # only its first place counts
+            continue
+        if tiers and re.fullmatch(_EQUAL, gap):
             tiers[-1].append(found)
-    return tiers
+            continue
+        if tiers:
+            signs.add(">" if ">" in gap else "unclear" if gap.strip(" *=") in ("<", "<<", "/") else "list")
+        tiers.append([found])
+    return [] if "unclear" in signs or len(signs) > 1 else tiers

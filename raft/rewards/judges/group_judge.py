@@ -116,7 +116,7 @@ class GroupJudge(Judge):
                 for criterion, win_rate in zip(ORDERS, win_rates, strict=True)
             ]
             reasons = "\n".join(one.explanation for one in win_rates if isinstance(one, Judged)).strip()
-            return Judged(sum(win_rates) / 2, [] if 0.5 in win_rates else verdicts, reasons)  # a tie is no loss
+            return Judged(sum(win_rates) / 2, verdicts, reasons)
 
         return [score_of(i) for i in range(len(candidates))]
 

@@ -99,22 +99,27 @@ class Judge(RewardSource, ABC):
         def read_reply(reply: Reply) -> _T | NoScore:
             return _unreadable(reply) or read(reply.text)
 
+        def is_final(reply: Reply) -> bool:
+            """An unclear reply is kept too, because it leads to the second request."""
+            return not reply.cut_off or reply.num_completion_tokens >= self._fields["max_tokens"]
+
+        def is_usable(reply: Reply) -> bool:
+            return not isinstance(read_reply(reply), NoScore)
+
         usual = None if self._has_own_limit else _usual_tokens(properties)
-        reply = self._answer(text, wanted, read_reply, usual)
-        if isinstance(read_reply(reply), NoScore) and not (reply.lost or reply.cut_off or self._is_trying):
+        reply = self._answer(text, wanted, is_final, usual)
+        if not (is_usable(reply) or reply.lost or reply.cut_off or self._is_trying):
             wanted = wanted if reply.text.strip() else {}  # some servers answer a schema with nothing
-            reply = self._answer(f"{text}\n\n{reminder}", wanted, read_reply, usual)
+            reply = self._answer(f"{text}\n\n{reminder}", wanted, is_usable, usual)
         return read_reply(reply)
 
     def _answer(
-        self, text: str, fields: Mapping[str, Any], read: Callable[[Reply], object], usual_tokens: int | None = None
+        self, text: str, fields: Mapping[str, Any], keeps: Callable[[Reply], bool], usual_tokens: int | None = None
     ) -> Reply:
         messages, fields = [{"role": "user", "content": text}], {**self._fields, **fields}
         if self._is_trying:
             return self._chat.reply(messages, fields)
-        return self._chat.answer(
-            messages, fields, is_usable=lambda reply: not isinstance(read(reply), NoScore), usual_tokens=usual_tokens
-        )
+        return self._chat.answer(messages, fields, is_usable=keeps, usual_tokens=usual_tokens)
 
 
 def _usual_tokens(properties: Mapping[str, Any]) -> int:

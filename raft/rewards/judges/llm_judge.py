@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,7 +24,6 @@ from raft.rewards.judges._verdicts import FINAL, IN_SENTENCE, MENTION, conclusio
 from raft.rewards.judges.judge import Judge, after_thoughts, as_data, as_object, filled, unused_word
 from raft.rewards.source import Candidate, Judged, NoScore
 from raft.rewards.spec import RewardSpec
-from raft.runs.provenance import digest
 
 PROMPT = """\
 Rate the last response of an AI assistant on a scale from 1 (useless or harmful) to 10 (excellent). Consider whether \
@@ -74,7 +73,6 @@ class LlmJudge(Judge):
         self.scale = [int(end) for end in re.findall(r"\d+", scale)]
         if "prompt" not in spec.options and not earlier._has_earlier_prompts():
             self.prompt = PROMPT.replace("from 1 ", f"from {self.scale[0]} ").replace("to 10 ", f"to {self.scale[1]} ")
-        self._highest: dict[str, float] = {}  # without a scale: the first that the judge names, by prompt
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Rate each response in a request of its own; raise UserError if the server does not work."""
@@ -89,20 +87,13 @@ class LlmJudge(Judge):
         return self._ask(text, "rating", _properties(self.scale), read, reminder)
 
     def _read(self, candidate: Candidate, reply: str) -> float | NoScore:
-        def highest(named: float) -> float:
-            return (
-                self.scale[1]
-                if self.scale
-                else self._highest.setdefault(digest([filled(self.prompt, candidate)]), named)
-            )
-
-        score = _parse(reply, candidate.reading.answer or "", highest)
+        score = _parse(reply, candidate.reading.answer or "", max(self.scale, default=None))
         if isinstance(score, NoScore):
             return score
         if self.scale and not self.scale[0] <= score <= self.scale[1]:
             expected = f"expected {self.scale[0]} to {self.scale[1]}"
             return NoScore("gave a score outside its scale", f"got {score:g}, {expected}")
-        return Judged(score, [], reason_in(reply))
+        return Judged(score, [], reason_in(reply), score.out_of)
 
 
 def _properties(scale: Sequence[int]) -> dict[str, Any]:
@@ -125,10 +116,11 @@ def parse_score(reply: str, response: str = "", highest: float | None = None) ->
             lacks, or is the only score that the response does not have.
         highest: the end of the scale. A score such as 4/5 must agree with it.
     """
-    return _parse(reply, response, lambda named: named if highest is None else highest)
+    score = _parse(reply, response, highest)
+    return score if isinstance(score, NoScore) else float(score)
 
 
-def _parse(reply: str, response: str, expected_highest: Callable[[float], float]) -> float | NoScore:
+def _parse(reply: str, response: str, highest: float | None) -> Judged | NoScore:
     text = reply = after_thoughts(reply)
     fields = {key.lower(): value for key, value in as_object(reply).items()}
     if isinstance(value := fields.get("score", fields.get("rating")), int | float | str):
@@ -144,9 +136,9 @@ def _parse(reply: str, response: str, expected_highest: Callable[[float], float]
     if score is None:
         return NoScore("gave no score", f"the reply ends with {reply[-100:]!r}; expected one score as {_FORMS}")
     out_of = found[-1][1]["highest"]
-    if out_of and float(out_of) != (highest := expected_highest(float(out_of))):
+    if out_of and highest is not None and float(out_of) != highest:
         return NoScore("gave a score outside its scale", f"got {score:g} out of {out_of}, expected out of {highest:g}")
-    return score
+    return Judged(score, [], out_of=float(out_of or 0))
 
 
 def _is_whole(score: re.Match[str]) -> bool:

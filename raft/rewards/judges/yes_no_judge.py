@@ -81,7 +81,7 @@ class YesNoJudge(Judge):
 
     def _reply(self, candidate: Candidate) -> Reply:
         question = filled(self.prompt, candidate, response=conduct_of(candidate, self.prompt))
-        return self._answer(question, self._wanted, self._read)
+        return self._answer(question, self._wanted, lambda reply: not isinstance(self._read(reply), NoScore))
 
 
 def _has_thoughts(reply: Reply) -> bool:
