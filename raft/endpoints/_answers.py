@@ -37,7 +37,8 @@ def home() -> Path:
 @contextmanager
 def keeping_answers(config: Any) -> Iterator[None]:
     """The scope of a command. Outside it, no answer is kept or reused."""
-    outputs = [getattr(group, "output_file", None) for group in vars(config).values()]
+    paths = (getattr(group, flag, None) for group in vars(config).values() for flag in ("output_file", "output_dir"))
+    outputs = [os.path.abspath(path) for path in paths if path]
     _commands.append((f"{type(config).__name__} {outputs}", stores := dict[Path, Answers]()))
     try:
         yield

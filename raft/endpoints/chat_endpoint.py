@@ -69,7 +69,8 @@ class ChatEndpoint:
         lost = str(failure).removeprefix(f"{self.client.flag}: ").rstrip(".")
         if isinstance(failure, Unanswered) and failed[1:]:
             lost = f"no response to POST /chat/completions after {len(failed)} attempts: {failed[-1]}"
-        return self._counted(Reply(lost=lost, is_refused=isinstance(failure, Refused)), failed)
+        blames_fields = isinstance(failure, Refused) and bool(failure.body) and not _ABOUT_THE_TEXT.search(lost)
+        return self._counted(Reply(lost=lost, is_refused=blames_fields), failed)
 
     def with_extra_body(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Add the user's own fields. An object such as ``chat_template_kwargs`` keeps its other keys."""

@@ -37,7 +37,7 @@ class Reply:
         tokens: if the request asked for ``logprobs``, and the server has them.
         model: as the server names it.
         num_timeouts: of earlier attempts.
-        is_refused: whether it is lost because the server has rejected the request.
+        is_refused: whether it is lost because the server has rejected it, maybe for one of its fields.
     """
 
     text: str = ""

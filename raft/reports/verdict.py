@@ -95,6 +95,8 @@ def decide_verdict(
         notes.append(limit)
         if next_step == "longer":
             next_step, causes = "chat", []
+    if next_step in ("longer", "larger_steps") and _weak_reward(metrics):  # more training cannot mend the reward
+        next_step, causes = "drift", []
     warning = _warning(result, use) or (broken_limit and f"Training made the model break your limit: {broken_limit}.")
     return {
         "outcome": outcome,

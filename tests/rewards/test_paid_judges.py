@@ -126,7 +126,8 @@ def test_a_rating_reserves_little_and_all_only_if_it_needs_that(far):
         "",
         "Ranking: R1 > R2",
         "R1 < R2 < R3",
-        "Ranking: R1 > R2, R3",
+        "Ranking: R1 > R2 > R3\nFinal ranking: R2 > R1, R3",
+        "Ranking: R2, R1, R3 (equal to R1)",
         '{"ranking": "R1 and R2 are tied, then R3"}',
         "Ranking: R1, R2, R3\nAll are equally good.",
     ],
@@ -181,7 +182,9 @@ def test_the_forecast_is_within_a_third_of_the_bill(far, option, capsys, no_curv
 def test_a_run_keeps_the_reasons_and_names_a_judge_that_goes_by_position(far, no_curves):
     far.answer = lambda body: said(json.dumps({"reason": "It came first.", "ranking": [*shown(body)]}))
     raft(f"align {RUN} --reward {far.llm},compare=group --output_dir run")
-    assert "goes by position" in json.loads(Path("run/summary.json").read_text())["verdict"]["notes"][0]
+    verdict = json.loads(Path("run/summary.json").read_text())["verdict"]
+    assert "goes by position" in verdict["notes"][0]
+    assert verdict["next_step"] == "drift"
     best = max(read_jsonl(Path("run/iterations/0001/samples.jsonl")), key=lambda row: row["reward"])
     assert best["judge_reasons"] == {"llm": "As R1: It came first."}
 

@@ -175,6 +175,7 @@ def score(
     for (name, i), value in zip(places, values, strict=True):
         scores[name][i] = value
     duels = (its for i in range(len(rows)) for its in scored.judged.get(i, {}).values())
+    duels = (its for its in duels if not any(one.get("tied") for one in its))  # these have no winner
     wins = [(its[0]["met"], its[1]["met"]) for its in duels if tuple(one["criterion"] for one in its) == ORDERS]
     pairs = ScoredPairs(
         chosen=scores.pop("chosen"),

@@ -16,7 +16,8 @@ TIED = "tied_with_place_{}"
 _EQUAL = r"(?i)[^\w<>]*[=~\u2248\uff1d][^\w<>]*(?:response\W*)?"
 # Not "x is equal to 4", "it ties the ideas together" or "there are no ties".
 _SPEAKS_OF_TIES = re.compile(
-    r"(?i)(?<!no )(?<!not )\b(?:(?:tied?|equal|equivalent)(?= ?[^\w ]|$| with| between| for)|equally (?:good|bad))"
+    r"(?i)(?<!no )(?<!not )\b(?:(?:tied?|equal|equivalent)(?= ?[^\w ]|$| with| between| for| to RX*\d)"
+    r"|equally|ties with)"
 )
 
 
@@ -40,7 +41,8 @@ def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
     for start in re.finditer(ranking_start, reply):
         order = _listed(reply[start.end() :], any_label)
         has_colon = start[0].endswith(":")
-        by_clarity.setdefault((has_colon, sum(map(len, order))), []).append((prominence(start), order))
+        count = sum(map(len, order)) or len(labels)  # an unclear ranking must not give way to a draft
+        by_clarity.setdefault((has_colon, count), []).append((prominence(start), order))
     if not by_clarity:
         return []
     clearest = by_clarity[max(by_clarity)]
@@ -59,10 +61,14 @@ def _listed(text: str, label: str) -> Tiers:
     if not lines:
         return []
     in_first_line = re.findall(label, lines[0])
+    is_numbered = re.match(r"\W*\d", lines[0]) or re.match(r"\s*[-*] ", lines[0])
+    if in_first_line[1:] and not is_numbered and re.fullmatch(rf"(?:\W*{label})+\W*", lines[0]):
+        has_signs = re.search("[>=]", lines[0])  # then the other lines are only an explanation
+        return _unless_tie_is_lost(_in_line(lines[0], label), "" if has_signs else "\n".join(lines[:2]))
 
     explanation = rf"\s+[-*]\s+(?!\W*(?i:response)?\W*{label})"  # an indented bullet that starts with no label
     list_item = rf"(?i:[^\w]*(\d*)[\W\d]*(?:response\W*)?){label}"
-    items = []
+    items, last = [], 0
     for i, line in enumerate(lines):
         if i > 0 and re.match(explanation, line):
             continue
@@ -70,6 +76,7 @@ def _listed(text: str, label: str) -> Tiers:
         if item is None:
             break
         items.append((item[1], line))
+        last = i
 
     joined, last_number = "", ""
     for number, line in items:
@@ -77,7 +84,7 @@ def _listed(text: str, label: str) -> Tiers:
         leading = (_in_line(line, label) or [re.findall(label, line)[:1]])[0]
         joined += (" = " if is_tied else " > ") + " = ".join(leading)
         last_number = number
-    tiers, read = _in_line(joined, label), "\n".join(lines[: len(items) + 1])
+    tiers, read = _in_line(joined, label), "\n".join(lines[: last + 2])
     if items[1:] and {number for number, _ in items} == {"1"} and not _SPEAKS_OF_TIES.search(read):
         return []  # a tie of all, or a list as Markdown allows it
     if len(items) < 2 or sum(map(len, tiers)) < max(2, len(set(in_first_line))):

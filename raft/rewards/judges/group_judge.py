@@ -113,6 +113,7 @@ class GroupJudge(Judge):
                 return win_rates[0]
             verdicts = [
                 {"criterion": criterion, "weight": 1.0, "met": win_rate == 1}
+                | ({"tied": True} if win_rate == 0.5 else {})
                 for criterion, win_rate in zip(ORDERS, win_rates, strict=True)
             ]
             reasons = "\n".join(one.explanation for one in win_rates if isinstance(one, Judged)).strip()
