@@ -6,6 +6,7 @@ are near 0.02, so they hardly change a model whose weights are ten times that. b
 
 from __future__ import annotations
 
+import math
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
@@ -18,12 +19,12 @@ from raft.runs.run_directory import RunDirectory
 
 C = TypeVar("C", bound=StageConfig)
 USUAL_SIZE, LARGEST_USUAL_SIZE = 0.02, 0.06
-MANY_PAIRS = 1000
+MANY_PAIRS, MANY_STEPS = 1000, 150
 
 
-def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0) -> C:
+def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_steps: int = 0) -> C:
     """Settle a run's learning rate, print it with its reason, and have the run store that reason; on all ranks."""
-    rate, reason = distributed.broadcast(_choose(config, run, num_pairs))
+    rate, reason = distributed.broadcast(_choose(config, run, num_pairs, num_steps))
     run.learning_rate_reason = reason
     if distributed.is_main():
         print(f"learning rate: {rate:g}, {reason}")
@@ -36,14 +37,16 @@ def usual_rate(config: Any) -> float:
     return float((usual(rows) | derive(rows, vars(config.lora)))["learning_rate"])
 
 
-def _highest_factor(command: str, *, use_lora: bool, num_pairs: int) -> float:
+def _highest_factor(command: str, *, use_lora: bool, num_pairs: int, num_steps: int) -> float:
     """Bound the factor on a command's usual rate. PPO without LoRA keeps its own, since that was not measured."""
     if command == "reward" and use_lora:
         return 3.0 if num_pairs > MANY_PAIRS else 1.0  # a few pairs are better left to the fitted head
+    if command == "sft" and use_lora and 0 < num_steps < MANY_STEPS:  # a short run has little time to forget
+        return min(15.0, 6.0 * math.sqrt(MANY_STEPS / num_steps))
     return 1.0 if command == "ppo" and not use_lora else 6.0
 
 
-def _choose(config: Any, run: RunDirectory, num_pairs: int) -> tuple[float, str]:
+def _choose(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> tuple[float, str]:
     rate = config.training.learning_rate
     if run.resumes:
         stored = json_file.read_object(run.path / ENVIRONMENT) if (run.path / ENVIRONMENT).exists() else {}
@@ -52,7 +55,8 @@ def _choose(config: Any, run: RunDirectory, num_pairs: int) -> tuple[float, str]
         return rate, "as given"
     rate = usual_rate(config)
     reason = f"the usual rate {'with' if config.lora.use_lora else 'without'} LoRA"
-    if (highest := _highest_factor(run.command, use_lora=config.lora.use_lora, num_pairs=num_pairs)) == 1:
+    highest = _highest_factor(run.command, use_lora=config.lora.use_lora, num_pairs=num_pairs, num_steps=num_steps)
+    if highest == 1:
         return rate, reason
     size = weight_size(config.model.model_name_or_path)
     if size is None:

@@ -89,7 +89,7 @@ def _train(config: SFTConfig) -> _Trained:
     elif not run.resumes:
         config = with_enough_steps(config, run, train)
     config = fit(config, run, train)
-    config = with_learning_rate(config, run)
+    config = with_learning_rate(config, run, num_steps=count_steps(len(train), config.training))
 
     def total_steps(module: Any) -> int:
         nonlocal train, held_out

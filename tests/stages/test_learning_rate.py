@@ -56,6 +56,8 @@ def rate_of(run="run"):
         ("sft", 3.0, 6 * 2e-5),
         ("sft --learning_rate 2e-5", 0.1, 2e-5),
         ("sft --use_lora", 0.1, 5 * 2e-4),
+        ("sft --use_lora --max_steps 2", 3.0, 15 * 2e-4),
+        ("sft --use_lora --max_steps 54 --num_train_epochs 54 --per_device_train_batch_size 1", 3.0, 10 * 2e-4),
         ("sft --use_lora --lora_alpha 64", 0.1, 5 * 1e-4),
         ("sft --use_lora --load_in_4bit", 0.1, 5 * 2e-4),
         ("dpo --use_lora --kl_num_responses 0", 0.1, 5 * 5e-6),
