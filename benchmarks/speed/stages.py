@@ -33,7 +33,8 @@ from raft.core.environment import set_defaults
 from raft.data.files.values import iter_values
 from raft.runs.files import write_jsonl
 
-RUNS = ("raft sft", "trl sft 1", "trl sft 2", "raft reward", "trl reward 1", "start 200000")
+RUNS = ["raft sft", "trl sft 1", "trl sft 2", "raft reward", "raft reward --spoiled_pairs=false", "trl reward 1"]
+RUNS += ["start 200000"]
 ROWS_PER_STEP = 8
 
 
