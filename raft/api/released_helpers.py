@@ -278,7 +278,7 @@ def declared_by(owner: object, flag: str) -> float | None:
 
 def complete(self: Any, messages: Sequence[Message], fields: Mapping[str, Any]) -> tuple[str, str | None]:
     """Return the text and the finish reason of a ``ChatEndpoint``'s reply; raise Refused if the server rejects it."""
-    reply = self._negotiate(messages, fields, (), None)
+    reply = self._negotiate(messages, fields, (), None, [])
     return reply.text, reply.cut_off or "stop"
 
 

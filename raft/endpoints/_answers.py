@@ -38,7 +38,7 @@ def home() -> Path:
 def keeping_answers(config: Any) -> Iterator[None]:
     """The scope of a command. Outside it, no answer is kept or reused."""
     paths = (getattr(group, flag, None) for group in vars(config).values() for flag in ("output_file", "output_dir"))
-    outputs = [os.path.abspath(path) for path in paths if path]
+    outputs = [os.path.abspath(one) for path in paths if path for one in (path if isinstance(path, list) else [path])]
     _commands.append((f"{type(config).__name__} {outputs}", stores := dict[Path, Answers]()))
     try:
         yield

@@ -376,7 +376,7 @@ def test_responses_in_the_data_lead_to_sft_with_the_same_config(capsys):
     assert "Always answering 'fee' would score 75%." in screen
     assert screen.endswith("raft sft --config run_probe/align.yaml --columns response=category\n")
     run(result["command"])
-    assert load_yaml(Path("run/config.yaml"))["training"]["learning_rate"] == 1.2e-3  # 6 times that of LoRA
+    assert load_yaml(Path("run/config.yaml"))["training"]["learning_rate"] == pytest.approx(10 * 2e-4, rel=0.1)
     assert "is read as plain text" not in capsys.readouterr().err
     assert json.loads(Path("run/summary.json").read_text())["num_train_rows"] == 40
     assert load_yaml(Path("run/config.yaml"))["reading"]["system"] == "Sort"

@@ -92,7 +92,7 @@ def test_columns_contain_the_values_of_a_row() -> None:
     assert {name: column[0] for name, column in table.items()} == {
         "iteration": 3, "prompt": 0, "id": 5, "response": "one two", "omitted": 0, "reward": 0.1235,
         "scores": {"rm": 1.5, "odd": None}, "tokens": 2, "finish": "length", "discarded": None, "selected": True,
-        "failure": None, "judged": None,
+        "failure": None, "judged": None, "reasons": None,
     }  # fmt: skip
 
 

@@ -288,5 +288,5 @@ def test_the_default_rate_suits_the_adapters(flags, rate, tiny_model, conversati
     command = f"sft --model_name_or_path {tiny_model} --dataset_path {conversations} --max_steps 1 {flags}"
     assert main([*command.split(), "--output_dir", str(tmp_path)]) == 0
     rates = [row["train/learning_rate"] for row in read_jsonl(tmp_path / "metrics.jsonl") if "train/loss" in row]
-    factor = 1 if "--learning_rate" in flags else 6  # the tiny model has large weights
+    factor = 1 if "--learning_rate" in flags else 10 if flags else 6  # an RMS of 0.2, and the limit without LoRA
     assert rates == [pytest.approx(factor * rate)]
