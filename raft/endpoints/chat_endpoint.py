@@ -12,6 +12,7 @@ from raft.core import json_file, token_usage
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data.chat.thoughts import REASONING_KEYS
+from raft.endpoints._attempts import reporting_failures_to
 from raft.endpoints.chat_replies import CUT_OFF, Reply, error_in, read_reply, usage_in
 from raft.endpoints.http_client import (
     QUICK_RETRIES,
@@ -155,8 +156,8 @@ class ChatEndpoint:
                 token_usage.count(self.name, requests=1, timed_out=1)
                 warn_once(f"{self.client.flag}: a request {failure}, and may be billed all the same", in_trials=True)
 
-        data = json.dumps(request).encode()
-        self.client.request("POST", "/chat/completions", data, check=check, retries=retries, on_failure=count)
+        with reporting_failures_to(count):
+            self.client.request("POST", "/chat/completions", json.dumps(request).encode(), check=check, retries=retries)
         return replies[0]
 
 

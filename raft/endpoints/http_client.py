@@ -24,6 +24,7 @@ from raft.core import signals
 from raft.core.errors import UserError, place
 from raft.core.terminal import visible, warn_once, without_passwords
 from raft.core.threads import is_interrupted
+from raft.endpoints._attempts import report_failure
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0  # seconds before the first retry; doubles up to the maximum
 QUICK_RETRIES = 3  # by default, before a server counts as away
@@ -132,7 +133,6 @@ class HttpClient:
         check: Callable[[bytes], object] = bytes,
         *,
         retries: int | None = None,
-        on_failure: Callable[[TransientError], object] = str,
     ) -> bytes:
         """Send a request until it succeeds; raise UserError if it fails, also after all retries.
 
@@ -142,7 +142,6 @@ class HttpClient:
         Args:
             check: raises TransientError for a reply that may be right next time.
             retries: replaces the client's setting for this request.
-            on_failure: called for each attempt that fails.
         """
         if retries is None:
             retries = self.settings.retries
@@ -155,7 +154,7 @@ class HttpClient:
                     reply = self._try(method, path, body, limit)
                 check(reply)
             except TransientError as error:
-                on_failure(failure := error)
+                report_failure(failure := error)
             else:
                 self._note_answer()
                 return reply
