@@ -224,6 +224,7 @@ _ENOUGH_STEPS = Derived("enough for 150 steps, up to 5", "per_device_train_batch
 _WITHIN_CONTEXT = Derived("1,024, or more for long rows, within the model's context", "model_name_or_path")
 _OF_REWARD_MODEL = Derived("512, or more for long pairs", "model_name_or_path")
 _SCALED = Derived("up to 6 times the usual rate", "")
+_SCALED_FOR_SFT = Derived("up to 6 times the usual rate (15 in a short LoRA run)", "")
 _MORE = Derived("up to 20", "")
 _REFERENCES = Derived("those that the rewards read", "reward judge")
 _OF_POLICY = Derived("that of the policy", "dtype")
@@ -299,7 +300,7 @@ PPO_RATES = (
 SFT = (
     Default("learning_rate", (), TrainingConfig.learning_rate, _UNTUNED),
     Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, "benchmarks/step_size.md"),
-    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _RATES),
+    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED_FOR_SFT, _RATES),
     Default("per_device_train_batch_size", (FEW_LABELS,), Derived("4", ""), _RATES),
     Default("num_train_epochs", (FEW_LABELS,), _ENOUGH_STEPS, _RATES),
     Default("num_train_epochs", (LABELS,), _ENOUGH_STEPS, "One pass over a small set does not teach them"),

@@ -59,7 +59,7 @@ class OfflineRun:
         if has_better:
             notes.append(f"best/ has the model of step {kept}.")
         notes += self._findings()
-        if not losses:
+        if not self.evaluations:
             notes.append("No rows were held out, so it may do worse on new ones: set --validation_split_percentage 10.")
         steps = {name: self.settings[name] for name in ("num_train_epochs", "per_device_train_batch_size")}
         return {
@@ -76,7 +76,7 @@ class OfflineRun:
 
     @property
     def _losses(self) -> dict[int, float]:
-        return {step: metrics["loss"] for step, metrics in self.evaluations.items()}
+        return {step: metrics["loss"] for step, metrics in self.evaluations.items() if "loss" in metrics}
 
     @property
     def _check(self) -> Mapping[str, Any]:
@@ -84,7 +84,7 @@ class OfflineRun:
 
     @property
     def _outcome_of_a_gain(self) -> str:
-        return BETTER if 0 in self.evaluations and len(self.evaluations) > 1 else UNKNOWN
+        return BETTER if 0 in self._losses and len(self._losses) > 1 else UNKNOWN
 
     def _findings(self) -> Iterator[str]:
         check, losses = self._check, self._losses

@@ -70,7 +70,8 @@ Scores = Sequence[float | NoScore]
 def score_as_json(score: float | NoScore) -> float | list[Any]:
     """Convert a score to its value in the journal."""
     if isinstance(score, Judged):
-        return [float(score), score.verdicts, score.explanation, score.out_of]
+        words = [score.explanation, score.out_of] if score.explanation or score.out_of else []
+        return [float(score), score.verdicts, *words]
     if isinstance(score, Wrong):
         return [score.reason, score.detail, float(score)]
     if isinstance(score, NoScore):

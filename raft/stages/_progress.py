@@ -39,8 +39,8 @@ class Progress:
 
     @property
     def losses(self) -> dict[int, float]:
-        """The held-out losses, by step."""
-        return {step: metrics["loss"] for step, metrics in self.evaluations.items()}
+        """The held-out losses, by step. A subclass of the trainer may measure none."""
+        return {step: metrics["loss"] for step, metrics in self.evaluations.items() if "loss" in metrics}
 
     @property
     def best_step(self) -> int:
@@ -116,10 +116,12 @@ class Interval:
 
     def is_due(self, engine: Engine, progress: Progress) -> bool:
         """Whether to evaluate after the engine's last step."""
-        if not self.steps or engine.num_steps % self.steps:
+        if engine.evaluates_now():
+            return True
+        if self.is_given or not self.steps or engine.num_steps % self.steps:
             return False
         since = engine.num_steps - max(progress.evaluations, default=0)
-        return self.is_given or since * MOST_EVALUATIONS >= engine.total_steps
+        return since * MOST_EVALUATIONS >= engine.total_steps
 
 
 @dataclass

@@ -89,7 +89,8 @@ def _train(config: SFTConfig) -> _Trained:
     elif not run.resumes:
         config = with_enough_steps(config, run, train)
     config = fit(config, run, train)
-    config = with_learning_rate(config, run, num_steps=count_steps(len(train), config.training))
+    num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in train)  # the model may undo packing
+    config = with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))
 
     def total_steps(module: Any) -> int:
         nonlocal train, held_out

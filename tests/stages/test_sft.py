@@ -290,3 +290,27 @@ def test_the_default_rate_suits_the_adapters(flags, rate, tiny_model, conversati
     rates = [row["train/learning_rate"] for row in read_jsonl(tmp_path / "metrics.jsonl") if "train/loss" in row]
     factor = 1 if "--learning_rate" in flags else 10 if flags else 6  # an RMS of 0.2, and the limit without LoRA
     assert rates == [pytest.approx(factor * rate)]
+
+
+def test_packing_does_not_give_many_texts_the_rate_of_a_short_run(tiny_model, tmp_path, capsys):
+    (tmp_path / "texts.jsonl").write_text("".join(json.dumps({"text": f"{i}"}) + "\n" for i in range(160)))
+    flags = f"--dataset_path {tmp_path}/texts.jsonl --output_dir {tmp_path}/run --per_device_train_batch_size 1"
+    assert main(f"sft --model_name_or_path {tiny_model} --use_lora --num_train_epochs 1 {flags}".split()) == 0
+    assert json.loads((tmp_path / "run/summary.json").read_text())["num_train_rows"] < 50
+    assert "learning rate: 0.0012, 6 times" in capsys.readouterr().out
+
+
+def test_a_caller_decides_when_and_what_to_evaluate(tiny_model, conversations, tmp_path, monkeypatch):
+    steps = []
+
+    def evaluate(trainer, run, engine):
+        steps.append(engine.num_steps)
+        return {"perplexity": 2.0}
+
+    monkeypatch.setattr("raft.stages.supervised.SupervisedTrainer.evaluate", evaluate)
+    monkeypatch.setattr(Engine, "evaluates_now", lambda engine: engine.num_steps != 2)
+    data = f"--dataset_path {conversations} --validation_split_percentage 25 --per_device_train_batch_size 1"
+    command = f"sft --model_name_or_path {tiny_model} {data} --max_steps 3 --eval_steps 2 --output_dir {tmp_path}"
+    assert main(command.split()) == 0
+    assert steps == [0, 1, 3]
+    assert json.loads((tmp_path / "summary.json").read_text())["verdict"]["outcome"] != "better"
