@@ -126,6 +126,8 @@ def test_a_rating_reserves_little_and_all_only_if_it_needs_that(far):
         "",
         "Ranking: R1 > R2",
         "R1 < R2 < R3",
+        "Ranking: R2 = R3\nR1 is better than both.",
+        "Draft ranking: R1 > R2 > R3\nFinal ranking: R2 is tied with the others.",
         "Ranking: R1 > R2 > R3\nFinal ranking: R2 > R1, R3",
         "Ranking: R2, R1, R3 (equal to R1)",
         '{"ranking": "R1 and R2 are tied, then R3"}',

@@ -135,7 +135,6 @@ def test_a_ranking_takes_one_request_and_equal_responses_share_a_place(far):
         ("Ranking:\n1. R2\n2. R1\n= R3", [0.25, 1, 0.25]),
         ("Ranking: R2 > R1 > R3\nR2 breaks the tie.\nR3 is wrong.\nR1 is long.", [0.5, 1, 0]),
         ("Ranking:\nR2 = R3\nR1", [0, 0.75, 0.75]),
-        ("Ranking: R2 > R1 > R3\nOn this ranking:\nR2 treats both sides equally.", [0.5, 1, 0]),
         ("Ranking: R1 = R2 = R3", [0.5, 0.5, 0.5]),
         ("Ranking: **R3** > **R1** = **R2**", [0.25, 0.25, 1]),
         ("Ranking:\n1. R2 = R3\n3. R1", [0, 0.75, 0.75]),

@@ -39,10 +39,9 @@ def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
     # A reply may have several rankings. One after a colon is clearest, and then the one with the most labels.
     by_clarity: dict[tuple[bool, int], list[tuple[int, Tiers]]] = {}
     for start in re.finditer(ranking_start, reply):
-        order = _listed(rest := reply[start.end() :], any_label)
+        order = _listed(reply[start.end() :], any_label)
         has_colon = start[0].endswith(":")
-        is_unclear = not order and len(set(re.findall(any_label, rest))) > 1  # it must not give way to a draft
-        count = len(labels) if is_unclear else sum(map(len, order))
+        count = sum(map(len, order)) or len(labels)  # an unclear ranking must not give way to a draft
         by_clarity.setdefault((has_colon, count), []).append((prominence(start), order))
     if not by_clarity:
         return []
@@ -63,8 +62,9 @@ def _listed(text: str, label: str) -> Tiers:
         return []
     in_first_line = re.findall(label, lines[0])
     is_numbered = re.match(r"\W*\d", lines[0]) or re.match(r"\s*[-*] ", lines[0])
-    is_whole = len(set(in_first_line)) > 1 and set(in_first_line) >= set(re.findall(label, "\n".join(lines[:2])))
-    if is_whole and not is_numbered and re.fullmatch(rf"(?:\W*{label})+\W*", lines[0]):
+    tier = rf"[\s*]*{label}(?:[\s*]*=[\s*]*{label})*[\s*.]*"
+    is_list = is_numbered or (lines[1:] and all(re.fullmatch(tier, line) for line in lines[:2]))
+    if in_first_line[1:] and not is_list and re.fullmatch(rf"(?:\W*{label})+\W*", lines[0]):
         has_signs = re.search("[>=]", lines[0])  # then the other lines are only an explanation
         return _unless_tie_is_lost(_in_line(lines[0], label), "" if has_signs else "\n".join(lines[:2]))
 
