@@ -83,5 +83,5 @@ def _described(amounts: Counter[str]) -> str:
     text += f" ({amounts['reasoning_tokens']:,} of them for reasoning)" if amounts["reasoning_tokens"] else ""
     text += f", cost {amounts['cost']:.4g} by its own count" if amounts["cost"] else ""
     text += f"; {amounts['timed_out']:,} timed out, and their tokens are unknown" if amounts["timed_out"] else ""
-    text += f"; reused answers: {amounts['reused']:,} (,cache=false asks anew)" if amounts["reused"] else ""
+    text += f"; reused answers: {amounts['reused']:,} (to ask again, add ,cache=false)" if amounts["reused"] else ""
     return text + (f"; {amounts['lost']:,} got no answer" if amounts["lost"] else "")

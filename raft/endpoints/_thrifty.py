@@ -52,7 +52,7 @@ class ThriftyEndpoint(ChatEndpoint):
 
         Args:
             is_usable: no other answer is kept, because a mended server may give a better one.
-            usual_tokens: reserve only about so many tokens of the rate limit, and ``max_tokens`` if they are too few.
+            usual_tokens: the expected length of a reply. Only a reply that is cut off gets all of ``max_tokens``.
         """
         sent: list[Reply] = []
 
