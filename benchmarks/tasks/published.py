@@ -73,12 +73,12 @@ def untrained(trial: Trial) -> Result:
     return trial.once(UNTRAINED, partial(trial.answered, UNTRAINED, trial.task.model, "test"))
 
 
-def supervised(trial: Trial) -> Result:
-    """Take one pass over the data's own responses."""
+def supervised(trial: Trial, seed: int) -> Result:
+    """Train on the data's own responses, with LoRA and default settings."""
+    name = f"{SFT}-{seed}"
     flags = [f"--model_name_or_path={trial.task.model}", "--dataset_path=gold.jsonl", "--dtype=fp32", "--use_lora"]
-    flags += ["--learning_rate=2e-4", "--num_train_epochs=1", "--per_device_train_batch_size=4"]
-    flags += ["--validation_split_percentage=1", "--output_dir=sft", "--overwrite_output_dir"]
-    return {"minutes": round(raft(trial.folder, "sft", *flags), 2)} | trial.served(SFT, trial.folder / "sft/final")
+    flags += [f"--seed={seed}", f"--output_dir={name}", "--overwrite_output_dir"]
+    return {"minutes": round(raft(trial.folder, "sft", *flags), 2)} | trial.served(name, trial.folder / name / "final")
 
 
 def aligned(trial: Trial, method: str, seed: int, further: Sequence[str] = ()) -> Result:
@@ -96,7 +96,8 @@ def measure(trial: Trial, method: str, seeds: Sequence[int], further: Sequence[s
     elif method == PROMPT:
         trial.once(PROMPT, partial(best_prompt, trial))
     elif method == SFT and trial.task.gold:
-        trial.once(SFT, partial(supervised, trial))
+        for seed in seeds:
+            trial.once(f"{SFT}-{seed}", partial(supervised, trial, seed))
     elif method == RAFT or (method in OF_COMMONGEN and trial.task.name == "commongen"):
         for seed in seeds if method == RAFT else seeds[:1]:
             trial.once(f"{method}-{seed}", partial(aligned, trial, method, seed, further))

@@ -108,7 +108,7 @@ def test_the_benchmarks_choose_a_prompt_train_and_test(talkative_model, tmp_path
     assert "loss_distribution: sampling" in Path("raft-0/run/config.yaml").read_text()
     assert "gold_query" not in read_jsonl(Path("train.jsonl"))[0]
     results = json.loads((tmp_path / "published-wikisql.json").read_text())
-    assert [results[name]["right"] for name in ("untrained", "prompt", "sft", "raft-0")] == ["000"] * 4
+    assert [results[name]["right"] for name in ("untrained", "prompt", "sft-0", "raft-0")] == ["000"] * 4
     assert (results["prompt"]["chosen"], results["validation-examples"]["right"]) == ("plain", "00")
     equal_time.main([*folders, "--methods=raft"])
     assert "| RAFT | 1.0 | 32 | 0.0% |" in capsys.readouterr().out
