@@ -14,18 +14,6 @@ MODULES = {
     ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
     for file in (ROOT / "raft").rglob("*.py")
 }
-OLDER_THAN_THE_RULE = {  # delete this set once tests/releases has the signatures of 1.2.0
-    "raft.algorithms.ppo_config.PpoRunConfig.of_file",
-    "raft.data.chat.thoughts.with_escaped_marks",
-    "raft.data.earlier.keeps_split",
-    "raft.data.tokens.preferences.PreferencePair.all_rows",
-    "raft.onpolicy.config.AlignConfig.is_anchored",
-    "raft.onpolicy.config.OnPolicyConfig.is_anchored",
-    "raft.rewards.models.contract_tokenizer.ContractTokenizer.system_messages",
-    "raft.rewards.models.earlier",
-    "raft.rewards.models.earlier.assumes_bos",
-    "raft.stages.earlier.narrows_reward_base",
-}
 PRIVATE_IMPORTS = "tests/project/private_imports.txt"
 
 
@@ -64,7 +52,7 @@ def test_the_list_for_users_has_all_exports_and_only_existing_names():
 
 def test_no_new_public_name_and_no_new_import_of_a_private_one():
     for_users = {*FOR_USERS, *(f"{getattr(raft, name).__module__}.{name}" for name in raft.__all__)}
-    known = {*released_names(), *OLDER_THAN_THE_RULE, *(name.rpartition(".")[0] for name in for_users)}
+    known = {*released_names(), *(name.rpartition(".")[0] for name in for_users)}
     faults, importers = [], defaultdict(list)
     for module, file in MODULES.items():
         tree = ast.parse(file.read_bytes())

@@ -29,8 +29,8 @@ from tests.documented import NO_CURVES
 from tests.processes import ROOT, Forked
 
 RELEASES = ROOT / "tests/releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = COMMITS = (
-    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5"
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = COMMITS = (
+    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5", "44c89816"
 )  # fmt: skip
 STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
 

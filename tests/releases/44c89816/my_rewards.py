@@ -1,0 +1,2 @@
+def long(responses):
+    return [float(len(response)) for response in responses]
