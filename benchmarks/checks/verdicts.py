@@ -22,7 +22,7 @@ from raft.reports._sources import Sources
 from raft.reports.changes import paired
 from raft.reports.metrics_log import read_metrics
 from raft.rollout.samples import read_samples
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 
 
 def balances(run: Path) -> Iterator[tuple[int, Balance]]:

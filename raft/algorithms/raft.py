@@ -27,9 +27,9 @@ import numpy as np
 import torch
 
 from raft.algorithms._anchored_loss import anchored_loss, checked_for_noise, with_reference
+from raft.algorithms._earlier import read_selected
 from raft.core import distributed
 from raft.core.config import TrainingConfig
-from raft.core.terminal import warn_once
 from raft.data.tokens._sampled import fitted_as_sampled
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
@@ -43,8 +43,7 @@ from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import max_samples
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.step_size import Evidence
-from raft.rollout._aborted import has_malformed_call
-from raft.rollout.samples import POLICY, Sample, read_samples, rewards_of
+from raft.rollout.samples import POLICY, Sample, rewards_of
 
 
 @dataclass(frozen=True)
@@ -172,10 +171,7 @@ def _earlier_samples(run: OnPolicyRun, count: int) -> list[Sample]:
     samples = []
     for iteration in range(max(1, current - count), current):
         path = run.directory.path / run.directory.iteration(iteration) / "selected.jsonl"
-        for sample in read_samples(path):
-            if sample.source != POLICY and has_malformed_call(sample):  # 1.1.0 could select such a candidate
-                warn_once(f"{path}: skipping the candidates with a malformed call")
-                continue
+        for sample in read_selected(path):
             prompt_tokens = run.template.encode_prompt(sample.prompt.messages)  # the file has only the messages
             sample.prompt = replace(sample.prompt, tokens=prompt_tokens)
             samples.append(sample)

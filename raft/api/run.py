@@ -91,7 +91,7 @@ class Run:
         from raft.models._task import ModelTask
         from raft.models.auto import has_saved_score_head
         from raft.models.pretrained import load_tokenizer
-        from raft.runs._settings import groups_of
+        from raft.runs._stored_run import groups_of
 
         config, dtype = ModelConfig(str(self.path / name)), dtype or torch_dtype or "fp32"
         if dtype == "auto":

@@ -20,6 +20,7 @@ from raft.commands.models.merge_lora import find_task, merge
 from raft.commands.models.merge_lora_config import AdapterOptions, MergeConfig, MergedOptions
 from raft.core import distributed
 from raft.core._identity import OF_SETTINGS, check_copy, warn_of_newer_adapter, write_copy
+from raft.core._rank_0 import from_rank_0
 from raft.core.config import StageConfig
 from raft.core.folders import entries
 from raft.core.origins import with_derived
@@ -78,7 +79,7 @@ def _while_others_wait(config: StageConfig, write: Callable[[], str]) -> str:
 
     if not distributed.is_main():
         torch.distributed.barrier(waiting)
-    return distributed._from_rank_0(write_and_report)
+    return from_rank_0(write_and_report)
 
 
 def _home_of_copies(config: StageConfig, *sources: str) -> Path:

@@ -28,7 +28,7 @@ from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
 from raft.runs import formats
 from raft.runs._moved import followed
-from raft.runs._settings import as_written
+from raft.runs._stored_run import as_written
 
 C = TypeVar("C")
 _SEVERAL_PATHS = "Separate several paths with commas: a.jsonl,b.jsonl."

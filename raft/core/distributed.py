@@ -225,23 +225,6 @@ def broadcast(value: T) -> T:
     return box[0]
 
 
-def _from_rank_0(work: Callable[[], T]) -> T:
-    """Do work on rank 0 only, such as reading its files. All ranks return its result, or raise its UserError."""
-    if world_size() == 1:
-        return work()
-    outcome: Any = None
-    if is_main():
-        try:
-            with alone():
-                outcome = work()
-        except UserError as error:
-            outcome = error
-    outcome = broadcast(outcome)
-    if isinstance(outcome, UserError):
-        raise outcome
-    return outcome
-
-
 def all_gather(value: T) -> list[T]:
     """Return the picklable values of all ranks, ordered by rank."""
     if world_size() == 1:

@@ -27,6 +27,10 @@ def _names(old: str, new: str, names: str) -> dict[str, str]:
 _HELPERS, _STEPS = "api.released_helpers", "api.released_steps"
 MOVES = {
     # From 44c89816
+    "core.distributed:_from_rank_0": "core._rank_0:from_rank_0",
+    "rewards.models.earlier": "rewards.models._earlier",
+    **_names("onpolicy.cut_off", "rollout._cut_off", "MIN_EXCESS MIN_COUNT"),
+    "stages.earlier": "stages._earlier",
     **_names("models.end_token", "models._untrained_tokens", "MIN_DISTANCE"),
     **_names("models.quantization", "models._quantized_layer", "BLOCK_SIZE Linear8bit Ragged4bit keep_4bit_layout"),
     **_names("models.weights", "models._weight_files", "MAX_HEADER_BYTES"),

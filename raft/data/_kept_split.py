@@ -13,7 +13,7 @@ from itertools import compress
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from raft.core import distributed
+from raft.core._rank_0 import from_rank_0
 from raft.core.terminal import note
 from raft.data import _seen
 from raft.data.earlier import keeps_split
@@ -31,7 +31,7 @@ def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
     """
     if not (data.held_out_percentage and keeps_split()):
         return data
-    recorded = distributed._from_rank_0(lambda: _seen.recorded_in(run.path, _FILE) if run.resumes else _seen.NOTHING)
+    recorded = from_rank_0(lambda: _seen.recorded_in(run.path, _FILE) if run.resumes else _seen.NOTHING)
     rows = [*data.rows, *data.held_out]
     digests = np.fromiter(map(_digest, rows), np.uint64, len(rows))
     is_held_out = np.arange(len(rows)) >= len(data.rows)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
+from raft.core._rank_0 import from_rank_0
 from raft.core.origins import is_given, with_derived
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.progress import Progress
@@ -25,7 +26,7 @@ def with_more_iterations(config: C, run: RunDirectory, recorded: Mapping[str, An
     if minutes is None or (isinstance(before, int | float) and minutes <= before):
         return config
     file, planned = run.path / "summary.json", config.raft.num_raft_iteration
-    summary = distributed._from_rank_0(lambda: json_file.read_object(file, "--resume") if file.is_file() else {})
+    summary = from_rank_0(lambda: json_file.read_object(file, "--resume") if file.is_file() else {})
     match summary:
         case {"num_iterations": done, "prompts": {"num_drawn": int(drawn), "num_available": int(available)}}:
             if done == planned and drawn >= available:

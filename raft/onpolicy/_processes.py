@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core._rank_0 import from_rank_0
 from raft.core.config import DDP_TIMEOUT, RunConfig
 from raft.core.errors import UserError, place
 from raft.core.inputs import HasInputs, Inputs
@@ -114,7 +115,7 @@ def _meet(failure: str | None, timeout: float) -> None:
 def _check_run_directory(flags: RunConfig, command: str) -> None:
     """Check that the directory is shared. To resume, each rank has read the run's settings from its own flag."""
     path = Path(distributed.broadcast(flags.output_dir or new_run_path(command)))
-    distributed._from_rank_0(partial(refuse_unwritable, path, "--output_dir"))
+    from_rank_0(partial(refuse_unwritable, path, "--output_dir"))
     nodes.check_nodes(path, {"output_dir": None if flags.resume == "false" else Path(flags.output_dir or "")})
 
 

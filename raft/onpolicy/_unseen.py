@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from raft.core import distributed
+from raft.core._rank_0 import from_rank_0
 from raft.core.origins import Given, with_origins
 from raft.core.terminal import note
 from raft.data import _seen
@@ -46,7 +46,7 @@ def seen_at_start(config: OnPolicyConfig) -> Digests:
         of_base = _seen.seen_by(_base_of(path))
         return _seen.union(_seen.seen_by(path), of_base[np.isin(of_base, (UNRECORDED, EARLIER_RELEASE))])
 
-    return distributed._from_rank_0(read)
+    return from_rank_0(read)
 
 
 def _base_of(path: str) -> str | None:

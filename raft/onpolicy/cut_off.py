@@ -6,16 +6,12 @@ from collections.abc import Sequence
 
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.progress import Progress
-from raft.rollout._cut_off import is_cut_off, set_aside, settle
+from raft.rollout._cut_off import MANY_CUT_OFF, favours_cut_off, is_cut_off, set_aside, settle
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, first_tries
 
-MANY_CUT_OFF = 0.25  # fraction of the responses
-MIN_EXCESS = 0.1  # of that fraction among the favoured responses over that among all
-MIN_COUNT = 2
 NEARLY_ALL = 0.9
 _ENDS = "ends_responses"  # the key in the run's progress
-_NOT_STOPPING = "so the model learns not to stop"
 
 
 def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, is_raw: bool) -> None:
@@ -65,10 +61,7 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
     has_end = bool(sampling.stop) or any(sample.correct is not None for sample in samples)
     if has_fixed_length or (is_raw and of_all > 0.5 and not has_end):  # a continuation is meant to run up to the limit
         return None
-    is_favoured = len(cut) >= max(MIN_COUNT, MANY_CUT_OFF * len(selected))
-    if is_favoured and config.needs.differences:  # it pushes others down
-        is_favoured = len(cut) / len(selected) >= of_all + MIN_EXCESS
-    if not is_favoured:
+    if not favours_cut_off(samples, pushes_down=config.needs.differences):
         counted = f"{len(all_cut)} of the {len(samples)} responses were cut off at {_limit(config, all_cut)}"
         if of_all > NEARLY_ALL:
             return f"warning: {counted}, so the reward sees hardly a complete one. Raise that limit."
@@ -85,13 +78,8 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         remedy = ""  # that flag would leave only the worst responses, or none
     return (
         f"warning: {len(cut)} of the {len(selected)} {'selected' if config.needs.selects else 'favoured'} responses "
-        f"were cut off at {_limit(config, cut)}, {_NOT_STOPPING}. Raise that limit{remedy}."
+        f"were cut off at {_limit(config, cut)}, so the model learns not to stop. Raise that limit{remedy}."
     )
-
-
-def _counted_in(warning: str) -> str:
-    """Say which responses a :func:`cut_off_warning` counts. A run warns once about each of the two groups."""
-    return "favoured" if _NOT_STOPPING in warning else "all"
 
 
 def _limit(config: OnPolicyConfig, cut: Sequence[Sample]) -> str:

@@ -19,6 +19,7 @@ from statistics import pstdev
 from typing import Any
 
 from raft.core import distributed, json_file, token_usage
+from raft.core._rank_0 import from_rank_0
 from raft.core.config import require
 from raft.core.precision import resolve_dtype
 from raft.engine.engine import Engine
@@ -350,7 +351,7 @@ class Evaluator:
         metrics |= token_usage.new_metrics("held_out_")
 
         with progress.timed("evaluation"):
-            why_worse = distributed._from_rank_0(partial(self.why_worse, progress.iteration, samples, metrics))
+            why_worse = from_rank_0(partial(self.why_worse, progress.iteration, samples, metrics))
         decision = progress.evaluated(metrics, samples, self.config.stopping, self.prompts, why_worse)
         self._record(samples, metrics, decision)
         if self.exports_now:

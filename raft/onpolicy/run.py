@@ -36,7 +36,7 @@ from raft.onpolicy.checkpoints import Checkpoints
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.correctness import idle_sources, lower_score_warnings
-from raft.onpolicy.cut_off import _counted_in, cut_off_warning
+from raft.onpolicy.cut_off import cut_off_warning
 from raft.onpolicy.evaluation import Evaluator
 from raft.onpolicy.metrics import mean_reward
 from raft.onpolicy.phases import Phases
@@ -47,6 +47,7 @@ from raft.onpolicy.reporter import Reporter, read_metrics_of, report_iteration, 
 from raft.onpolicy.step_size import Evidence
 from raft.onpolicy.time_budget import describe_budget, estimate_last_iteration, last_iteration
 from raft.onpolicy.training import Trainer
+from raft.rollout._cut_off import favours_cut_off
 from raft.rollout.samples import Sample, first_tries
 from raft.runs.journal import compute_once
 from raft.runs.run_directory import RunDirectory
@@ -294,7 +295,8 @@ class OnPolicyRun(Released):
     def _warn_about_truncation(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         """Warn once if many responses are cut off at the length limit, and once if many favoured ones are."""
         warning = cut_off_warning(config, samples, is_raw=self.template.template == "raw")
-        if warning and (group := _counted_in(warning)) not in self._warned_of_cut_off:
+        group = "favoured" if favours_cut_off(samples, pushes_down=config.needs.differences) else "all"
+        if warning and group not in self._warned_of_cut_off:
             self._warned_of_cut_off.add(group)
             self.say(warning)
 

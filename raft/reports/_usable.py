@@ -12,7 +12,7 @@ from raft.reports._sources import Sources
 from raft.reports.changes import paired
 from raft.reports.metrics_log import read_metrics
 from raft.rollout.samples import Sample, read_samples
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 from raft.runs.files import json_safe
 
 

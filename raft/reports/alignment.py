@@ -31,7 +31,7 @@ from raft.reports.labels import correct_by_answer, describe_by_answer
 from raft.reports.metrics_log import number
 from raft.reports.verdict import verdict_of_run
 from raft.rollout.samples import Sample, read_samples
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 from raft.runs.files import read_jsonl, write_text
 
 MAX_REPLAY_FRACTION = 0.9  # the replay's gradient is then about twice the policy's

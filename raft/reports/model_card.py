@@ -20,7 +20,7 @@ from raft.models.usage import answering_example, public
 from raft.reports.alignment import describe, summarize
 from raft.reports.verdict import verdict_of_run
 from raft.reports.verdict_text import card_verdict
-from raft.runs._settings import as_written, initial_model_of, settings_of
+from raft.runs._stored_run import as_written, initial_model_of, settings_of
 from raft.runs.files import write_text
 from raft.runs.run_directory import ENVIRONMENT
 

@@ -24,7 +24,7 @@ from raft.reports.decline import training_warning
 from raft.reports.metrics_log import number, read_metrics
 from raft.rollout._evidence import Score, differences_per_prompt
 from raft.rollout.samples import Sample, read_samples
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 
 Verdict = dict[str, Any]
 """docs/run_directory.md lists the keys."""

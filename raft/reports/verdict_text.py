@@ -18,7 +18,7 @@ from raft.core.terminal import visible, without_passwords
 from raft.reports._remedies import remedy_for
 from raft.reports.metrics_log import number, read_metrics
 from raft.reports.verdict import Verdict, verdict_of_run
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 
 _CARD_WARNING = "> **Warning:** "
 _INITIAL = "the model that the run started from"

@@ -9,6 +9,7 @@ from functools import cache, cached_property
 from raft.core.argument import argument
 from raft.core.config import check_at_least
 from raft.core.errors import UserError
+from raft.rewards._raised import has_raised
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.candidate import HasPrompt
 from raft.rewards.config import RewardConfig
@@ -95,7 +96,7 @@ class FunctionRule:
 
     def __call__(self, candidate: Candidate) -> float:
         (score,) = self.source.score_batch([candidate])
-        if isinstance(score, NoScore) and score.reason.startswith("raised"):
+        if has_raised(score):
             raise UserError(f"{self.flag}: {score.reason} {score.detail}".rstrip() + ".")
         return -1.0 if score and not isinstance(score, NoScore) else 0.0
 

@@ -11,7 +11,9 @@ from functools import partial
 from typing import Any
 
 from raft.core import distributed
+from raft.rewards._raised import has_raised
 from raft.rewards.candidate import Candidate
+from raft.rewards.sandboxes.jobs import TIMEOUT
 from raft.rewards.scores import NoScore, Scores, Wrong, score_as_json, score_from_json
 from raft.rewards.source import RewardSource
 from raft.runs.ahead import Ahead
@@ -89,8 +91,8 @@ def _score_early(source: RewardSource, batch_size: int, batch: Sequence[Candidat
 def _is_doubtful(score: float | NoScore, batch_size: int) -> bool:
     """Whether to score again: only a full batch shows an outage, and on a CPU the sampler may have caused a timeout."""
     if isinstance(score, NoScore):
-        return batch_size > 1 or score.reason.startswith("raised")
-    return isinstance(score, Wrong) and score.reason == "timeout" and distributed.device().type == "cpu"
+        return batch_size > 1 or has_raised(score)
+    return isinstance(score, Wrong) and score.reason == TIMEOUT and distributed.device().type == "cpu"
 
 
 def score_once(

@@ -18,6 +18,9 @@ from raft.rollout.earlier import _prefers_answers
 from raft.rollout.samples import Sample
 
 _LEAST_GAIN = 0.5  # the fraction of the selection's gain over the mean reward that the finished responses must keep
+MANY_CUT_OFF = 0.25  # fraction of the responses
+MIN_EXCESS = 0.1  # of that fraction among the favoured responses over that among all
+MIN_COUNT = 2
 
 
 def is_cut_off(sample: Sample) -> bool:
@@ -93,3 +96,12 @@ def _keeps_gain(finished: list[float], cut_off: list[float], mean: float, num_ke
     of_finished, of_all = (fmean(sorted(rewards)[-num_kept:]) for rewards in (finished, finished + cut_off))
     needed = min(of_all, mean + _LEAST_GAIN * (of_all - mean))
     return of_finished >= needed or math.isclose(of_finished, needed)
+
+
+def favours_cut_off(samples: Sequence[Sample], *, pushes_down: bool) -> bool:
+    """Whether many of the selected samples have reached a limit; ``pushes_down``: the update penalises the others."""
+    are_cut = [is_cut_off(sample) and not sample.aborted for sample in samples]
+    of_selected = [is_cut for is_cut, sample in zip(are_cut, samples, strict=True) if sample.selected]
+    if sum(of_selected) < max(MIN_COUNT, MANY_CUT_OFF * len(of_selected)):
+        return False
+    return not pushes_down or sum(of_selected) / len(of_selected) >= sum(are_cut) / len(are_cut) + MIN_EXCESS

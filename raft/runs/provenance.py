@@ -15,6 +15,7 @@ import xxhash
 
 from raft.core import json_file
 from raft.core.errors import UserError
+from raft.runs._changed import ChangedData
 from raft.runs.run_directory import ENVIRONMENT
 
 
@@ -94,7 +95,8 @@ def changed_inputs(now: Mapping[str, str], before: Mapping[str, str], *, accept:
     changed = [flag for flag, value in now.items() if before.get(flag, value) != value]
     if changed and not accept:
         flag = changed[0]
-        raise UserError(
+        error = ChangedData if flag.endswith("dataset_path") else UserError
+        raise error(
             f"{flag}: contents differ from the original run ({ENVIRONMENT}: {before[flag]}, now: {now[flag]}). "
             "Restore them, start a new run, or continue with the new ones: --changed_inputs accept."
         )

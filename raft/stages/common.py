@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from raft.core import distributed, gpu, json_file, signals
+from raft.core._rank_0 import from_rank_0
 from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, StageConfig
 from raft.core.errors import UserError
@@ -37,7 +38,7 @@ from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import _moved, formats, provenance, resume_policy
-from raft.runs._settings import as_written
+from raft.runs._stored_run import as_written
 from raft.runs.nodes import other_input, refuse_difference
 from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
 from raft.runs.trackers import check_trackers_installed, open_trackers
@@ -92,7 +93,7 @@ def _open_directory(path: str, config: StageConfig) -> RunDirectory:
     flags = config.run
     run = RunDirectory(path, writes=distributed.is_main())
     run.resumes = flags.resume == "true" or distributed.broadcast(flags.resume == "auto" and run.has_run)
-    distributed._from_rank_0(lambda: run.check(resume=run.resumes, overwrite=flags.overwrite_output_dir))
+    from_rank_0(lambda: run.check(resume=run.resumes, overwrite=flags.overwrite_output_dir))
     run.accepts_changed_inputs = flags.changed_inputs == "accept"
     return run
 
@@ -117,8 +118,8 @@ def _resolve_settings(config: C, run: RunDirectory) -> C:
     config = resolve_reward_dtype(config, recorded)
 
     # config.yaml has the paths of rank 0, and other nodes may have their own.
-    recorded, run.moved_inputs = distributed._from_rank_0(lambda: follow_moved_models(config, recorded))
-    changed = distributed._from_rank_0(lambda: resume_policy.check_settings_unchanged(config, recorded))
+    recorded, run.moved_inputs = from_rank_0(lambda: follow_moved_models(config, recorded))
+    changed = from_rank_0(lambda: resume_policy.check_settings_unchanged(config, recorded))
     run.forgets_journal = bool(changed)  # its results were computed with the old settings
     if run.resumes:
         check_resumable(run, changed)

@@ -41,7 +41,7 @@ from raft.rewards.models.compatibility import check_tokenizer_matches_classifier
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.usage import score_place, scoring_example
-from raft.stages.earlier import narrows_reward_base
+from raft.stages._earlier import narrows_reward_base
 from raft.stages.reward_config import RewardModelingConfig
 
 

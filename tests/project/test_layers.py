@@ -101,7 +101,7 @@ def test_nothing_imports_the_examples() -> None:
 
 def test_only_the_translators_of_earlier_formats_ask_for_a_version():
     asking = {name for name, file in MODULES.items() if "Since" in {*imported_names(file)}}
-    assert {name for name in asking if not name.endswith(".earlier")} == {"raft.runs.formats"}
+    assert {name for name in asking if not name.endswith((".earlier", "._earlier"))} == {"raft.runs.formats"}
 
 
 def imported_names(file):

@@ -37,11 +37,31 @@ def public_names(name, node, for_users):
 
 
 def private_imports(tree):
-    """Yield the imported ``_names``. Any module may import a private module."""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and node.module in MODULES:
-            names = (f"{node.module}.{alias.name}" for alias in node.names if alias.name.startswith("_"))
-            yield from (name for name in names if name not in MODULES and not name.endswith("__"))
+    """Yield the ``_names`` of other modules, imported or used as ``module._name``. Private modules are for all."""
+    nodes, imported = [*ast.walk(tree)], []
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported += [(alias.asname or alias.name, prefix + alias.name) for alias in node.names]
+    names, meanings = [name for _, name in imported], dict(imported)
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and node.attr.startswith("_"):
+            first, dot, rest = ast.unparse(node).partition(".")
+            names.append(meanings.get(first, first) + dot + rest)
+    for name in names:
+        module, _, last = name.rpartition(".")
+        if module in MODULES and name not in MODULES and last.startswith("_") and not last.endswith("__"):
+            yield name
+
+
+def test_a_private_name_is_found_however_it_is_reached():
+    code = """
+import raft.core.hub, raft.core.hub as short
+from raft.core import _once, hub, hub as other
+from raft.core.hub import _a
+hub._b, other._c, short._d, raft.core.hub._e.field, hub.__name__, _once.trial, self._f
+"""
+    assert {*private_imports(ast.parse(code))} == {f"raft.core.hub._{letter}" for letter in "abcde"}
 
 
 def test_the_list_for_users_has_all_exports_and_only_existing_names():

@@ -15,7 +15,7 @@ from raft.cli.main import main
 from raft.core._identity import Reference
 from raft.environments.config import ActingConfig
 from raft.runs._moved import record_of, relocated
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft, skip_reports
 

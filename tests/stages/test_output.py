@@ -4,7 +4,6 @@ import json
 import re
 import shlex
 import shutil
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -115,7 +114,8 @@ def test_a_warning_about_all_responses_leaves_the_one_about_the_selected(command
     selects = iter([False, False, True, True])  # by iteration
 
     def warning(config, samples, *, is_raw):
-        samples = samples if next(selects) else [replace(sample, selected=False) for sample in samples]
+        for sample in () if next(selects) else samples:
+            sample.selected = False
         return cut_off_warning(config, samples, is_raw=is_raw)
 
     monkeypatch.setattr("raft.onpolicy.run.cut_off_warning", warning)

@@ -13,7 +13,7 @@ import raft
 from raft.cli._merged_start import _name_of
 from raft.cli.main import main
 from raft.data import _seen
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
 from tests.published import edit

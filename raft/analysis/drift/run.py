@@ -12,7 +12,7 @@ from raft.analysis.drift.records import Records
 from raft.analysis.drift.text import one_line
 from raft.core import json_file
 from raft.onpolicy.config import DriftConfig
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 from raft.runs.run_directory import RunDirectory
 
 STATE = "drift_state.json"  # so that a resumed run need not analyse all earlier iterations

@@ -22,6 +22,7 @@ from raft.analysis.reward_evaluation import RewardEvaluation, ScoredPairs, evalu
 from raft.commands.before.evaluate_reward_config import EvaluateRewardConfig, ReportOptions
 from raft.core import distributed
 from raft.core._once import trial
+from raft.core._rank_0 import from_rank_0
 from raft.core.errors import UserError
 from raft.core.terminal import note
 from raft.data.earlier import LAST_AT_THE_END, is_spread
@@ -49,7 +50,7 @@ def main(config: EvaluateRewardConfig) -> None:
     silence_libraries()
     if distributed.world_size() > 1:
         distributed.initialize()
-    distributed._from_rank_0(lambda: check(config.report, config.pairs.dataset_path))
+    from_rank_0(lambda: check(config.report, config.pairs.dataset_path))
     task = Task.of(config)
     rows = _pairs_of(task)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)

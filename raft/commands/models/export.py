@@ -38,7 +38,7 @@ from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer, silen
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs import formats, manifest, provenance
-from raft.runs._settings import groups_of, initial_model_of
+from raft.runs._stored_run import groups_of, initial_model_of
 from raft.runs.files import check_output_dir
 from raft.runs.run_directory import ENVIRONMENT
 from raft.stages import _fitted_head, _spoiled_pairs, reward_setup

@@ -19,6 +19,7 @@ from raft.commands.results.compare_config import PROMPTS, SUFFIXES, CompareConfi
 from raft.commands.results.compare_served import compare_served
 from raft.commands.task.evaluate_config import _run_started_from, run_of
 from raft.core import distributed
+from raft.core._rank_0 import from_rank_0
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.folders import entries
@@ -65,7 +66,7 @@ def main(config: CompareConfig) -> None:
         raise UserError("--output_file cannot be combined with --blind, which writes its own sheet.")
     if distributed.world_size() > 1:
         distributed.initialize()
-    if options.blind and distributed._from_rank_0(lambda: _is_done_without_sampling(config)):
+    if options.blind and from_rank_0(lambda: _is_done_without_sampling(config)):
         return
     silence_libraries()
     for file in options.output_file:

@@ -19,7 +19,7 @@ from raft.rewards.config import RewardConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.samplers.kinds import HELP, SamplerOptions
-from raft.runs._settings import groups_of
+from raft.runs._stored_run import groups_of
 
 SUFFIXES = (".md", ".html", ".json")
 

@@ -16,7 +16,8 @@ from typing import Any
 
 from raft.analysis.serving import Kept, ending_findings, gain_kept
 from raft.commands.results.compare_config import CompareConfig, ServedRun
-from raft.core import distributed, json_file
+from raft.core import json_file
+from raft.core._rank_0 import from_rank_0
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.folders import entries
@@ -55,7 +56,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
     endpoints = {name: Endpoint(text, FLAG, config.sampler_options()) for name, text in zip(names, texts, strict=True)}
     (source,) = find_sources([(FLAG, config.compare.models[0])])
     template, sampling = load_template(source, config.loading), sampling_of(config.answers)
-    prompts, before, trained = distributed._from_rank_0(lambda: _recorded(config, run, agent))
+    prompts, before, trained = from_rank_0(lambda: _recorded(config, run, agent))
     rewards = load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
     rewards = agent.connect(rewards) if agent else rewards
     rewards.check_prompts(prompts)

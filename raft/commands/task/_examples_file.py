@@ -31,7 +31,7 @@ from raft.onpolicy.config import AlignConfig
 from raft.rewards.columns import reward_reads
 from raft.rewards.rewards import Rewards
 from raft.rollout.prompts import Guide, Prompt
-from raft.runs._settings import groups_of
+from raft.runs._stored_run import groups_of
 from raft.runs.provenance import digest
 from raft.runs.run_directory import new_run_path
 

@@ -17,6 +17,7 @@ from raft.commands.task._examples_file import find_examples
 from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig, _limit_suits, _run_started_from, run_of
 from raft.commands.task.evaluate_prompts import _load_unseen, _read
 from raft.core import distributed
+from raft.core._rank_0 import from_rank_0
 from raft.core.argument import with_settings
 from raft.core.config import require
 from raft.core.errors import UserError
@@ -54,7 +55,7 @@ from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_mode
 from raft.rollout.samplers.saved_model import find_sources, sampler_names
 from raft.rollout.samples import Sample
 from raft.runs import provenance
-from raft.runs._settings import groups_of
+from raft.runs._stored_run import groups_of
 from raft.runs.files import json_safe, refuse_unwritable, write_json, write_jsonl
 from raft.runs.run_directory import new_run_path
 
@@ -95,9 +96,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
     with redirect_stdout(sys.stderr):
         agent = load_run_agent(config)
         samplers = [load_sampler(text, FLAG, _sampler_options(config)) for text in config.models]
-        seen = distributed._from_rank_0(
-            lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)}
-        )
+        seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
         config = with_earlier_split(config, seen)
         task = Task.of(config, agent)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
@@ -221,7 +220,7 @@ def _prompt_to_beat(
     """Give the first model the examples of a probe, if any fit. Only rank 0 is sure to have the probe's files."""
     if first.sampler.is_recorded:
         return None
-    found = distributed._from_rank_0(lambda: find_examples(config, task, data, scorer.rewards))
+    found = from_rank_0(lambda: find_examples(config, task, data, scorer.rewards))
     if found is None:
         return None
     file, guide = found

@@ -30,7 +30,7 @@ from raft.rewards.references import answer_column, texts_of
 from raft.rollout.length_limits import _LIMITS
 from raft.rollout.samplers.kinds import HELP
 from raft.runs import formats
-from raft.runs._settings import groups_of, initial_model_of, settings_of
+from raft.runs._stored_run import groups_of, initial_model_of, settings_of
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.sft_config import SFTConfig
 

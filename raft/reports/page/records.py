@@ -22,7 +22,7 @@ from raft.reports.metrics_log import Metrics, number, read_metrics
 from raft.reports.panels import REWARD
 from raft.reports.verdict import Verdict, verdict_of_run
 from raft.rollout.samples import read_samples
-from raft.runs._settings import settings_of
+from raft.runs._stored_run import settings_of
 
 Row = dict[str, Any]
 

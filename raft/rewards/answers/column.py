@@ -18,7 +18,7 @@ TEXT_FIELDS = ("text", "value", "aliases", "normalized_value", "normalized_alias
 _POSITIONS = {"start_token", "start_byte", "char_spans"}  # of a text in NQ and MRQA
 _PLACE = re.compile(r"(\w+_)?(start|end|spans|id)(_\w+)?")  # a field that only locates a text
 _OF_TRIVIA = {*TEXT_FIELDS, "type", "matched_wiki_entity_name", "normalized_matched_wiki_entity_name", "human_answers"}
-_OBJECT = "that is an object"
+_OBJECT, _INDEX = "that is an object", "index of a choice"
 
 
 def check_index_from(index_from: str) -> None:
@@ -30,7 +30,7 @@ def check_index_from(index_from: str) -> None:
 def refuse_indices(prompts: Sequence[Candidate], column: str, index_from: str) -> None:
     """Raise UserError before any sampling if most answers are unresolved indices of choices, or objects."""
     answers = [accepted_answers(prompt, column, index_from) for prompt in prompts]
-    for cause, found in (("index of a choice", "the indices of choices"), (_OBJECT, "objects")):
+    for cause, found in ((_INDEX, "the indices of choices"), (_OBJECT, "objects")):
         refused = [answer for answer in answers if isinstance(answer, NoScore) and cause in answer.reason]
         if 2 * len(refused) > len(prompts):
             raise UserError(f"the column {column} has {found}: {refused[0].detail}.")
@@ -81,7 +81,7 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
         if 0 <= (index := int(text) - int(index_from)) < len(choices):
             return [[*choices][index]]
         expected = f"expected {index_from} to {len(choices) - 1 + int(index_from)} with index_from={index_from}"
-        return NoScore(f"was given an {column} that is not the index of a choice", f"got {text}, {expected}")
+        return NoScore(f"was given an {column} that is not the {_INDEX}", f"got {text}, {expected}")
     # The number 1 next to the texts "1" and "3" is an index, and a table has lost these types.
     listed = next((candidate.extra[name] for name in CHOICES if candidate.extra.get(name) is not None), None)
     is_own_text = answer in listed if isinstance(listed, list) else not isinstance(listed, str) and answer == text
@@ -89,7 +89,7 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
         return texts
     # Resolving only the rows with a 0 would reward nothing but the first choice.
     remedy = "write the letter of the choice; rule:math and rule:exact also take index_from=0 or index_from=1"
-    return NoScore(f"was given an {column} that is the index of a choice", f"{text} may count from 0 or 1; {remedy}")
+    return NoScore(f"was given an {column} that is the {_INDEX}", f"{text} may count from 0 or 1; {remedy}")
 
 
 def _lists_answers(fields: Mapping[str, object]) -> bool:

@@ -26,6 +26,7 @@ from raft.core.errors import UserError, brief
 from raft.core.terminal import note, warn_once
 from raft.data.dialogues import assistant
 from raft.data.files import _arrays
+from raft.rewards._raised import has_raised, raised
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.functions import trl_arguments as trl
 from raft.rewards.functions.registered import describe, one_line, source_code
@@ -145,7 +146,7 @@ class FunctionSource(RewardSource):
             raise
         except FAILURES as error:
             scores = [self._score_alone(candidate) for candidate in batch]
-            if sum(not candidate.is_retry for candidate in batch) >= MIN_FAILED and all(map(_has_raised, scores)):
+            if sum(not candidate.is_retry for candidate in batch) >= MIN_FAILED and all(map(has_raised, scores)):
                 message = f"{self.flag}: raised {describe(error)} for every response of a batch.{self._hint}"
                 raise UserError(message) from error
             return scores
@@ -156,7 +157,7 @@ class FunctionSource(RewardSource):
         except UserError:
             raise
         except FAILURES as error:
-            return NoScore(f"raised {type(error).__name__}", one_line(error))
+            return raised(error, one_line(error))
 
     def _call(self, batch: Sequence[Candidate]) -> Scores:
         """Call the function; again with strings if it has treated lists of messages as texts."""
@@ -287,10 +288,6 @@ def as_score(value: Any, flag: str) -> float | NoScore:
     except (TypeError, ValueError, OverflowError):
         raise UserError(f"{flag}: returned {brief(value)} as a score, expected a number or None.") from None
     return number if math.isfinite(number) else NoScore(f"returned {number}")
-
-
-def _has_raised(score: float | NoScore) -> bool:
-    return isinstance(score, NoScore) and score.reason.startswith("raised")
 
 
 async def _await(awaitable: Any) -> Any:

@@ -6,8 +6,8 @@ from typing import Any
 
 from raft.data.chat.builtin_templates import BOS
 from raft.data.chat.templates import ConversationTemplate
+from raft.rewards.models._earlier import assumes_bos
 from raft.rewards.models.contract_tokenizer import HELLO
-from raft.rewards.models.earlier import assumes_bos
 
 ADDED_BOS = BOS + "{# which the tokenizer adds +#}"
 

@@ -28,9 +28,9 @@ from raft.models.tokenizer_files import saved_pad_token_id
 from raft.models.value_heads import ValueHead, find_value_head
 from raft.models.weights import refuse_pickled
 from raft.rewards.models._bos import ADDED_BOS
+from raft.rewards.models._earlier import assumes_bos
 from raft.rewards.models.compatibility import check_contract, default_contract, resolve_label
 from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.earlier import assumes_bos
 
 SHOWN_FIELDS = ("score_token", "max_length", "truncation_side", "padding_side", "label", "function_to_apply", "sign")
 

@@ -14,6 +14,7 @@ from raft.core.versions import following
 from raft.data.chat.clock import run_time
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message
+from raft.rewards.models._earlier import pairs_empty_prompts
 from raft.rewards.models.contract import RewardContract
 
 WHOLE = ("template", "before_pad")
@@ -100,7 +101,8 @@ class ContractTokenizer:
 
     def _texts(self, messages: Sequence[Message], response: str) -> str | tuple[str, str]:
         """Return the two texts of a pair; a text without a prompt is read as a single one."""
-        return (_lines(messages), response) if _lines(messages) or self.contract.format < 4 else response
+        prompt = _lines(messages)
+        return (prompt, response) if prompt or pairs_empty_prompts(self.contract.format) else response
 
     def truncate(self, tokens: list[int], messages: Sequence[Message], response: str) -> list[int]:
         """Truncate a dialogue's token IDs to ``max_length``; raise UserError if nothing of the response remains."""

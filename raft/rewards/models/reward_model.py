@@ -44,6 +44,7 @@ from raft.models.value_heads import FILE as VALUE_HEAD_FILE
 from raft.models.value_heads import find_value_head, unknown_head
 from raft.models.weights import refuse_pickled
 from raft.rewards.batches import map_batches
+from raft.rewards.models._earlier import as_digested
 from raft.rewards.models._reading import SHOWN_FIELDS as SHOWN_FIELDS
 from raft.rewards.models._reading import contract_of, described, refuse_untrusted_code, tokenizer_of
 from raft.rewards.models.compatibility import (
@@ -122,13 +123,6 @@ class RewardModel(RewardSource):
     def identify(self, spec: RewardSpec, scale: Scale | None) -> str | None:
         """Digest the contract, the weights and the scale, wherever the model is stored."""
         contract = {name: value for name, value in vars(self.contract).items() if name not in METADATA_FIELDS}
-        # A contract from before the fields time, format and bias keeps its digest.
-        if contract["time"] is None:
-            del contract["time"]
-        if contract["format"] < 3:
-            del contract["format"]
-        if not contract["bias"]:
-            del contract["bias"]
         adapter, head = Path(spec.target) / ADAPTER_WEIGHTS, Path(spec.target) / VALUE_HEAD_FILE
         if adapter.is_file():  # its file is the same with a shared base model and without
             weights = digest_of_file(adapter)
@@ -136,7 +130,7 @@ class RewardModel(RewardSource):
             weights = fingerprint(self.model, whole=True)
         if head.is_file():
             weights += digest_of_file(head)
-        return digest([contract, weights, scale])
+        return digest([as_digested(contract), weights, scale])
 
     def offload(self) -> None:
         """Keep the model in host memory while it does not score; shares of ZeRO-3 stay on their devices."""

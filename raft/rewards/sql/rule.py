@@ -20,6 +20,7 @@ from raft.core.threads import num_cores
 from raft.data._cells import truth_of
 from raft.data.databases import PLACE, Database, databases_at, databases_of
 from raft.data.dialects import structured
+from raft.rewards.sandboxes.jobs import TIMEOUT
 from raft.rewards.source import Candidate, NoScore, Wrong
 from raft.rewards.sql import process as sql_process
 from raft.rewards.sql.expected import Rows, as_written, by_database, is_query, is_table, rounded, rows_in
@@ -235,7 +236,7 @@ class Sql:
                 start_new_session=True,
             )  # fmt: skip
         except subprocess.TimeoutExpired:
-            return Wrong("timeout", f"over {self.timeout:g} seconds")
+            return Wrong(TIMEOUT, f"over {self.timeout:g} seconds")
         if done.returncode:
             return NoScore(
                 "lost its process", done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"

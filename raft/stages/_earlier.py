@@ -15,5 +15,6 @@ def narrows_reward_base() -> bool:
     return Since.NARROW_REWARD_BASE.applies()
 
 
-def _limits_batches_on_cpus() -> bool:
+def limits_batches_on_cpus() -> bool:
+    """Whether the micro-batches of a stage with fixed rows have a limit on tokens."""
     return Since.SMALL_CPU_BATCHES.applies()
