@@ -14,6 +14,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.versions import Since, rules
+from raft.data._cells import Cells
 from raft.data._readers import NO_READERS, Readers
 from raft.data.chat.template_settings import KEY
 from raft.data.dialogues import (
@@ -88,7 +89,7 @@ def selection_for(reading: ReadingConfig) -> Callable[[Sequence[Any], int | None
 
 def reader_for(reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> RowReader:
     """Build the reader of a data set."""
-    classes = {1: Format1, 2: Format2, 3: Format3, 4: Format4, 5: _Format5, 6: _Format7, 7: _Format7}
+    classes = {1: Format1, 2: Format2, 3: Format3, 4: Format4, 5: _Format5, 6: _Format7, 7: _Format7, 8: _Format8}
     reader = classes.get(format_to_read(reading), RowReader)(reading, kinds, readers)
     marked = [name for name in MAY_BE_ANSWERS if name + UNLESS_PROMPT in reader.reading.reference_columns]
     reader.other_columns.hidden = marked
@@ -105,6 +106,19 @@ def _without_call_parts(row: Columns, names: Collection[str], source: str) -> Co
         return message
 
     return tidied(row | {name: _with_messages_changed(row[name], name, checked) for name in names}, names, source)
+
+
+class _Format8Cells(Cells):
+    def _whole_float(self, name: str, column: str, text: str) -> str:
+        has_gaps = self._has_only(column, "whole", "blank") and not self._has_only(column, "whole")
+        return text.removesuffix(".0") if has_gaps else text
+
+
+class _Format8(RowReader):
+    """The answer ``4.0`` is read as ``4`` if its column has only such cells and blank ones."""
+
+    def _cells_of(self, path: str) -> Cells | None:
+        return (cells := super()._cells_of(path)) and _Format8Cells(**vars(cells))
 
 
 class _Format7(RowReader):

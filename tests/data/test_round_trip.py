@@ -13,6 +13,8 @@ import pandas
 import pyarrow.json
 import pyarrow.parquet
 import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
 
 import raft
 from raft.cli.main import main
@@ -308,11 +310,37 @@ def test_rows_that_are_not_loaded_decide_too():
     assert row.messages[0]["content"] == "{'a': None}"
 
 
-def test_a_whole_float_stays_a_scalar(capsys):
+def test_a_whole_float_stays_a_scalar():
     path = table(prompt=["Hi"], response="4", answer="4.0")
     assert raft.score(dataset_path=path, reward="rule:exact")[0]["answer"] == "4.0"
-    assert "which 4 does not match" in capsys.readouterr().err
     assert scores(table(question="Hi", answer=["4.0", "4.5"])) == [0, 0]
+
+
+def test_a_whole_float_has_both_spellings_unless_it_is_known_to_be_a_text():
+    rows = [{"prompt": "Stars?", "answer": 4.0, "response": text} for text in ("4.0", "4", "40", "4.00")]
+    path = table(**pandas.DataFrame([*rows, rows[0] | {"answer": None}]))
+    assert scores(rows) == scores(path)[:4] == [0, 0, -1, -1]
+    assert scores([row | {"answer": "4.0"} for row in rows]) == [0, -1, -1, -1]
+    assert scores(path, data_rules=8)[:2] == [-1, 0], "a run of 1.2.0 resumes on the rows that it had"
+
+
+SCALARS = ["4.0", "4", "-2.0", "4.5", "007", "1e3", "true", "NA", "2024-01-05", "1,5", "Ulm", "[1, 3)"]
+LISTS = ["['Ulm', 'Bonn']", '["a", "b"]', "[1, 3]", "[1 2 3]"]
+
+
+@settings(max_examples=40, derandomize=True, deadline=None, suppress_health_check=[*HealthCheck])
+@given(st.sampled_from(SCALARS + LISTS), st.lists(st.sampled_from(SCALARS + LISTS), max_size=2), st.integers(0, 2))
+@example("4.0", [], 1)
+def test_other_rows_do_not_change_what_a_cell_accepts(cell, others, num_blank):
+    responses = [cell, cell.removesuffix(".0"), f"{cell}.0", "Ulm", "7"]
+
+    def among(cells):
+        path = table(prompt="Hi", answer=[*cells, *[cell] * len(responses)], response=["x"] * len(cells) + responses)
+        return scores(path)[len(cells) :]
+
+    found = among(others + [""] * num_blank)
+    assert found[0] == 0
+    assert found == among(others if cell in LISTS else []), "only a column of lists is known to hold alternatives"
 
 
 @pytest.mark.parametrize("rules", [[], ["rule:exact"]])

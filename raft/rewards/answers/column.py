@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from decimal import Decimal
 
 from raft.core.errors import UserError, brief
+from raft.data._cells import WholeFloat
 from raft.data.columns import CHOICES
 from raft.data.dialects import structured
 from raft.data.other_columns import choices_of
@@ -74,6 +75,8 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
         remedy = "fill in the answer, or set column=NAME.FIELD to the field that has it"
         return NoScore(f"was given an {column} without a text", f"found {brief(answer, 80)}; {remedy}")
     choices = choices_of(candidate.extra)
+    if choices and isinstance(answer, WholeFloat) and answer not in choices.values():
+        texts = [answer := answer.removesuffix(".0")]
     indices = [*map(str, range(len(choices) + 1))] if choices else []
     if len(texts) > 1 or (text := texts[0].strip()) not in indices:
         return texts

@@ -14,6 +14,7 @@ from raft.core import json_file
 from raft.core.errors import UserError, brief
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
+from raft.data._cells import WholeFloat
 from raft.data._printed import structured
 from raft.data.chat.thoughts import names_markup
 from raft.data.other_columns import choices_of
@@ -237,7 +238,17 @@ class Exact:
                 response = (candidate.opening if "<think" in self.pattern else "") + candidate.completion.strip()
             matches = list(re.finditer(self.pattern, response))
             response = (matches[-1][min(1, matches[-1].re.groups)] or "") if matches else ""
+        if not self.index_from:
+            answers = [*answers, *_spellings(candidate.column(self.column))]
         return 0.0 if any(_same_plain_text(response, answer) for answer in answers) else -1.0
+
+
+def _spellings(answer: object) -> list[str]:
+    """Write a whole number as 4.0 and as 4, because a gap in another row turns a table's integers into floats."""
+    if isinstance(answer, list | tuple):
+        return [text for item in answer if isinstance(item, float) for text in _spellings(item)]
+    is_whole = isinstance(answer, WholeFloat | float) and str(answer).endswith(".0")
+    return [str(answer), str(answer).removesuffix(".0")] if is_whole else []
 
 
 @dataclass(frozen=True)
