@@ -7,6 +7,7 @@ reference is never on the device together with activations. A resumed run reads 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -34,6 +35,7 @@ from raft.onpolicy.run import OnPolicyRun
 
 REFERENCE = "reference"  # the name of the sketches among a row's values
 _TOKENS_PER_PASS = 1024  # a longer row gets a pass of its own
+_PASSES_PER_ROUND = 4  # of each rank; they exchange predictions after each round, so that few exist twice
 _LOGITS_PER_SLICE = 1 << 23
 _MOST_ROUNDING = 0.01  # nats per token; bf16 causes about 0.001
 
@@ -76,15 +78,24 @@ def with_reference(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list[TokenRow]
     rows_per_pass = max(1, _TOKENS_PER_PASS // max(len(row.tokens) for row in rows))
     groups = batching.groups(rows, min(rows_per_pass, run.config.training.per_device_train_batch_size))
 
-    own: dict[int, np.ndarray] = {}
-    with run.progress.timed("training"), run.engine.generating(by_layer=True) as policy, layer_by_layer(copy):
-        if rank < num_readers:
-            with reference_policy(policy, copy) as reference:
-                for group in tqdm(groups[rank::num_readers], "anchor", unit="batch", leave=False, disable=rank > 0):
-                    work = partial(_predictions, reference, batching, [rows[i] for i in group])
-                    own.update(zip(group, halve_on_oom(work, len(group), what="responses"), strict=True))
-        predictions = {i: table for part in distributed.all_gather(own) for i, table in part.items()}
-    return [with_predictions(row, predictions.pop(i)) for i, row in enumerate(rows)]
+    anchored, per_round = [*rows], _PASSES_PER_ROUND * num_readers
+    with (
+        run.progress.timed("training"),
+        run.engine.generating(by_layer=True) as policy,
+        layer_by_layer(copy),
+        reference_policy(policy, copy) if rank < num_readers else nullcontext() as reference,
+        tqdm(desc="anchor", total=len(groups[::num_readers]), unit="batch", leave=False, disable=rank > 0) as bar,
+    ):
+        for start in range(0, len(groups), per_round):
+            own: dict[int, np.ndarray] = {}
+            for group in groups[start + rank : start + per_round : num_readers] if rank < num_readers else ():
+                work = partial(_predictions, reference, batching, [rows[i] for i in group])
+                own.update(zip(group, halve_on_oom(work, len(group), what="responses"), strict=True))
+                bar.update()
+            for part in distributed.all_gather(own):
+                for i, table in part.items():
+                    anchored[i] = with_predictions(rows[i], table)
+    return anchored
 
 
 def with_predictions(row: TokenRow, of_targets: np.ndarray) -> TokenRow:

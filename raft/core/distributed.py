@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import socket
 import sys
 import time
@@ -10,6 +11,7 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -22,6 +24,7 @@ from raft.core.errors import UserError, place
 T = TypeVar("T")
 MEET_WITHIN_MINUTES = 10
 SAME_ERROR_WITHIN_SECONDS = 5
+_MOST_PADDED = 1 << 20  # bytes that a rank receives in one gather of objects
 _timeout = timedelta(seconds=DDP_TIMEOUT)
 _helpers: list[Callable[[], None]] = []  # see helping
 _aside: list[Any] = []  # see gather_aside
@@ -230,24 +233,29 @@ def all_gather(value: T) -> list[T]:
     if world_size() == 1:
         return [value]
     _help()
-    boxes: list[Any] = [None] * world_size()
-    dist.all_gather_object(boxes, value)
-    return boxes
+    return _gathered(value)
+
+
+def _gathered(value: T, group: Any = None) -> list[T]:
+    """torch pads each rank's value to the largest, so a large value goes in a broadcast of its own."""
+    own = bytearray(pickle.dumps(value))
+    parts: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(parts, own if len(own) * len(parts) <= _MOST_PADDED else len(own), group=group)
+    for source, part in enumerate(parts):
+        if isinstance(part, int):
+            part = own if source == dist.get_rank() else bytearray(part)
+            dist.broadcast(torch.frombuffer(part, dtype=torch.uint8), source, group=group)
+        parts[source] = pickle.loads(part)  # as all_gather_object does: the sender is a rank of this run
+    return parts
 
 
 def gather_aside() -> Callable[[T], list[T]]:
     """Return an :func:`all_gather` for another thread, with a process group of its own; call this on all ranks."""
-    if (size := world_size()) == 1:
+    if world_size() == 1:
         return lambda value: [value]
     if not _aside:
         _aside.append(dist.new_group(backend="gloo", timeout=_timeout))
-
-    def gather(value: T) -> list[T]:
-        boxes: list[Any] = [None] * size
-        dist.all_gather_object(boxes, value, group=_aside[0])
-        return boxes
-
-    return gather
+    return partial(_gathered, group=_aside[0])
 
 
 def map_shares(work: Callable[[Sequence[Any]], Sequence[T]], items: Sequence[Any], *, least: int = 512) -> list[T]:
