@@ -10,12 +10,14 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from statistics import fmean
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.checkpoint import checkpoint
 
+from raft.algorithms._earlier import has_growing_budget
 from raft.core import distributed
 from raft.core.memory import halve_on_oom
 from raft.core.progress import tqdm
@@ -30,25 +32,41 @@ from raft.functional.logprobs import token_logprobs
 from raft.models.forward import read
 from raft.models.logprobs import in_slices, reference_policy
 from raft.models.sharding import layer_by_layer
-from raft.onpolicy._anchoring import BUDGET_TOKENS
+from raft.onpolicy._anchoring import BUDGET_TOKENS, scaled_budget
 from raft.onpolicy.run import OnPolicyRun
+from raft.rollout.samples import Sample, first_tries
 
 REFERENCE = "reference"  # the name of the sketches among a row's values
+_INITIAL_LENGTH = "initial_length"  # the key in the run's progress
 _TOKENS_PER_PASS = 1024  # a longer row gets a pass of its own
 _PASSES_PER_ROUND = 4  # of each rank; they exchange predictions after each round, so that few exist twice
 _LOGITS_PER_SLICE = 1 << 23
 _MOST_ROUNDING = 0.01  # nats per token; bf16 causes about 0.001
 
 
+def budget_of(run: OnPolicyRun, samples: Sequence[Sample], flag: float) -> float:
+    """Turn ``--kl_budget`` into nats per response. The samples of the first iteration decide that for the whole run."""
+    if has_growing_budget():
+        return flag
+    is_first = _INITIAL_LENGTH not in run.progress.memory
+    lengths = [sum(sample.loss_mask) for sample in first_tries(samples)]
+    length = run.progress.memory.setdefault(_INITIAL_LENGTH, fmean(lengths or [0]))
+    budget = scaled_budget(flag, length)
+    if is_first and budget > flag:
+        run.say(f"anchor: the first responses average {length:.0f} tokens, so the budget is {budget:.3g} nats each")
+    return budget
+
+
 def anchored_loss(coefficient: float, budget: float) -> LossFn:
     """Return the loss of SFT plus the anchor, for the rows of :func:`with_reference`. A budget of 0 is unlimited."""
+    grows = has_growing_budget()
 
     def loss(model: Any, batch: Batch) -> LossSums:
         logprobs, kl = map(batch.sum_by_row, read_in_chunks(model, batch, _logprob_and_kl).unbind(-1))
         lengths = batch.sum_by_row(torch.ones_like(batch.targets, dtype=kl.dtype))
         penalty, metrics = kl, {"anchor_kl": kl.sum()}
         if budget:
-            excess = excess_penalty(kl, budget * (lengths / BUDGET_TOKENS).clamp(min=1))
+            excess = excess_penalty(kl, budget * (lengths / BUDGET_TOKENS).clamp(min=1) if grows else budget)
             penalty, metrics["over_kl_budget"] = kl + excess, (lengths * (excess > 0)).sum()
         return LossSums((coefficient * penalty - logprobs).sum(), metrics)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raft.core.terminal import warn_once
+from raft.core.versions import Since
 from raft.rollout._aborted import has_malformed_call
 from raft.rollout.samples import POLICY, Sample, read_samples
 
@@ -17,3 +18,8 @@ def read_selected(path: Path) -> Iterator[Sample]:
             warn_once(f"{path}: skipping the candidates with a malformed call")
         else:
             yield sample
+
+
+def has_growing_budget() -> bool:
+    """Whether the anchor's budget for a response grows with that response's length."""
+    return not Since.FIXED_BUDGET.applies()

@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from raft.algorithms._anchored_loss import anchored_loss, checked_for_noise, with_reference
+from raft.algorithms._anchored_loss import anchored_loss, budget_of, checked_for_noise, with_reference
 from raft.algorithms._earlier import read_selected
 from raft.core import distributed
 from raft.core.config import TrainingConfig
@@ -82,9 +82,10 @@ class Raft(Configured):
         if self.initial and rows and not resumes_training:
             run.engine.restart(self.initial)
         evidence = _evidence(self.config.raft, samples, indices, rows)
+        budget = budget_of(run, samples, self.config.algorithm.kl_budget) if self.config.is_anchored else 0.0
         if not (rows and self.config.is_anchored):
             return run.train(rows, next_token_loss, evidence=evidence) | pool_metrics
-        loss = anchored_loss(self.config.algorithm.kl_loss_coefficient, self.config.algorithm.kl_budget)
+        loss = anchored_loss(self.config.algorithm.kl_loss_coefficient, budget)
         check = partial(checked_for_noise, run)
         return run.train(with_reference(run, rows), loss, evidence=evidence, complete=check) | pool_metrics
 

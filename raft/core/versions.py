@@ -72,6 +72,7 @@ class Since(Enum):
     RANKED_CUT_OFF = 7, "responses that were cut off are kept if discarding them would undo the ranking"
     ANSWERS_FIRST = 8, "a response that was cut off in its thoughts gives way to any other, whatever its reward"
     USABLE_BEST = 8, "best/ is never a model that the comparison calls worse"
+    FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""

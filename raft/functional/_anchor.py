@@ -52,7 +52,7 @@ def logprob_and_kl(logits: torch.Tensor, sketches: torch.Tensor) -> tuple[torch.
     return policy[..., 0], (weights * terms).sum(-1)
 
 
-def excess_penalty(kl: torch.Tensor, allowed: torch.Tensor) -> torch.Tensor:
+def excess_penalty(kl: torch.Tensor, allowed: torch.Tensor | float) -> torch.Tensor:
     """Compute what each response pays in addition to its KL, (R,): nothing within the budget, and then a square.
 
     Selection pushes the same way in every iteration, so a constant weight must either allow little or give way in the

@@ -12,7 +12,7 @@ from raft.rewards.references import texts_of
 from raft.rewards.spec import parse_specs
 
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
-BUDGET_TOKENS = 100  # a longer response has a larger budget, in proportion
+BUDGET_TOKENS = 100
 TEACHERS = ("candidates", "sampling_system", "sampling_examples")
 
 
@@ -23,6 +23,14 @@ def has_learned_reward(flags: Mapping[str, Any], kinds: tuple[str, ...] = ("mode
         return not specs or any(spec.kind in kinds and kind_of(spec).correct_score is None for spec in specs)
     except UserError:  # the command reports it
         return False
+
+
+def scaled_budget(budget: float, initial_length: float) -> float:
+    """Return the nats per response for an initial model whose responses have this mean number of tokens.
+
+    Long responses add up small changes. The policy's own lengths must not count, or it could raise its budget.
+    """
+    return budget * max(1.0, initial_length / BUDGET_TOKENS)
 
 
 def objection(flags: Mapping[str, Any]) -> str | None:
@@ -39,7 +47,8 @@ def describe_anchor(flags: Mapping[str, Any], *, is_default: bool) -> str | None
     coefficient, budget = flags["kl_loss_coefficient"], flags["kl_budget"]
     if coefficient:
         held = f"anchor: the loss holds the model near its start (--kl_loss_coefficient {coefficient:g}"
-        return held + (f", rising beyond --kl_budget {budget:g} nats per response)" if budget else ", no --kl_budget)")
+        unit = f"nats per response, or per {BUDGET_TOKENS} tokens if it starts with longer ones"
+        return held + (f", rising beyond --kl_budget {budget:g} {unit})" if budget else ", no --kl_budget)")
     if not is_default:
         return None
     if has_learned_reward(flags):

@@ -56,8 +56,9 @@ class AlgorithmConfig:
     switch_temperature: float | None = argument(None, "Temperature after the switch; none: --temperature.")
     kl_budget: float = argument(
         0.0,
-        "How far RAFT may move the model from its start, in nats per response (per 100 tokens of a longer one). Beyond "
-        "this, the weight of --kl_loss_coefficient rises steeply. 0: a constant weight.",
+        "How far RAFT may move the model from its start, in nats per response. If the initial model's responses "
+        "average over 100 tokens, it is per 100 of those tokens. Beyond it, the weight of --kl_loss_coefficient rises "
+        "steeply. 0: a constant weight.",
         on_resume="next_iteration",
     )
 

@@ -16,7 +16,7 @@ from typing import Any
 from raft.functional.statistics import MIN_PAIRS
 from raft.functional.stopping import SCORED_SHARE
 from raft.functional.subsets import random_subset
-from raft.onpolicy._anchoring import BUDGET_TOKENS
+from raft.onpolicy._anchoring import scaled_budget
 from raft.onpolicy.metrics import MAX_CHARACTERS
 from raft.reports._collapse import SameAnswer, answer_of
 from raft.reports._measure_table import number_format
@@ -382,7 +382,8 @@ class Balance:
         farness = min(kl.difference / _FAR, per_token / _FAR_PER_TOKEN)
         ratio = perplexity.final / perplexity.initial
         is_grave = farness >= 2 or ratio >= (_MUCH_LESS_FLUENT if farness >= 1 else _HARDLY_FLUENT)
-        is_in_budget = min(kl.difference, BUDGET_TOKENS * per_token) <= allowed and not ratio >= _HARDLY_FLUENT
+        initial_length = fmean(sum(before.loss_mask) for before, _ in self.pairs)
+        is_in_budget = kl.difference <= scaled_budget(allowed, initial_length) and not ratio >= _HARDLY_FLUENT
         is_allowed = is_in_budget or allowed == math.inf
         overrules = is_grave and self._has_reward_model and not is_allowed
         if ratio >= _LESS_FLUENT:

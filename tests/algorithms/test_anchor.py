@@ -62,25 +62,38 @@ def test_the_reference_itself_is_not_pulled_even_if_it_forbids_tokens():
 
 
 @pytest.mark.parametrize(("temperature", "max_logits"), [(1, 1 << 26), (0.7, 5000)], ids=["whole", "cold in chunks"])
-def test_the_loss_is_that_of_transformers(command, talkative_model, temperature, max_logits, monkeypatch):
+def test_the_loss_is_that_of_transformers(command, talkative_model, temperature, max_logits, monkeypatch, capsys):
     monkeypatch.setattr("raft.engine.losses.MAX_LOGITS", max_logits)
     monkeypatch.setattr("raft.functional._anchor.NUM_COMPARED", 1000)
-    monkeypatch.setattr("raft.algorithms._anchored_loss.BUDGET_TOKENS", 4)
+    monkeypatch.setattr("raft.onpolicy._anchoring.BUDGET_TOKENS", 4)
     flags = f"{TIGHT} --export_every_n_iterations 1 --export_rounding none --temperature {temperature}"
     assert cli.main(command("run", flags)) == 0
     models = [AutoModelForCausalLM.from_pretrained(p) for p in (min(Path("run/exports").iterdir()), talkative_model)]
     tokenizer, total, count = AutoTokenizer.from_pretrained(talkative_model), 0, 0
+    first, second = (
+        fmean(len(row["response_tokens"]) for row in read_jsonl(Path(f"run/iterations/000{i}/samples.jsonl")))
+        for i in (1, 2)
+    )
+    assert 4 < first != second
+    budget = 0.05 * first / 4
+    assert f"so the budget is {budget:.3g} nats each" in capsys.readouterr().out
     for row in read_jsonl(Path("run/iterations/0002/selected.jsonl")):
         prompt = tokenizer.apply_chat_template(row["prompt"], add_generation_prompt=True)["input_ids"]
         tokens = torch.tensor([prompt + row["response_tokens"]])
         now, initial = (model(tokens).logits[0, len(prompt) - 1 : -1].detach() for model in models)
         kl = torch.nn.functional.kl_div(now.log_softmax(-1), initial.softmax(-1), reduction="sum")
         total += torch.nn.functional.cross_entropy(now / temperature, tokens[0, len(prompt) :], reduction="sum")
-        budget = 0.05 * max(1, len(now) / 4)
         total += 0.5 * (kl + 5 * max(0, kl - budget) ** 2 / budget)
         count += len(now)
     assert logged("run", "train/over_kl_budget")[1] > 0
     assert logged("run")[1] == pytest.approx(total.item() / count, rel=1e-3)
+
+
+def test_a_resumed_run_keeps_the_budget_of_its_first_responses(command, monkeypatch):
+    monkeypatch.setattr("raft.onpolicy._anchoring.BUDGET_TOKENS", 4)
+    assert cli.main(command("whole", TIGHT)) == cli.main(command("parts", f"{TIGHT} --num_raft_iteration 1")) == 0
+    assert cli.main(command("parts", f"{TIGHT} --resume")) == 0
+    assert logged("parts") == logged("whole")
 
 
 def test_a_long_run_gains_and_stays_at_its_budget(command, capsys):

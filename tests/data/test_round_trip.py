@@ -328,7 +328,7 @@ SCALARS = ["4.0", "4", "-2.0", "4.5", "007", "1e3", "true", "NA", "2024-01-05", 
 LISTS = ["['Ulm', 'Bonn']", '["a", "b"]', "[1, 3]", "[1 2 3]"]
 
 
-@settings(max_examples=40, derandomize=True, deadline=None, suppress_health_check=[*HealthCheck])
+@settings(max_examples=40, deadline=None, suppress_health_check=[*HealthCheck])
 @given(st.sampled_from(SCALARS + LISTS), st.lists(st.sampled_from(SCALARS + LISTS), max_size=2), st.integers(0, 2))
 @example("4.0", [], 1)
 def test_other_rows_do_not_change_what_a_cell_accepts(cell, others, num_blank):
