@@ -36,6 +36,7 @@ MARKUP = {
 _MARKUP = {name: re.compile(pattern) for name, pattern in MARKUP.items()}
 _EMOTICON = re.compile(r"[:;=][-o'^]?(?:[()\[\]|\\*]+|[DPpO3](?!\w)|/(?!/))|<3(?!\d)|\^[_.]?\^")
 
+REPEATED, FILLED = "repeated phrases", "filled with one symbol"  # shapes
 REPEATED_SHARE = 0.25  # minimum fraction of four-word phrases that occurred earlier in the response
 FILLING_SHARE = 0.1  # minimum fraction of characters that are one symbol
 
@@ -95,8 +96,8 @@ def _shape(text: str, length: int, finish_reason: str, words: Sequence[str], len
         "incomplete": finish_reason == "length",
         f"under {lengths.low} characters": length < lengths.low,
         f"over {lengths.high} characters": length > lengths.high,
-        "repeated phrases": len(words) >= 2 * MAX_WORDS and repeated_share(words, MAX_WORDS) >= REPEATED_SHARE,
-        "filled with one symbol": _filling_share(text) >= FILLING_SHARE,
+        REPEATED: len(words) >= 2 * MAX_WORDS and repeated_share(words, MAX_WORDS) >= REPEATED_SHARE,
+        FILLED: _filling_share(text) >= FILLING_SHARE,
     }
     return {name for name, is_true in applies.items() if is_true}
 
@@ -138,9 +139,9 @@ def feature_patterns(kind: str, name: str) -> list[str]:
     if kind == "character" and len(name) == 1:
         c = re.escape(name)
         return [rf"(?:{c}\s*){{5,}}", rf"(?:{c}\s*){{3,}}", rf"{c}{{2,}}", rf"(?:{c}[\s\S]*){{3,}}", c]
-    if name == "filled with one symbol":
+    if name == FILLED:
         return [r"(?:([^\w\s])\s*)(?:\1\s*){7,}"]
-    if name == "repeated phrases":
+    if name == REPEATED:
         return [r"(?i)\b(\w+(?:\W+\w+){3})\b[\s\S]*\b\1\b"]
     return []
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from statistics import fmean, pstdev
@@ -19,6 +19,7 @@ from raft.functional.subsets import random_subset
 from raft.onpolicy._anchoring import scaled_budget
 from raft.onpolicy.metrics import MAX_CHARACTERS
 from raft.reports._collapse import SameAnswer, answer_of
+from raft.reports._loops import Alarms, is_stuck, rise_in_training
 from raft.reports._measure_table import number_format
 from raft.reports._measures import (
     AT_EQUAL_LENGTH,
@@ -30,7 +31,7 @@ from raft.reports._measures import (
     is_repeating,
 )
 from raft.reports._sources import Source, Sources
-from raft.reports.changes import Change, Pair, describe_course
+from raft.reports.changes import Change, Pair, change_by, describe_course
 from raft.reports.metrics_log import number
 from raft.rewards.penalties import Repetition
 from raft.rollout._evidence import per_prompt
@@ -40,6 +41,7 @@ BETTER, UNCHANGED, WORSE, UNKNOWN = "better", "no measurable change", "worse", "
 
 # The smallest changes that count, and those with which a model has collapsed. benchmarks/verdicts.md tests them.
 _MORE_REPEATING, _MORE_ALIKE, _MOSTLY = 0.05, 0.1, 1 / 3  # fractions of the responses
+_OFTEN = 0.2  # fraction that suffices for a collapse if both held-out and training responses show it
 _LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # fractions of the initial distinct-2
 _FEWER_FINISHED = 0.1  # fraction of the responses
 _OTHER_LENGTH = 0.1  # fraction of the initial length
@@ -77,12 +79,14 @@ class Balance:
 
     Attributes:
         metrics: those of the two evaluations, if a run has logged them.
+        alarms: of the drift watch, when the later model was trained. They can make a cost graver.
     """
 
     pairs: Sequence[Pair]
     sources: Sources
     group_by: str | None = None
     metrics: tuple[Mapping[str, Any], Mapping[str, Any]] = ({}, {})
+    alarms: Alarms = ()
 
     @cached_property
     def measures(self) -> list[Measure]:
@@ -237,18 +241,35 @@ class Balance:
     # ------------------------------------------------------------ texts
 
     def _repetition(self) -> Iterator[Cost]:
+        """A loop is also a repetition, so only the graver of the two is a cost."""
+        if costs := [*self._phrases(), *self._loops()]:
+            yield max(costs, key=lambda cost: cost.overrules)
+
+    def _loops(self) -> Iterator[Cost]:
+        """Find a collapse onto a symbol or a word. It needs its own count, as it may replace other repetition."""
+        stuck = Measure("stuck", "stuck", **change_by(is_stuck, self.pairs))
+        if stuck.sign > 0 and stuck.difference >= _MORE_REPEATING and not self._checker_accepts(is_stuck):
+            has_collapsed = stuck.difference >= (_OFTEN if self._loops_in_training else _MOSTLY)
+            text = f"responses that are stuck on one symbol or word {course(stuck, '.0%')}"
+            yield Cost(self.get("repeating"), text, has_collapsed, {"is_stuck": True})
+
+    @property
+    def _loops_in_training(self) -> bool:
+        return rise_in_training(self.alarms) >= _OFTEN
+
+    def _phrases(self) -> Iterator[Cost]:
         measure = self.get("repeating")
         if measure.sign <= 0 or measure.difference < _MORE_REPEATING:
             return
-        if self._has_learned_reward or not self._checker_accepts_repetition():
-            has_collapsed = self._has_learned_reward and self._more_degenerate >= _MOSTLY
+        if self._has_learned_reward or not self._checker_accepts(is_repeating):
+            has_collapsed = (self._has_learned_reward or self._loops_in_training) and self._more_degenerate >= _MOSTLY
             text = f"responses that repeat themselves {course(measure, '.0%')}"
             yield Cost(measure, text, has_collapsed, {"rule_fits": self._rule_fits()})
 
-    def _checker_accepts_repetition(self) -> bool:
+    def _checker_accepts(self, repeats: Callable[[Sample], bool]) -> bool:
         """Whether repeating responses are often right, as in a task whose answers are tables or similar lines."""
         judged = [after for _, after in self.pairs if after.correct is not None]
-        verdicts = [bool(after.correct) for after in judged if is_repeating(after)]
+        verdicts = [bool(after.correct) for after in judged if repeats(after)]
         return any(verdicts) and fmean(verdicts) >= fmean(bool(after.correct) for after in judged) / 2
 
     def _rule_fits(self) -> bool:

@@ -45,6 +45,8 @@ def remedy_for(cost: Mapping[str, Any], settings: Mapping[str, Any]) -> Remedy:
         return Remedy(f"add a source like {name} to --reward")
     if kind == "finished":
         return Remedy("raise --output_max_length, or penalise cut-offs with --missing_eos_penalty")
+    if cost.get("is_stuck"):  # a loop costs few nats, so the anchor cannot help
+        return Remedy("change the reward so that repeating a symbol or a word lowers it")
     if kind == "repeating" and cost.get("rule_fits"):
         rules: Sequence[str] = settings.get("discard_rule") or []
         if selects and _REPETITION not in rules:

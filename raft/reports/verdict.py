@@ -16,6 +16,7 @@ from raft.analysis.drift.run import drift_summary
 from raft.analysis.drift.text import printable
 from raft.functional.statistics import MIN_PAIRS, paired_bootstrap_interval
 from raft.functional.stopping import HeldOutResult, Limits, violated_limit
+from raft.functional.text_features import FILLED
 from raft.reports._balance import BETTER, UNCHANGED, UNKNOWN, WORSE, Balance, change_of, course
 from raft.reports._measure_table import number_format
 from raft.reports._sources import Sources
@@ -34,7 +35,7 @@ _TEXT_KEYS = ("outcome", "use", "next_step", "finding")
 _FEWEST_GAINED = 4  # prompts that must become correct, even if none becomes wrong, for an interval above zero
 # At its budget, a run swings around it for several iterations: see benchmarks/verdicts.md.
 _HELD_BACK, _NUM_RECENT = 0.1, 8  # fraction of the trained tokens beyond --kl_budget, in the last N iterations
-_UNMEASURED_SHAPES = ("empty", "filled with one symbol")  # the comparison has rows for the drift watch's other shapes
+_UNMEASURED_SHAPES = ("empty", FILLED)  # the comparison has rows for the drift watch's other shapes
 
 
 def decide_verdict(
@@ -64,7 +65,10 @@ def decide_verdict(
     sources = Sources.of(settings or {})
 
     def compared(samples: Sequence[Sample], iteration: int) -> Balance:
-        return Balance(paired(initial, samples), sources, metrics=(metrics.get(0, {}), metrics.get(iteration, {})))
+        rows = metrics.get(0, {}), metrics.get(iteration, {})
+        # A model's own samples are those of the next iteration.
+        raised = [alarm for alarm in alarms if not number(alarm.get("first_iteration")) > iteration + 1]
+        return Balance(paired(initial, samples), sources, metrics=rows, alarms=raised)
 
     result = compared(final, max(metrics, default=0))
     outcome, main = result.outcome, result.main
@@ -88,6 +92,8 @@ def decide_verdict(
     is_explained = any(cost.measure.key in ("repeating", "distinct_2", "same_answer") for cost in result.costs)
     if use == "final" and not is_explained and (habit := _habit(alarms)):
         next_step, causes = "drift" if next_step == "chat" else next_step, [habit]
+    elif habit := _habit([alarm for alarm in alarms if alarm.get("feature") == FILLED]):
+        notes.append(habit)
     is_plain_gain = (next_step, use, outcome) == ("chat", "final", BETTER) and not (best or stopped_by)
     if is_plain_gain and (reason := _reason_to_train_on(prompts, metrics, main.key)):
         next_step, causes = "longer", [reason]
@@ -266,10 +272,11 @@ def _anchor_limit(metrics: _Metrics, settings: Mapping[str, Any], has_costs: boo
             shares.append(share)
     if fmean(shares or [0]) < _HELD_BACK:
         return None
-    limit = "The anchor to the initial model (--kl_budget) is what limits the gain."
+    beyond = f"Lately, {fmean(shares):.0%} of the trained text was beyond --kl_budget"
+    limit = f"{beyond}, so the anchor probably limits the gain."
     if has_costs:
-        return f"{limit} It also keeps the costs from growing."
-    return f"{limit} A higher budget allows more reward, at the price of less fluent and less varied text."
+        return f"{limit} It has not prevented the costs."
+    return f"{limit} A higher budget may allow more reward, at the price of less fluent and less varied text."
 
 
 def _reason_to_train_on(prompts: Mapping[str, int] | None, metrics: _Metrics, metric: str) -> str | None:
