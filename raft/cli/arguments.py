@@ -11,7 +11,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from raft.cli.command_help import help_text
 from raft.cli.flag import FALSE_WORDS, TRUE_WORDS, Flag, convert, convert_texts, of_caller, shown, underscored
@@ -28,7 +28,7 @@ from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
 from raft.runs import formats
 from raft.runs._moved import followed
-from raft.runs._stored_run import as_written
+from raft.runs._stored_run import as_written, place_to_resume, run_of_config
 
 C = TypeVar("C")
 _SEVERAL_PATHS = "Separate several paths with commas: a.jsonl,b.jsonl."
@@ -145,7 +145,7 @@ def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> Given:
             )
     stored = _with_origins(schema, settings, "run")
     with merging_with({**stored, **values}, plans="plan" in schema.groups):
-        stored.rewrite(followed(stored, path, values, resumes=True))
+        stored.rewrite(followed(stored, path.parent, values, resumes=True))
     if _predates_anchor(schema, stored):
         stored.add({"kl_loss_coefficient": 0.0}, "run")
     return stored
@@ -204,25 +204,19 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
             files, completed = config_class.completed(files, flags)
         flags.rewrite(completed, "run")
     values = Given({"config": files} if files else {})
-    mappings, keeps_loss = [], _predates_anchor(schema, flags)
-    for path in files:
-        mapping, lines = load_yaml_with_lines(located(path, "--config"))
-        mappings.append(mapping)
-        if hasattr(config_class, "of_file"):
-            mapping = config_class.of_file(mapping, flags)
-        if tool := tool_of(mapping.keys() - schema.flags.keys() - schema.groups.keys()):
-            command = f"raft migrate {shlex.quote(path)} > run.yaml"
-            raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")
-        settings = _with_origins(schema, _read_mapping(schema, mapping, path, lines), "file")
-        settings.rewrite({name: of_caller(schema.flags[name], value) for name, value in settings.items()})
-        with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
-            settings.rewrite(followed(settings, Path(path), flags, resumes=False))
-        if formats.format_of(mapping) == 1:
+    read = [_read_file(config_class, schema, path, flags) for path in files]
+    resumed, keeps_loss = _settle_place(read, flags), _predates_anchor(schema, flags)
+    for file in read:
+        settings = file.settings
+        if run := run_of_config(file.path):
+            with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
+                settings.rewrite(followed(settings, run, flags, resumes=run.resolve() == resumed))
+        if formats.format_of(file.kept) == 1:
             settings.rewrite(formats.with_first_prompts(settings))
         if _predates_anchor(schema, settings):
             keeps_loss = True
             settings.pop("kl_loss_coefficient", None)  # RAFT took only 0, so it gives way to a budget
-        for name in still_derived(flattened(mappings[-1])) & settings.keys():
+        for name in still_derived(flattened(file.written)) & settings.keys():
             if _is_open(schema.flags[name]):  # a command that does not train keeps the rest, such as the run's limits
                 del settings[name]
         _add_choices_first(values, settings)
@@ -232,8 +226,42 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
     if keeps_loss and not values.get("kl_budget") and not values.is_choice("kl_loss_coefficient"):
         values.add({"kl_loss_coefficient": 0.0}, "run")
     if hasattr(config_class, "implied_by"):
-        values.rewrite(config_class.implied_by(mappings, values), "file")
+        values.rewrite(config_class.implied_by([file.written for file in read], values), "file")
     return values
+
+
+class _File(NamedTuple):
+    """A config file: as it is written, the part that the command keeps, and that part by flag."""
+
+    path: Path
+    written: Mapping[str, Any]
+    kept: Mapping[str, Any]
+    settings: Given
+
+
+def _read_file(config_class: type, schema: Schema, path: str, flags: Given) -> _File:
+    written, lines = load_yaml_with_lines(located(path, "--config"))
+    kept = config_class.of_file(written, flags) if hasattr(config_class, "of_file") else written
+    if tool := tool_of(kept.keys() - schema.flags.keys() - schema.groups.keys()):
+        command = f"raft migrate {shlex.quote(path)} > run.yaml"
+        raise UserError(f"--config: {path} has settings of {tool}. Translate them: {command}")
+    settings = _with_origins(schema, _read_mapping(schema, kept, path, lines), "file")
+    settings.rewrite({name: of_caller(schema.flags[name], value) for name, value in settings.items()})
+    return _File(Path(path), written, kept, settings)
+
+
+def _settle_place(files: Sequence[_File], flags: Given) -> Path | None:
+    """Return the folder to resume, if any. Correct the ``output_dir`` of a file whose run has moved."""
+    values = {
+        name: value for settings in (*(file.settings for file in files), flags) for name, value in settings.items()
+    }
+    if values.get("resume", "false") == "false" or not (place := values.get("output_dir")):
+        return None
+    if "output_dir" not in flags:
+        file = next(file for file in reversed(files) if "output_dir" in file.settings)
+        place = place_to_resume(file.path, place)
+        file.settings.rewrite({"output_dir": place})
+    return Path(place).resolve()
 
 
 def _is_open(flag: Flag) -> bool:

@@ -30,6 +30,7 @@ from raft.core.folders import entries
 from raft.core.terminal import note, warn_once
 
 COPY_FILE = "raft_merged.json"  # a merged copy's reference to itself
+_ORIGIN_FILE = "raft_origin.json"  # maps the digest of merged weights to that of their adapter
 PIECE = 4096  # bytes that are read at the start, the middle and the end of each tensor
 OF_SETTINGS = ("config.", "generation_config.", "tokenizer", "chat_template", "vocab", "merges.", "special_tokens")
 _ADAPTER, _BASE = "adapter_config.json", "base_model_name_or_path"
@@ -266,6 +267,22 @@ def _merge_again(adapter: str, base: str | None, dtype: str, folder: Path) -> No
 
 
 # ------------------------------------------------------------------ digests
+
+
+def digest_of_origin(folder: Path) -> str:
+    """Digest the weights of a model so that an adapter and its merged models are equal; "" if the folder has none."""
+    weights, copy = _digest_of_model(folder), _record_of_copy(folder)
+    if copy and copy.adapter and copy.weights == weights:
+        return copy.adapter.weights
+    with suppress(UserError, OSError):
+        return str(json_file.read_object(folder / _ORIGIN_FILE).get(weights, weights))
+    return weights
+
+
+def record_origin(adapter: Path, merged: Path) -> None:
+    """Let :func:`digest_of_origin` know the adapter of a merged model. The record names no path."""
+    record = {_digest_of_model(merged): _digest_of_model(adapter)}
+    (merged / _ORIGIN_FILE).write_text(json.dumps(record) + "\n", encoding="utf-8")
 
 
 def digest_of_weights(*files: Path) -> str:

@@ -30,6 +30,7 @@ MOVES = {
     "core.distributed:_from_rank_0": "core._rank_0:from_rank_0",
     "rewards.models.earlier": "rewards.models._earlier",
     **_names("onpolicy.cut_off", "rollout._cut_off", "MIN_EXCESS MIN_COUNT"),
+    **_names("commands.task.evaluate_config", "runs._stored_run", "run_of"),
     "stages.earlier": "stages._earlier",
     **_names("models.end_token", "models._untrained_tokens", "MIN_DISTANCE"),
     **_names("models.quantization", "models._quantized_layer", "BLOCK_SIZE Linear8bit Ragged4bit keep_4bit_layout"),

@@ -26,6 +26,7 @@ class Since(Enum):
     HIDDEN_REFERENCES = 5, "the columns that a reward checks against are not part of the prompt"
     MALFORMED_CALLS = 8, "rows and pairs that record a malformed call are dropped"
     KEPT_SPLIT = 8, "a run records its split, and keeps each prompt on its side when it resumes on changed data"
+    WHOLE_FLOATS = 9, "the answer 4.0 in a table does not depend on blank cells in other rows"
     # Tokenizers and templates
     OWN_THOUGHTS = 4, "thoughts in data are trained in the model's own markup, and an answer keeps its channel"
     ONE_READING = 4, "a response is read as thoughts, answer and calls in any form; rules judge the answer"
@@ -72,6 +73,7 @@ class Since(Enum):
     RANKED_CUT_OFF = 7, "responses that were cut off are kept if discarding them would undo the ranking"
     ANSWERS_FIRST = 8, "a response that was cut off in its thoughts gives way to any other, whatever its reward"
     USABLE_BEST = 8, "best/ is never a model that the comparison calls worse"
+    OWN_SAMPLES = 9, "raft sft knows a model's own samples after it has been moved or merged"
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
 
     def applies(self, version: int | None = None) -> bool:

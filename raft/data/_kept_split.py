@@ -1,4 +1,4 @@
-"""Keep each prompt on its side of the split when a run resumes on changed data.
+"""Keep each prompt on its side of the split when a run is resumed or evaluated on changed data.
 
 A split goes by the rows' numbers, so shuffling or inserting rows would hold out prompts that were trained on. A run
 therefore records a digest of each prompt, whose lowest bit says whether the prompt is held out.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from itertools import compress
+from pathlib import Path
 
 import numpy as np
 from xxhash import xxh3_64_intdigest
@@ -32,6 +33,19 @@ def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
     if not (data.held_out_percentage and keeps_split()):
         return data
     recorded = from_rank_0(lambda: _seen.recorded_in(run.path, _FILE) if run.resumes else _seen.NOTHING)
+    data, sides = _kept(data, recorded)
+    run.records[_FILE] = _seen.as_bytes(_seen.union(recorded, sides))
+    return data
+
+
+def as_stored_in(run: Path, data: Dataset) -> Dataset:
+    """Split the rows as that run would if it resumed on them."""
+    recorded = _seen.recorded_in(run, _FILE)
+    return _kept(data, recorded)[0] if len(recorded) and data.held_out_percentage else data
+
+
+def _kept(data: Dataset, recorded: _seen.Digests) -> tuple[Dataset, _seen.Digests]:
+    """Return the corrected split, and its record."""
     rows = [*data.rows, *data.held_out]
     digests = np.fromiter(map(_digest, rows), np.uint64, len(rows))
     is_held_out = np.arange(len(rows)) >= len(data.rows)
@@ -41,8 +55,7 @@ def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
     if (kept != is_held_out).any() and 0 < kept.sum() < len(rows):
         note("the rows have moved, but each prompt that the run knows stays held out or in training")
         data, is_held_out = replace(data, rows=[*compress(rows, ~kept)], held_out=[*compress(rows, kept)]), kept
-    run.records[_FILE] = _seen.as_bytes(_seen.union(recorded, digests | is_held_out.astype(np.uint64)))
-    return data
+    return data, digests | is_held_out.astype(np.uint64)
 
 
 def _digest(row: Row) -> int:

@@ -24,6 +24,7 @@ from raft.core.config import require
 from raft.data.dialogues import OWN_PROMPT, Message, user
 from raft.data.prompt_template import PromptTemplate
 from raft.data.rows import Row
+from raft.runs._stored_run import run_of
 
 FILE = "raft_seen_prompts.digests"
 _STORED = "<u8"  # the file has the number of digests, and then the digests
@@ -119,10 +120,7 @@ def _without_record(model: str) -> Digests:
     is_reward = (folder / "reward_model.json").is_file() or "margin_weight:" in text_of("config.yaml")
     if is_reward or '"training_task"' in text_of("tokenizer_config.json"):
         return np.array([UNRECORDED], np.uint64)
-    run = folder.parent if folder.name in ("final", "best") else folder
-    run = folder.parent.parent if folder.parent.name == "exports" else run
-    is_of_run = (run / "config.yaml").is_file() and (run / "environment.json").is_file()
-    if is_of_run or (folder / "raft_adapter.json").is_file() or _OWN_CARD.search(text_of("README.md")):
+    if run_of(str(folder)) or (folder / "raft_adapter.json").is_file() or _OWN_CARD.search(text_of("README.md")):
         return np.array([UNRECORDED, EARLIER_RELEASE], np.uint64)
     # Many published models come with the files of their trainer.
     is_downloaded = folder.parent.name == "snapshots" or any(

@@ -7,12 +7,14 @@ This module does not import torch.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
+from raft.data._kept_split import as_stored_in
 from raft.data._readers import Readers, Role
 from raft.data.chat.turns import SYSTEM
 from raft.data.files.locations import HELD_OUT
@@ -30,6 +32,7 @@ from raft.rewards.discard_rules import DiscardConfig, discard_rules_read
 from raft.rewards.references import _response_columns, _sources_with_columns, texts_of
 from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import _is_chosen, prompt_limit
+from raft.runs._stored_run import percentage_held_out, run_of
 
 if TYPE_CHECKING:
     from raft.data.chat.templates import ConversationTemplate
@@ -52,6 +55,7 @@ class Task:
         named_columns: those that other flags name, such as gates and ``--group_by``.
         agent: the loaded code of ``acting``.
         response_columns: those that flags name as a sampler.
+        split_by: a stored run, whose prompts stay on their sides of the split.
     """
 
     dataset_path: str
@@ -70,6 +74,7 @@ class Task:
     agent: Agent | None = None
     chosen_response_limit: int = 0
     response_columns: Collection[str] = ()
+    split_by: Path | None = None
 
     @classmethod
     def of(cls, config: Any, agent: Agent | None = None) -> Task:
@@ -105,6 +110,14 @@ class Task:
             response_columns=_response_columns(flags),
         )
 
+    def as_split_by(self, models: Iterable[str]) -> Task:
+        """Keep the split of the first run among the models that had this data, unless the user has chosen another."""
+        is_split = self.validation_split_percentage and not self.eval_dataset_path
+        for run in filter(None, map(run_of, models)) if is_split else ():
+            if percentage_held_out(run, self.dataset_path) == self.validation_split_percentage:
+                return replace(self, split_by=run)
+        return self
+
     def reads(self, column: str) -> bool:
         """Whether anything other than the model reads a column."""
         return (
@@ -121,7 +134,8 @@ class Task:
 
     def split(self, kinds: Collection[str]) -> Dataset:
         """Read the rows to train on, and the held-out ones."""
-        return load_split(self.dataset_path, self, max_rows=self.num_rows, **self._how(kinds))
+        data = load_split(self.dataset_path, self, max_rows=self.num_rows, **self._how(kinds))
+        return as_stored_in(self.split_by, data) if self.split_by else data
 
     def held_out(self, kinds: Collection[str], sources: Collection[str] = ()) -> list[Row]:
         """Read only the held-out rows. If their ``sources`` are known, no training row is parsed."""

@@ -18,7 +18,7 @@ from raft.core.terminal import visible, without_passwords
 from raft.reports._remedies import remedy_for
 from raft.reports.metrics_log import number, read_metrics
 from raft.reports.verdict import Verdict, verdict_of_run
-from raft.runs._stored_run import settings_of
+from raft.runs._stored_run import run_around, settings_of
 
 _CARD_WARNING = "> **Warning:** "
 _INITIAL = "the model that the run started from"
@@ -90,10 +90,9 @@ def loss_warning(model: Path) -> str | None:
     A model that has left its run, such as a merged one, has the warning in its card.
     """
     model = model.resolve()
-    run = model.parent.parent if model.parent.name == "exports" else model.parent
-    is_of_run = model.name in ("final", "best") or model.parent.name == "exports"
+    run = run_around(model)
     try:
-        if is_of_run and (run / "summary.json").is_file():
+        if run != model and (run / "summary.json").is_file():
             verdict = verdict_of_run(run, json_file.read_object(run / "summary.json"))
             return _warning_for(verdict, model.name) if verdict else None
     except UserError:

@@ -1,21 +1,21 @@
 """Find the inputs that a run's settings name, after the run has moved or from another working directory.
 
-An input is first looked for at its path from the run directory, and is recognised by its contents.
+An input is looked for at its stored path and at its path from the run directory, and is recognised by its contents.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import xxhash
 
-from raft.core import _choices, json_file
+from raft.core import json_file
 from raft.core._identity import Reference, warn_of_change
 from raft.core.errors import UserError
 from raft.core.folders import entries
@@ -30,6 +30,12 @@ INPUTS = re.compile(
     r"|benchmark|task|sampling_examples|sql_schema|skip_solved"
 )
 """The flags that can name files."""
+Preference = Literal["original", "changed", "as_written"]
+"""The input to use if there are several.
+
+original: the one that the run had. changed: the same, but without a search for a model that has changed in its place.
+as_written: whatever is at the stored path, as with any config file; only a missing input is looked for.
+"""
 _OF_SOURCES = ("reward", "judge", "candidates")
 _OF_CODE = ("discard_rule", "tools", "environment", "reply")
 _NAME = re.compile(r"^\w[\w.-]*=")
@@ -43,30 +49,41 @@ _MAX_BYTES = 1 << 24  # that are read from each end of an input
 def record_of(settings: Mapping[str, Any], run: Path) -> dict[str, Any]:
     """Describe each path in a run's settings."""
     record = {}
-    for name, value in flattened(settings).items():
-        for text in _texts(value) if INPUTS.fullmatch(name) else ():
-            pieces = _pieces(name, text)
-            for before, path in zip(pieces[::2], pieces[1::2], strict=False):
-                if os.path.isfile(path) or (os.path.isdir(path) and not before.endswith(",rubric=")):  # a column
-                    model = Reference.to(path)
-                    contents = {"model": asdict(model)} if model else {"digest": _digest(path)}
-                    record[path] = {"from_run": os.path.relpath(path, run), **contents}
+    for before, path in _paths_in(settings):
+        if os.path.isfile(path) or (os.path.isdir(path) and not before.endswith(",rubric=")):  # a column
+            model = Reference.to(path)
+            contents = {"model": asdict(model)} if model else {"digest": _digest(path)}
+            record[path] = {"from_run": os.path.relpath(path, run), **contents}
     return record
 
 
+def _paths_in(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each text that may be a path, after the part of its flag that precedes it."""
+    for name, value in flattened(settings).items():
+        for text in _texts(value) if INPUTS.fullmatch(name) else ():
+            pieces = _pieces(name, text)
+            yield from zip(pieces[::2], pieces[1::2], strict=False)
+
+
+def is_other_project(settings: Mapping[str, Any], run: Path) -> bool:
+    """Whether the working directory has its own version of an input that the run has next to it."""
+    inputs = filter(None, (_Input.of(path, run) for _, path in _paths_in(settings) if not os.path.isabs(path)))
+    twice = (one for one in inputs if os.path.exists(one.path) and os.path.exists(one.nearby))
+    return any(not one.is_at(one.path) and _digest(one.path) != _digest(one.nearby) for one in twice)
+
+
 def relocated(
-    settings: Mapping[str, Any], run: Path, *, restores: bool = False, keeps_existing: bool = False
+    settings: Mapping[str, Any], run: Path, *, restores: bool = False, prefers: Preference = "original"
 ) -> dict[str, Any]:
     """Return some or all settings of a run, flat or in groups, with the paths that its inputs have now.
 
     Args:
         restores: merge a deleted copy again.
-        keeps_existing: keep an input that has changed in its place, unless the stored path has the original.
     """
 
     def locate(path: str) -> str:
         stored = _Input.of(path, run)
-        place = stored and stored.find(restores=restores, keeps_existing=keeps_existing)
+        place = stored and stored.find(restores=restores, prefers=prefers)
         return _shortened(place) if place and not _is_same(place, path) else path
 
     def follow(name: str, value: Any) -> Any:
@@ -85,20 +102,17 @@ def relocated(
     return dict(follow("", settings))
 
 
-def followed(settings: Mapping[str, Any], file: Path, given: Mapping[str, Any], *, resumes: bool) -> dict[str, Any]:
-    """Relocate the settings that a command takes from a file, if that is a run's config.yaml or a copy next to it.
+def followed(settings: Mapping[str, Any], run: Path, given: Mapping[str, Any], *, resumes: bool) -> dict[str, Any]:
+    """Relocate the settings that a command takes from a run.
 
     Args:
-        given: the values that override those of the file.
+        given: the values that override those of the run.
+        resumes: whether the command continues that very run.
     """
-    run = file.parent
-    is_in_run = file.is_file() and "raft" in _environment(run)
-    if not (is_in_run and (file.name == "config.yaml" or _choices.KEY in flattened(load_yaml(file)))):
-        return {}
     start = {} if resumes or _MODEL in given else _adapter_as_start(settings, run)
     used = {name: value for name, value in settings.items() if name not in given and name not in start}
-    keeps_existing = not resumes or given.get("changed_inputs") == "accept"
-    return relocated(used, run, restores=True, keeps_existing=keeps_existing) | start
+    on_resume: Preference = "changed" if given.get("changed_inputs") == "accept" else "original"
+    return relocated(used, run, restores=True, prefers=on_resume if resumes else "as_written") | start
 
 
 def _adapter_as_start(settings: Mapping[str, Any], run: Path) -> dict[str, str]:
@@ -118,7 +132,7 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
 
     Data and code may have any new path if the run has a digest of that flag, because the digest then decides.
     """
-    has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in _environment(run).get("inputs") or ())
+    has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in environment_of(run).get("inputs") or ())
 
     def may_replace(before: str, old: str, new: str) -> bool:
         if _is_same(old, new) or not (known := _Input.of(old, run)):
@@ -139,7 +153,7 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 def first_value(name: str, run: Path) -> str:
     """Return a data flag as it was at a run's first start. Earlier releases did not let it change."""
-    first = _environment(run).get("first_paths")
+    first = environment_of(run).get("first_paths")
     if not isinstance(first, dict):
         first = flattened(upgraded(load_yaml(run / "config.yaml")))
     return str(first.get(name) or "")
@@ -161,7 +175,7 @@ class _Input:
 
     @classmethod
     def of(cls, path: str, run: Path) -> _Input | None:
-        record = _environment(run).get(KEY)
+        record = environment_of(run).get(KEY)
         entry = record.get(path) if isinstance(record, dict) else _without_record(path, run)
         if not isinstance(entry, dict):
             return None
@@ -171,23 +185,28 @@ class _Input:
     def is_at(self, place: str) -> bool:
         return self.model.is_at(Path(place)) if self.model else bool(self.digest) and self.digest == _digest(place)
 
-    def find(self, *, restores: bool, keeps_existing: bool) -> str | None:
+    def find(self, *, restores: bool, prefers: Preference) -> str | None:
         """Choose a place. Warn if its contents have changed, or if the user may expect another place."""
         order = (self.nearby, self.path) if self.model or self.digest else (self.path, self.nearby)
         places = [*filter(os.path.exists, order)]
-        stays = keeps_existing and self.nearby in places
-        original = next(filter(self.is_at, places), None)
+        allowed = [self.path] if prefers == "as_written" and self.path in places else places
+        stays = prefers != "original" and (self.nearby in places or allowed is not places)
+        original = next(filter(self.is_at, allowed), None)
         if self.model and not (original or stays):
             original = self.model.find(self.run, restores=restores)
-        if not (place := original or next(iter(places), None)):
+        if not (place := original or next(iter(allowed), None)):
             return None
-        if self.model and not original:
+        others = [other for other in places if not _is_same(other, place)]
+        others = [
+            other for other in others if not (self.is_at(other) if original else _digest(other) == _digest(place))
+        ]
+        for other in others:
+            warn_once(f"using {place}, which differs from {other}. To use the latter, pass its path")
+        has_changed = not original and not any(map(self.is_at, others))
+        if has_changed and self.model:
             warn_of_change(_shortened(place), self.run)
-        elif self.digest and not original:
+        elif has_changed and self.digest:
             warn_once(f"{_shortened(place)} has changed since {self.run} used it")
-        for other in places:
-            if not (_is_same(other, place) or (self.is_at(other) if original else _digest(other) == _digest(place))):
-                warn_once(f"{self.run} uses {place}, which differs from {other}. To use the latter, pass its path")
         return place
 
 
@@ -225,7 +244,7 @@ def _pieces(flag: str, text: str, run: Path | None = None) -> list[str]:
     if flag in (*_OF_SOURCES, *_OF_CODE):
         name = named[0] if (named := _NAME.match(text)) else ""
         pattern = f"{_TOOLS if flag == 'tools' else _CODE}|{_OPTION}" + "|^([^,]+)" * (flag in _OF_SOURCES)
-    elif os.path.exists(text) or (run and text in (_environment(run).get(KEY) or ())):
+    elif os.path.exists(text) or (run and text in (environment_of(run).get(KEY) or ())):
         pattern = "(.+)"  # a file's name may have commas
     else:
         pattern = r"(?:^|,) *([^,]+?) *(?=::|,|$)"
@@ -251,7 +270,8 @@ def _without_record(path: str, run: Path) -> dict[str, str] | None:
     return {"from_run": os.path.relpath(path, output)} if is_comparable else None
 
 
-def _environment(run: Path) -> dict[str, Any]:
+def environment_of(run: Path) -> dict[str, Any]:
+    """Read a run's environment.json; {} if it is missing or corrupt."""
     try:
         return json_file.read_object(run / ENVIRONMENT)
     except (UserError, OSError):  # the commands that need this file report it

@@ -1,14 +1,69 @@
-"""The one reader of a run's config.yaml."""
+"""The one reader of a stored run: its place, its settings, its data, and its model and samples.
+
+Commands ask here which stored facts apply, so that they agree after a run or its inputs have moved.
+"""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
+from raft.core import _choices
+from raft.core._identity import places_of
+from raft.core.resources import located
 from raft.core.shared_files import flattened
-from raft.core.yaml_file import KeyPath, load_yaml_with_lines
+from raft.core.terminal import warn_once
+from raft.core.yaml_file import KeyPath, load_yaml, load_yaml_with_lines
 from raft.runs import formats
-from raft.runs._moved import relocated
+from raft.runs._moved import environment_of, is_other_project, relocated
+
+# ------------------------------------------------------------------ place
+
+
+def run_around(model: Path) -> Path:
+    """Return the folder that would be the run of a ``final``, ``best`` or export; any other path as it is."""
+    if model.parent.name == "exports":
+        return model.parent.parent
+    return model.parent if model.name in ("final", "best") else model
+
+
+def run_of(model: str) -> Path | None:
+    """Find the run directory of a model: the path itself, or the run of a ``final``, ``best`` or export."""
+    return next(filter(_is_run, (Path(model), run_around(Path(model)))), None)
+
+
+def _is_run(path: Path) -> bool:
+    return all(os.path.isfile(path / name) for name in ("config.yaml", formats.ENVIRONMENT))
+
+
+def run_of_config(file: Path) -> Path | None:
+    """Find the run whose config.yaml a file is, or whose folder has it as an edited copy."""
+    if not (file.is_file() and "raft" in environment_of(file.parent)):
+        return None
+    return file.parent if file.name == "config.yaml" or _choices.KEY in flattened(load_yaml(file)) else None
+
+
+def place_to_resume(file: Path, output_dir: str) -> str:
+    """Say which folder ``--resume`` means, if its ``output_dir`` comes from a file.
+
+    A run's own config means that run, wherever it is now. The path stays if the user has edited it, if it has a run
+    too, or if the config serves as a template for other data.
+    """
+    if not (run := run_of_config(file)) or run.resolve() == Path(output_dir).resolve():
+        return output_dir
+    settings = flattened(load_yaml(file))
+    recorded = environment_of(run).get("output_dir") or settings_of(run).get("output_dir")
+    if Path(str(settings.get("output_dir"))) != Path(str(recorded)):
+        return output_dir
+    if _is_run(Path(output_dir)) or is_other_project(settings, run):
+        warn_once(f"--resume: using {output_dir}, the output_dir of {file}. To continue {run}, pass it as --output_dir")
+        return output_dir
+    warn_once(f"--resume: {output_dir} has no run, so this continues {run}. For a new run, pass --output_dir")
+    return str(run)
+
+
+# ------------------------------------------------------------------ settings
 
 
 def as_written(run: Path) -> tuple[dict[str, Any], dict[KeyPath, int]]:
@@ -21,12 +76,33 @@ def groups_of(run: Path) -> dict[str, Any]:
     return relocated(formats.upgraded(as_written(run)[0]), run)
 
 
+def settings_of(run: Path) -> dict[str, Any]:
+    """Read a run's settings by flag, to show or look up; none if it has no config.yaml."""
+    return flattened(as_written(run)[0]) if (run / "config.yaml").is_file() else {}
+
+
+# ------------------------------------------------------------------ data, model and samples
+
+
+def percentage_held_out(run: Path, dataset_path: str) -> float:
+    """Return the percentage of some data that a run has held out; 0 if it had other data."""
+    settings, flag = settings_of(run), "dataset_path"
+    if settings.get("eval_dataset_path") or not (stored := settings.get(flag)):
+        return 0.0
+    own = located(relocated({flag: stored}, run)[flag])
+    files, others = ([os.path.realpath(path.strip()) for path in str(text).split(",")] for text in (own, dataset_path))
+    return settings.get("validation_split_percentage", 0.0) if files == others else 0.0
+
+
 def initial_model_of(run: Path, *, restores: bool = False) -> str:
     """Locate the model that a run started from; ``restores`` merges a deleted copy again."""
     flag = "model_name_or_path"
     return str(relocated({flag: settings_of(run).get(flag) or ""}, run, restores=restores)[flag])
 
 
-def settings_of(run: Path) -> dict[str, Any]:
-    """Read a run's settings by flag, to show or look up; none if it has no config.yaml."""
-    return flattened(as_written(run)[0]) if (run / "config.yaml").is_file() else {}
+def sampler_of(name: str, file: Path) -> str:
+    """Locate the model that a file of samples names. Those of a run's iterations name its initial model."""
+    run = file.absolute().parent.parent.parent
+    if file.absolute().parent.parent.name == "iterations" and _is_run(run):
+        return initial_model_of(run)
+    return str(next(filter(os.path.isdir, places_of(name, file, shortened=False)), name))

@@ -154,7 +154,7 @@ class RunDirectory:
             self._clear()
         self._drop_partial_line()
         provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules()}
-        provenance |= {"paths": self.paths, "first_paths": self.first_paths}
+        provenance |= {"output_dir": str(self.path), "paths": self.paths, "first_paths": self.first_paths}
         provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
         provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
         if self.learning_rate_reason:

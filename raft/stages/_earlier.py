@@ -18,3 +18,8 @@ def narrows_reward_base() -> bool:
 def limits_batches_on_cpus() -> bool:
     """Whether the micro-batches of a stage with fixed rows have a limit on tokens."""
     return Since.SMALL_CPU_BATCHES.applies()
+
+
+def knows_samplers_by_contents() -> bool:
+    """Whether SFT finds a model's own samples by its weights. Earlier formats compared only its path."""
+    return Since.OWN_SAMPLES.applies()

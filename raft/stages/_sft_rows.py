@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core._identity import digest_of_origin
 from raft.core.origins import is_given
 from raft.core.terminal import note
 from raft.data.chat.templates import ConversationTemplate
@@ -24,8 +25,10 @@ from raft.engine.export import adopt_template
 from raft.models.auto import check_fits_context
 from raft.models.pretrained import model_in
 from raft.onpolicy.config import SamplingConfig
+from raft.runs._stored_run import sampler_of
 from raft.runs.run_directory import RunDirectory
 from raft.stages._data_set import encode_split, load_data_set
+from raft.stages._earlier import knows_samplers_by_contents
 from raft.stages._kept_tokens import KeptTokens
 from raft.stages.data_config import PairsConfig
 from raft.stages.sft_config import SFTConfig
@@ -78,17 +81,27 @@ def _with_sampling_settings(
         and (record := SampledWith.from_json(row.extra.get(KEY), row.source))
         and is_as_sampled(row, template)
     }
-    found = [records.get(row.source or "") for row in encoded]
-    counts = Counter(record.model for record in found if record)
-    own_names = {name for name in counts if Path(model_in(name)).resolve() == Path(model_in(model)).resolve()}
-    for name, count in counts.items():
-        if name in own_names:
+    is_own = cache(partial(_is_own, model))
+    own = {source: record for source, record in records.items() if is_own(record, source.rpartition(":")[0])}
+    counts = Counter((records[row.source].model, row.source in own) for row in encoded if row.source in records)
+    for (name, are_own), count in counts.items():
+        if are_own:
             how = "the model in training, and are fitted as they were sampled (--loss_distribution model: plainly)"
         else:
             how = "which is not the model in training, and are fitted as plain texts"
         note(f"{count} of {len(encoded)} rows are samples of {name}, {how}")
-    own = [record if record and record.model in own_names else None for record in found]
-    return fitted_as_sampled(encoded, own)
+    return fitted_as_sampled(encoded, [own.get(row.source or "") for row in encoded])
+
+
+def _is_own(model: str, record: SampledWith, file: str) -> bool:
+    """Whether the samples in a file are those of a model."""
+    folder = Path(model_in(model))
+    if Path(model_in(record.model)).resolve() == folder.resolve():
+        return True
+    if not knows_samplers_by_contents():
+        return False
+    weights = record.weights or digest_of_origin(Path(model_in(sampler_of(record.model, Path(file)))))
+    return bool(weights) and weights == digest_of_origin(folder)
 
 
 def unpack_if_unsupported(

@@ -38,6 +38,7 @@ from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import _moved, formats, provenance, resume_policy
+from raft.runs._earlier import missing_corrections
 from raft.runs._stored_run import as_written
 from raft.runs.nodes import other_input, refuse_difference
 from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
@@ -83,6 +84,8 @@ def open_run(config: C, command: str) -> tuple[C, RunDirectory]:
     config = _resolve_settings(config, run)
     if distributed.is_main():
         print(f"device: {gpu.describe(distributed.world_size())}; dtype: {config.model.dtype}")
+        if run.resumes and (missing := missing_corrections(command)):
+            print(missing)
         for line in unused_flags(config):
             print(line)
     return config, run

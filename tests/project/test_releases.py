@@ -22,8 +22,10 @@ from raft.cli.main import COMMANDS
 from raft.cli.schema import schema_of
 from raft.core import hub
 from raft.core.moves import MOVES
+from raft.core.versions import Since
 from raft.functional.step_size import selection_kl
 from raft.onpolicy.config import AlignConfig
+from raft.runs._earlier import CORRECTIONS
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.documented import NO_CURVES
 from tests.processes import ROOT, Forked
@@ -121,9 +123,19 @@ def test_a_stopped_run_continues(raft, commit, run):
     printed = raft(f"{run.partition('_')[0]} --resume --output_dir {run} {'--num_train_epochs 4' * ('_text' in run)}")
     assert Path(run, "final/adapter_model.safetensors").is_file()
     assert len(losses(run)) > len(before)
+    (lacking,) = (line for line in printed.splitlines() if line.startswith("this run keeps the rules of "))
+    assert ("the split of changed data" in lacking) == ("rules of 1.2.0" not in lacking) == (commit != EIGHTH)
+    assert ("KL budget" in lacking) == run.startswith("align")
     assert ("going back to the last whole checkpoint" in printed) == (commit == FIRST and is_within)
     expected = json.loads(Path("losses.json").read_text())[run] if commit != FIRST else before
     assert losses(run)[: len(expected)] == pytest.approx(expected, abs=0.05 if "bf16" in run else 1e-3)
+
+
+def test_a_resumed_run_names_every_rule_that_changes_more_than_speed_or_memory():
+    assert {*Since.__members__} - {name for *_, names in CORRECTIONS for name in names.split()} == {
+        *("SMALL_CPU_BATCHES", "FUSED_ADAPTERS", "DIVIDED_SCORING", "TREES_ON_GPUS", "SLOTS", "EPISODES_IN_SLOTS"),
+        *("SCORED_ONCE", "VLLM_SCHEDULES", "BOUNDED_DIVERSITY", "CHOSEN_MEMORY", "RARE_EVALUATIONS"),
+    }
 
 
 @pytest.mark.parametrize("commit", [FIFTH])

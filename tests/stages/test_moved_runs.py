@@ -177,15 +177,18 @@ def edit(file, **values):
     file.write_text(json.dumps(json.loads(file.read_text()) | values))
 
 
-def test_files_of_the_working_directory_are_used_only_if_the_user_names_them(project, capsys):
+def test_a_new_run_reads_the_working_directory_and_a_resumed_one_its_own_files(project, capsys):
     shutil.copytree(project, ".", dirs_exist_ok=True)
-    Path("own.py").write_text("def length(responses): return [777] * len(responses)")
+    Path("own.py").write_text("def length(responses): return [777 + len(text) for text in responses]")
     write_jsonl(Path("a.jsonl"), ({"prompt": f"other{i}"} for i in range(10)))
     change_weights(Path("out/rm/final"))
     config = shutil.copy(project / "out/raft/config.yaml", project / "out/raft/big.yaml")
+    Path("b.jsonl").unlink()
     run(f"align --config {config} --output_dir new")
-    assert settings_of(Path("new"))["reward"] == [f"{project}/out/rm/final", f"{project}/own.py:length"]
-    assert f"uses {project}/a.jsonl, which differs from a.jsonl" in capsys.readouterr().err
+    assert settings_of(Path("new"))["dataset_path"] == f"a.jsonl,{project}/b.jsonl"
+    shutil.copy(project / "b.jsonl", ".")
+    assert settings_of(Path("new"))["reward"] == ["out/rm/final", "own.py:length"]
+    assert f"using a.jsonl, which differs from {project}/a.jsonl" in capsys.readouterr().err
     run(f"{RESUME} {project}/out/raft --dataset_path a.jsonl,b.jsonl", 2)
     run(f"{RESUME} {project}/out/raft --changed_inputs accept")
     assert_same_adapter(project / "out/raft", project / "out/whole")

@@ -51,7 +51,7 @@ def main(config: EvaluateRewardConfig) -> None:
     if distributed.world_size() > 1:
         distributed.initialize()
     from_rank_0(lambda: check(config.report, config.pairs.dataset_path))
-    task = Task.of(config)
+    task = Task.of(config).as_split_by(spec.target for spec in config.reward.specs())
     rows = _pairs_of(task)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
     if config.pairs.validation_split_percentage and (version := _earlier_split(rewards, config.reading)):

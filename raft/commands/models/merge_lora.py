@@ -21,6 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from raft.commands.models.merge_lora_config import MergeConfig
 from raft.core import distributed
+from raft.core._identity import record_origin
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.folders import entries
@@ -187,6 +188,8 @@ def merge(
             largest=float(merged.abs().max()),
         )
         _copy_value_head(adapter, directory, is_reward=is_reward)
+        if not is_reward:
+            record_origin(Path(adapter), directory)
         (directory / "README.md").write_text(card(config, base, contract, changes, is_reward) + usage, encoding="utf-8")
     return changes
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from raft.commands.results.compare_config import PROMPTS, SUFFIXES, CompareConfig
 from raft.commands.results.compare_served import compare_served
-from raft.commands.task.evaluate_config import _run_started_from, run_of
+from raft.commands.task.evaluate_config import _run_started_from
 from raft.core import distributed
 from raft.core._rank_0 import from_rank_0
 from raft.core.config import require
@@ -53,6 +53,7 @@ from raft.rollout.samplers.kinds import load_sampler, names_model
 from raft.rollout.samplers.responder import sampling_of
 from raft.rollout.samplers.saved_model import Source, find_sources, read_config, sampler_names
 from raft.rollout.samples import Sample, read_samples
+from raft.runs._stored_run import run_of
 from raft.runs.files import refuse_input, refuse_unwritable, write_text
 
 FLAG = "--models"

@@ -19,7 +19,7 @@ from raft.rewards.config import RewardConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.samplers.kinds import HELP, SamplerOptions
-from raft.runs._stored_run import groups_of
+from raft.runs._stored_run import groups_of, run_of
 
 SUFFIXES = (".md", ".html", ".json")
 
@@ -50,15 +50,12 @@ class ServedRun:
         """Find the run, if the first model is one that has held-out answers, and all others are endpoints."""
         if not (models[1:] and all(text.startswith("llm:") for text in models[1:])):
             return None
-        path = Path(models[0])
-        places = [(path, "final")]
-        places += [(path.parent, path.name)] * (path.name in ("final", "best"))
-        places += [(path.parent.parent, path.name)] * (path.parent.name == "exports" and path.name.isdigit())
-        for run, policy in places:
-            if (run / "config.yaml").is_file() and (run / "held_out").is_dir():
-                settings = flattened(groups_of(run))
-                return cls(run, policy, settings) if "eval_temperature" in settings else None
-        return None
+        run, path = run_of(models[0]), Path(models[0])
+        policy = "final" if run == path else path.name
+        if not (run and (run / "held_out").is_dir() and (policy in ("final", "best") or policy.isdigit())):
+            return None
+        settings = flattened(groups_of(run))
+        return cls(run, policy, settings) if "eval_temperature" in settings else None
 
     def flags(self) -> dict[str, Any]:
         """Return the flags of ``raft compare`` that repeat the run's held-out evaluation."""

@@ -143,7 +143,7 @@ def _recorded(
         warn_once(f"{run.path} had its rows in memory, so rewards get only the short columns that {files[0]} has")
         known = [pair[0].prompt for pair in pairs]
     else:
-        known = _read_again(task, run)
+        known = _read_again(task.as_split_by([str(run.path)]), run)
     waiting: dict[str, deque[Prompt]] = defaultdict(deque)
     is_posed = bool(agent and agent.factories)  # an environment adds its own text
 

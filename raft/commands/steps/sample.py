@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raft.commands.steps.steps_config import SampleConfig, SampleOptions
 from raft.core import distributed
+from raft.core._identity import digest_of_origin
 from raft.core.errors import UserError
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
@@ -17,7 +18,7 @@ from raft.endpoints.http_client import RemoteSettings
 from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
-from raft.models.pretrained import MODEL_FLAG, silence_libraries
+from raft.models.pretrained import MODEL_FLAG, model_in, silence_libraries
 from raft.onpolicy._task import Task
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rollout.answering_config import LoadingConfig
@@ -57,7 +58,9 @@ def main(config: SampleConfig) -> str:
     if distributed.is_main():
         samples = [with_thoughts_as_wanted(sample, step.teacher_thoughts) for sample in samples]
         if sampler.template is not None:  # a model that raft sft could train
-            samples = [replace(sample, sampled_with=config.sampling.sampled_with(source)) for sample in samples]
+            if record := config.sampling.sampled_with(source):
+                record = replace(record, weights=digest_of_origin(Path(model_in(source))))
+            samples = [replace(sample, sampled_with=record) for sample in samples]
         write_jsonl(output, (sample.as_json(standalone=True) for sample in samples))
         print(f"wrote {len(samples)} samples to {output}")
     distributed.barrier()

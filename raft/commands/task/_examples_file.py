@@ -14,7 +14,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raft.commands.task.evaluate_config import EvaluateConfig, run_of
+from raft.commands.task.evaluate_config import EvaluateConfig
 from raft.core import json_file
 from raft.core.config import require
 from raft.core.errors import UserError
@@ -31,7 +31,7 @@ from raft.onpolicy.config import AlignConfig
 from raft.rewards.columns import reward_reads
 from raft.rewards.rewards import Rewards
 from raft.rollout.prompts import Guide, Prompt
-from raft.runs._stored_run import groups_of
+from raft.runs._stored_run import groups_of, run_of
 from raft.runs.provenance import digest
 from raft.runs.run_directory import new_run_path
 

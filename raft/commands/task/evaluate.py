@@ -14,7 +14,7 @@ import torch
 
 from raft.analysis.answers import labels_of
 from raft.commands.task._examples_file import find_examples
-from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig, _limit_suits, _run_started_from, run_of
+from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig, _limit_suits, _run_started_from
 from raft.commands.task.evaluate_prompts import _load_unseen, _read
 from raft.core import distributed
 from raft.core._rank_0 import from_rank_0
@@ -55,7 +55,7 @@ from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_mode
 from raft.rollout.samplers.saved_model import find_sources, sampler_names
 from raft.rollout.samples import Sample
 from raft.runs import provenance
-from raft.runs._stored_run import groups_of
+from raft.runs._stored_run import groups_of, run_of
 from raft.runs.files import json_safe, refuse_unwritable, write_json, write_jsonl
 from raft.runs.run_directory import new_run_path
 
@@ -98,7 +98,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         samplers = [load_sampler(text, FLAG, _sampler_options(config)) for text in config.models]
         seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
         config = with_earlier_split(config, seen)
-        task = Task.of(config, agent)
+        task = Task.of(config, agent).as_split_by(config.models)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
         scorer = _scorer(config, agent, data, subjects[0].prompts)
         rival = _prompt_to_beat(config, task, data, subjects[0], scorer)

@@ -30,7 +30,7 @@ from raft.rewards.references import answer_column, texts_of
 from raft.rollout.length_limits import _LIMITS
 from raft.rollout.samplers.kinds import HELP
 from raft.runs import formats
-from raft.runs._stored_run import groups_of, initial_model_of, settings_of
+from raft.runs._stored_run import groups_of, initial_model_of, run_of, settings_of
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.sft_config import SFTConfig
 
@@ -209,17 +209,6 @@ class EvaluateConfig(AlignConfig):
         "raft evaluate my-model output_models/sft output_models/sql --config raft:sql",
         "raft evaluate my-model --dataset_path questions.jsonl --reward rule:math --eval_temperature 0",
     )
-
-
-def run_of(model: str) -> Path | None:
-    """Find the run directory of a model: the path itself, or the run of a ``final``, ``best`` or export."""
-    path = Path(model)
-    run = path.parent if path.name in ("final", "best") else path
-    run = path.parent.parent if path.parent.name == "exports" else run
-    try:
-        return run if (run / "config.yaml").is_file() and (run / formats.ENVIRONMENT).is_file() else None
-    except OSError:  # an endpoint's text can be too long for a path
-        return None
 
 
 def _run_started_from(model: str, models: Sequence[str]) -> Path | None:

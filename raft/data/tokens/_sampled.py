@@ -23,12 +23,17 @@ PLAIN = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}
 
 @dataclass(frozen=True)
 class SampledWith:
-    """The model that sampled a response, and the settings that changed its distribution."""
+    """The model that sampled a response, and the settings that changed its distribution.
+
+    Attributes:
+        weights: a digest by which a local model is recognised after it has been moved or merged.
+    """
 
     model: str
     temperature: float = 1.0
     top_p: float = 1.0
     top_k: int = 0
+    weights: str = ""
 
     @classmethod
     def of(cls, model: str, temperature: float, top_p: float, top_k: int) -> SampledWith | None:
@@ -51,7 +56,8 @@ class SampledWith:
                 f'{where}: "{KEY}": found {brief(value)}, expected an object such as {{"model": "my-model", '
                 '"temperature": 0.85, "top_p": 0.9, "top_k": 50}.'
             )
-        return cls.of(model, temperature, top_p, int(top_k))
+        record = cls.of(model, temperature, top_p, int(top_k))
+        return record and replace(record, weights=str(given.get("weights", "")))
 
     @property
     def changes(self) -> dict[str, float]:
@@ -60,7 +66,7 @@ class SampledWith:
 
     def as_json(self) -> dict[str, Any]:
         """Return the value of ``KEY``."""
-        return {"model": self.model, **self.changes}
+        return {"model": self.model, **self.changes} | ({"weights": self.weights} if self.weights else {})
 
 
 def fitted_as_sampled(rows: Sequence[TokenRow], records: Sequence[SampledWith | None]) -> list[TokenRow]:

@@ -1,0 +1,44 @@
+"""Tell a resumed run of an earlier release which corrections it lacks."""
+
+from __future__ import annotations
+
+from raft.core.versions import Since, rules
+
+_RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.1.0", "1.2.0")  # by format
+_ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
+CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
+    ("the KL budget of long responses", "align", "FIXED_BUDGET"),
+    ("answers such as 4.0 in tables", _SAMPLING, "WHOLE_FLOATS"),
+    ("the prompts of LLM judges", _SAMPLING, "JUDGES_MAY_TIE JUDGE_IN_JSON"),
+    ("the loss on a model's own samples", "sft", "OWN_SAMPLES"),
+    ("new tokens with LoRA", "sft", "TRAINED_INPUT_ROWS TRAINED_END_TOKEN"),
+    ("quantised base models", _ALL, "QUANTISED_HANDOVER NARROW_REWARD_BASE"),
+    ("collapsed models in best/", _SAMPLING, "USABLE_BEST"),
+    ("the split of changed data", _ALL, "KEPT_SPLIT"),
+    ("cut-off responses", "align", "ANSWERS_FIRST RANKED_CUT_OFF WHOLE_CHARACTERS"),
+    ("cut-off samples", "sft dpo", "CUT_OFF_TEXTS"),
+    ("tool calls", _ALL, "MALFORMED_CALLS CALL_TOKENS LOGGED_MESSAGES ENVIRONMENTS_OF_TRL"),
+    ("thoughts", _ALL, "COMPLETE_THOUGHTS OWN_THOUGHTS ONE_READING"),
+    ("the input of reward models", "reward align ppo", "BOS_OF_TOKENIZER CONTINUED_REWARD_MODELS SCORES_OF_CARDS"),
+    ("the step size", "align", "BOUNDED_STEPS"),
+    ("LongRoPE", _ALL, "ROPE_BATCHES"),
+    ("the roles of columns", _SAMPLING, "HIDDEN_REFERENCES CONVERSATIONS_IN_COLUMNS"),
+    ("checkers and schedules", _SAMPLING, "CHECKERS TODAYS_LOOP"),
+    ("tokenizers and templates", _ALL, "RAW_SPACE VERIFIED_TOKENIZER ANSWER_LEADS ANCHORED_ENCODING"),
+    ("experts and multimodal models", _ALL, "WHOLE_MULTIMODAL LORA_LAYERS ROUTER_LOSS"),
+    ("policy gradients with vLLM", _SAMPLING, "SAMPLER_CORRECTION"),
+    ("the included prompts", _SAMPLING, "TODAYS_PROMPTS"),
+)
+
+
+def missing_corrections(command: str) -> str | None:
+    """Name them in one line, the latest first. Rules that change only speed or memory do not count."""
+    subjects = [
+        subject
+        for subject, commands, names in CORRECTIONS
+        if command in commands.split() and not all(Since[name].applies() for name in names.split())
+    ]
+    if not subjects:
+        return None
+    release = _RELEASES[rules() - 1]
+    return f"this run keeps the rules of {release}. Only a new run has the corrections to: {'; '.join(subjects)}"
