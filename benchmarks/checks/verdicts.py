@@ -22,13 +22,13 @@ from raft.reports._sources import Sources
 from raft.reports.changes import paired
 from raft.reports.metrics_log import read_metrics
 from raft.rollout.samples import read_samples
-from raft.runs._stored_run import settings_of
+from raft.runs._stored_run import settings_and_sources
 
 
 def balances(run: Path) -> Iterator[tuple[int, Balance]]:
     """Compare each evaluation of a run with the first, as if the run had ended there."""
     first, *later = sorted(run.glob("held_out/*.jsonl"))
-    sources, metrics = Sources.of(settings_of(run)), read_metrics(run / "metrics.jsonl").iterations
+    sources, metrics = Sources.of(settings_and_sources(run)), read_metrics(run / "metrics.jsonl").iterations
     for file in later:
         iteration, pairs = int(file.stem), paired(read_samples(first), read_samples(file))
         yield iteration, Balance(pairs, sources, metrics=(metrics[0], metrics[iteration]))

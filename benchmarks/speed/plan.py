@@ -53,6 +53,10 @@ SETTINGS: dict[str, tuple[str, ...]] = {
                    "--reward_base_model", "{model}", "--use_lora", "--dtype", "fp32", "--reward_dtype", "fp32",
                    "--raft_batch_size", "2", "--num_samples_per_prompt", "2", "--output_min_length", "8",
                    "--output_max_length", "8", "--per_device_train_batch_size", "2"),
+    "align-anchor": (*ALIGN, "--model_name_or_path", "tests/releases/44c89816/tiny", "--dtype", "fp32", "--kl_budget",
+                     "6", "--reward", "rule:repetition", "--raft_batch_size", "768", "--num_samples_per_prompt", "2",
+                     "--prompt_max_length", "200", "--output_min_length", "256", "--output_max_length", "256",
+                     "--num_raft_iteration", "1", "--max_steps", "1"),
     "align-default": DEFAULT_RUN,
     "align-default-short-of-memory": (*DEFAULT_RUN, "--write_in_background", "false"),
     "sft-bf16-zero2": (*SFT, "--model_name_or_path", "{model}", "--dtype", "bf16", "--per_device_train_batch_size", "1",
@@ -72,6 +76,7 @@ class Work:
 
     model_name_or_path: str = argument("HuggingFaceTB/SmolLM2-135M-Instruct", "The larger model, and the tokenizer.")
     settings: list[str] = argument([], "Names of the settings to run. Default: all.")
+    num_processes: int = argument(1, "Ranks of each run. The largest one counts.")
 
 
 @dataclass
@@ -94,7 +99,7 @@ class PlanBenchmark:
 
 def main(config: PlanBenchmark) -> dict[str, Any]:
     """Plan and run every setting, print the table and write the result."""
-    names = config.work.settings or list(SETTINGS)
+    names, ranks = config.work.settings or list(SETTINGS), config.work.num_processes
     if unknown := set(names) - set(SETTINGS):
         raise UserError(f"--settings: got {', '.join(unknown)}, expected some of {', '.join(SETTINGS)}.")
     path = Path(config.result.results_dir) / f"plan-{config.result.label or machine_label()}.json"
@@ -107,10 +112,13 @@ def main(config: PlanBenchmark) -> dict[str, Any]:
         places = in_own_process(prepare, Path(folder), config.work.model_name_or_path)
         for name in names:
             arguments = [word.format(**places) for word in SETTINGS[name]]
-            estimated, measured = plan(arguments), run(arguments, Path(folder, name))
+            estimated, measured = (
+                plan([*arguments, f"--num_processes={ranks}"]),
+                run(arguments, Path(folder, name), ranks),
+            )
             ratios = {kind: estimated[kind] / measured[kind] for kind in measured}
             row = {"estimated": estimated, "measured": measured, "estimated / measured": ratios}
-            result["settings"][name] = {"command": " ".join(SETTINGS[name]), **row}
+            result["settings"][name + f" on {ranks} ranks" * (ranks > 1)] = {"command": " ".join(SETTINGS[name]), **row}
             write_json(path, result)
             sizes = [f"{kind} {estimated[kind] / MIB:6.0f} {measured[kind] / MIB:6.0f}" for kind in measured]
             print(f"{name:<18}", *(f"{text} {ratios[text.split()[0]]:5.2f}" for text in sizes), sep="   ", flush=True)
@@ -152,20 +160,21 @@ def plan(arguments: list[str]) -> dict[str, int]:
     return {"peak": planned["peak"], "disk": sum(planned["disk"].values()) - planned["disk"]["temporary files"]}
 
 
-def run(arguments: list[str], directory: Path) -> dict[str, int]:
+def run(arguments: list[str], directory: Path, ranks: int = 1) -> dict[str, int]:
     """The same bytes, measured."""
-    _, peak = run_raft(*arguments, "--output_dir", str(directory))
+    _, peak = run_raft(*arguments, "--output_dir", str(directory), ranks=ranks)
     return {"peak": peak, "disk": sum(file.stat().st_size for file in directory.rglob("*") if file.is_file())}
 
 
-def run_raft(*arguments: str) -> tuple[str, int]:
-    """Run a ``raft`` command on one core, without GPU; returns its output and the peak of its resident memory.
+def run_raft(*arguments: str, ranks: int = 1) -> tuple[str, int]:
+    """Run a ``raft`` command on one thread per rank, without GPU; returns its output and the peak of its resident memory.
 
     Raises:
         RuntimeError: if it fails.
     """
     settings = {"PYTHONPATH": str(ROOT), "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
-    command = [sys.executable, "-m", "raft", *arguments]
+    launcher = ["-m", "torch.distributed.run", "--master_addr=127.0.0.1", f"--nproc_per_node={ranks}"] * (ranks > 1)
+    command = [sys.executable, *launcher, "-m", "raft", *arguments]
     with TemporaryFile("w+") as file:
         process = subprocess.Popen(command, stdout=file, stderr=subprocess.STDOUT, env=os.environ | settings)
         _, status, usage = os.wait4(process.pid, 0)

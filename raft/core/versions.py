@@ -54,6 +54,7 @@ class Since(Enum):
     CHECKERS = 4, "a source says which score is correct, and accuracy, pass@k, REINFORCE and the switch ask it"
     BOS_OF_TOKENIZER = 8, "a reward model without a contract gets the BOS that only its tokenizer adds"
     DIVIDED_SCORING = 8, "the default batches of a reward model shrink until every rank has one"
+    DECLARED_REWARDS = 9, "a source says whether it is learned, and no report guesses that from a server's scores"
     # Runs
     TREES_ON_GPUS = 3, "batches are not sorted by length for padding"
     SLOTS = 3, "responses stream through slots, and not in chunks"

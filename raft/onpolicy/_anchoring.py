@@ -5,24 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raft.core.errors import UserError
-from raft.core.shared_files import with_callers_paths
-from raft.rewards.kinds import kind_of
-from raft.rewards.references import texts_of
-from raft.rewards.spec import parse_specs
+from raft.rewards._learned import RATER, learned_in, specs_in
 
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
 BUDGET_TOKENS = 100
 TEACHERS = ("candidates", "sampling_system", "sampling_examples")
 
 
-def has_learned_reward(flags: Mapping[str, Any], kinds: tuple[str, ...] = ("model", "llm")) -> bool:
-    """Whether a source of these kinds is part of the reward, and is not a checker. Without a source, a model is."""
-    try:
-        specs = parse_specs([*map(with_callers_paths, texts_of(flags.get("reward")))], "--reward")
-        return not specs or any(spec.kind in kinds and kind_of(spec).correct_score is None for spec in specs)
-    except UserError:  # the command reports it
-        return False
+def has_learned_reward(flags: Mapping[str, Any]) -> bool:
+    """Whether a part of the reward is learned, and is not a checker."""
+    return RATER in learned_in(flags, "reward").values()
 
 
 def scaled_budget(budget: float, initial_length: float) -> float:
@@ -51,8 +43,8 @@ def describe_anchor(flags: Mapping[str, Any], *, is_default: bool) -> str | None
         return held + (f", rising beyond --kl_budget {budget:g} {unit})" if budget else ", no --kl_budget)")
     if not is_default:
         return None
-    if has_learned_reward(flags):
-        reason = objection(flags)
-    else:
-        reason = "the server may be a checker" if has_learned_reward(flags, ("remote",)) else None
-    return reason and f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
+    if has_learned_reward(flags) and (reason := objection(flags)):
+        return f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
+    if any(spec.kind == "remote" and not spec.options for spec in specs_in(flags, "reward")):
+        return "no anchor, because the server may be a checker. If it is a model, add ,learned=true to its address"
+    return None

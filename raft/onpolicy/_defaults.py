@@ -142,7 +142,7 @@ CHECKERS = Derived(
     lambda flags: _algorithms(flags) == ["raft"] and has_only_checkers(flags),
 )
 LEARNED = Derived(
-    "RAFT on a reward model or an LLM judge",
+    "RAFT on a learned reward, such as a reward model or an LLM judge",
     " ".join(["algorithm use_lora kl_num_responses kl_coefficient", *OF_A_TASK, *TEACHERS]),
     _is_anchored,
 )

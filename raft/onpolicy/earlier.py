@@ -34,6 +34,7 @@ class Parts:
         may_stream: whether responses stream through slots, and are not sampled in chunks.
         max_characters: of the held-out responses whose diversity is measured, which ``best/`` may depend on.
         compares_best: whether a model that the comparison calls worse is kept out of ``best/``.
+        records_learned: whether the run records which of its sources are learned.
     """
 
     schedule: type[Schedule] = Schedule
@@ -47,6 +48,7 @@ class Parts:
     max_characters: float = MAX_CHARACTERS
     step_size: type[StepSize] = StepSize
     compares_best: bool = True
+    records_learned: bool = True
 
 
 def _spaces_evaluations() -> bool:
@@ -59,6 +61,7 @@ def parts() -> Parts:
         step_size=StepSize if Since.BOUNDED_STEPS.applies() else _Format6StepSize,
         collector=Collector if Since.RANKED_CUT_OFF.applies() else _Format6Collector,
         compares_best=Since.USABLE_BEST.applies(),
+        records_learned=Since.DECLARED_REWARDS.applies(),
     )
     if Since.BOUNDED_DIVERSITY.applies():
         return latest

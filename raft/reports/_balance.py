@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from statistics import fmean, pstdev
 from typing import Any
@@ -175,9 +175,18 @@ class Balance:
         if any(cost.overrules for cost in self.costs):
             return ["The policy may be exploiting the reward."]
         if not self._learned_gain or any(self._length()):
-            return []
+            return self._if_learned()
         growth = [f"Responses {text}."] if (text := self._growth()) else []
         return [*growth, self._at_equal_length(self._learned_gain)]
+
+    def _if_learned(self) -> list[str]:
+        """Name what would make the model worse, if a function or a server that scores like a model said so."""
+        silent = {one.name: replace(one, learned=True) for one in self._open_ended if one.may_declare}
+        sources = replace(self.sources, rewards={**self.sources.rewards, **silent})
+        if not silent or (declared := replace(self, sources=sources)).outcome != WORSE:
+            return []
+        condition = f"If {' or '.join(silent)} gets its scores from a model"
+        return [f"{condition}, this policy is worse: {declared.costs[0].text}. Declare that with ,learned=true."]
 
     @cached_property
     def _samples(self) -> list[Sample]:
@@ -203,7 +212,7 @@ class Balance:
     @property
     def _has_reward_model(self) -> bool:
         """Unlike a reward model, an LLM judge may well ask for a new form, such as that of a query."""
-        return any(source.kind in ("model", "remote") for source in self._open_ended)
+        return any(source.kind != "llm" and source.is_learned(self._samples) for source in self._open_ended)
 
     @property
     def _has_learned_a_form(self) -> bool:

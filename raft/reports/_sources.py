@@ -1,16 +1,18 @@
-"""The rewards and held-out judges as a report knows them: from their flags, without loading any."""
+"""The rewards and held-out judges as a report knows them: from their flags and a run's record, without loading any."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, repeat
 from typing import Any
 
 from raft.core.errors import UserError
 from raft.onpolicy._anchoring import KL_BUDGET, TEACHERS
+from raft.reports._earlier import was_learned
 from raft.reports.metrics_log import number
+from raft.rewards._learned import CHECKER, learned_sources
 from raft.rewards.builtin_rules import RULES
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.rollout.samples import Sample
@@ -28,6 +30,8 @@ class Source:
         lower_is_better: true for a negative weight, and for a rule as a judge, whose score counts violations.
         is_checker: whether its flag shows that it tells right from wrong, as a judge that says yes or no does.
         has_references: whether it is a rule that compares each response with its prompt's reference answer.
+        learned: what its kind says; None if only its scores can tell.
+        may_declare: whether it is a function or a server whose flag does not say if it is learned.
     """
 
     name: str
@@ -36,6 +40,8 @@ class Source:
     lower_is_better: bool = False
     is_checker: bool = False
     has_references: bool = False
+    learned: bool | None = False
+    may_declare: bool = False
 
     def score(self, sample: Sample) -> float | None:
         """Return its score of a sample; a checker among the rules gives a judge's verdict as 1 or 0."""
@@ -50,15 +56,15 @@ class Source:
         return self.is_judge and self.is_checker and self.kind == "rule"
 
     def is_learned(self, samples: Sequence[Sample]) -> bool:
-        """Whether it is a reward model or an LLM judge. A remote scorer may also be a checker that does not say so."""
-        return self.kind in ("model", "llm") or (self.kind == "remote" and self.is_open_ended(samples))
+        """Whether a model gives its scores."""
+        return self.is_open_ended(samples) if self.learned is None else self.learned
 
     def is_open_ended(self, samples: Sequence[Sample]) -> bool:
         """Whether it rates how good a text is, so that the task has no single right form.
 
         A function that wraps a model gives almost every text its own score. One that checks answers has many ties.
         """
-        if self.kind in ("model", "llm"):
+        if self.learned:
             return not self.is_checker
         scores = {sample.text: score for sample in samples if (score := self.score(sample)) is not None}
         return not self.is_checker and self.kind != "rule" and len({*scores.values()}) > _CONTINUOUS * len(scores)
@@ -78,17 +84,23 @@ class Sources:
 
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> Sources:
-        """Read them from flags, which may come from a run of any release."""
+        """Read them from ``settings_and_sources`` of a run of any release."""
         weights = chain(_listed(settings.get("reward_weights"), (int, float)), repeat(1))
-        rewards = {"reward_model": Source("reward_model", "model")}
+        rewards = {"reward_model": Source("reward_model", "model", learned=True)}
         for spec, weight in zip(_specs(settings.get("reward")), weights, strict=False):
             has_references = spec.kind == "rule" and spec.target in RULES and RULES[spec.target].takes_responses
-            rewards[spec.name] = Source(spec.name, spec.kind, False, weight < 0, _is_checker(spec), has_references)
+            source = _described(spec, "reward", settings)
+            rewards[spec.name] = replace(source, lower_is_better=weight < 0, has_references=has_references)
         judges = {}
         for spec in _specs(settings.get("judge")):
             counts_violations = spec.kind == "rule" and not _is_checker(spec)
-            judges[spec.name] = Source(spec.name, spec.kind, True, counts_violations, _is_checker(spec))
+            judges[spec.name] = replace(_described(spec, "judge", settings), lower_is_better=counts_violations)
         return cls(rewards, judges, _allowed_kl(settings))
+
+    @classmethod
+    def of_command(cls, flags: Mapping[str, Any]) -> Sources:
+        """Ask the sources of the running command."""
+        return cls.of({**flags, "learned": learned_sources(flags)})
 
     def rewards_in(self, samples: Sequence[Sample]) -> Iterator[Source]:
         """Yield the reward sources that have scored these samples."""
@@ -99,6 +111,18 @@ class Sources:
         """Yield the held-out judges that have scored these samples."""
         for name in dict.fromkeys(name for sample in samples for name in sample.judges):
             yield self.judges.get(name) or Source(name, is_judge=True)
+
+
+def _described(spec: RewardSpec, flag: str, settings: Mapping[str, Any]) -> Source:
+    source, record = (
+        Source(spec.name, spec.kind, flag == "judge", is_checker=_is_checker(spec)),
+        settings.get("learned"),
+    )
+    if not (isinstance(record, dict) and isinstance(record.get(flag), dict)):
+        return replace(source, learned=was_learned(spec.kind))
+    if role := record[flag].get(spec.name):
+        return replace(source, learned=True, is_checker=source.is_checker or role == CHECKER)
+    return replace(source, may_declare=spec.kind in ("function", "remote") and "learned" not in spec.options)
 
 
 def _allowed_kl(settings: Mapping[str, Any]) -> float:

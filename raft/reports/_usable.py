@@ -12,7 +12,7 @@ from raft.reports._sources import Sources
 from raft.reports.changes import paired
 from raft.reports.metrics_log import read_metrics
 from raft.rollout.samples import Sample, read_samples
-from raft.runs._stored_run import settings_of
+from raft.runs._stored_run import settings_and_sources
 from raft.runs.files import json_safe
 
 
@@ -35,7 +35,7 @@ class WhyWorse:
             self._first = [*read_samples(self._run / "held_out/0000.jsonl")], logged.get(0, {})
         initial, initial_metrics = self._first
         pairs = paired(*([replace(sample, judges={}) for sample in side] for side in (initial, stored)))
-        balance = Balance(pairs, Sources.of(settings_of(self._run)), metrics=(initial_metrics, metrics))
+        balance = Balance(pairs, Sources.of(settings_and_sources(self._run)), metrics=(initial_metrics, metrics))
         if balance.outcome != WORSE:
             return None
         return f"it is worse than the initial model. {balance.finding}".rstrip(". ")

@@ -31,7 +31,7 @@ from raft.reports.labels import correct_by_answer, describe_by_answer
 from raft.reports.metrics_log import number
 from raft.reports.verdict import verdict_of_run
 from raft.rollout.samples import Sample, read_samples
-from raft.runs._stored_run import settings_of
+from raft.runs._stored_run import settings_and_sources
 from raft.runs.files import read_jsonl, write_text
 
 MAX_REPLAY_FRACTION = 0.9  # the replay's gradient is then about twice the policy's
@@ -172,7 +172,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     }
     if "num_prompts" in progress:
         ending["prompts"] = {"num_drawn": progress["cursor"], "num_available": progress["num_prompts"]}
-    balance = Balance(pairs, Sources.of(settings_of(run)), group_by, (initial, final))
+    balance = Balance(pairs, Sources.of(settings_and_sources(run)), group_by, (initial, final))
     return {
         **ending,
         "verdict": verdict_of_run(run, ending),

@@ -25,7 +25,7 @@ from raft.reports.decline import training_warning
 from raft.reports.metrics_log import number, read_metrics
 from raft.rollout._evidence import Score, differences_per_prompt
 from raft.rollout.samples import Sample, read_samples
-from raft.runs._stored_run import settings_of
+from raft.runs._stored_run import settings_and_sources
 
 Verdict = dict[str, Any]
 """docs/run_directory.md lists the keys."""
@@ -148,7 +148,8 @@ def verdict_of_run(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
     is_recent = bool(drift["iterations"]) and drift["iterations"][-1] >= summary["num_iterations"] - 1
     earlier = [] if best in (0, last) else responses(best)
     alarms = drift["alarms"] if is_recent else []
-    known: dict[str, Any] = {"settings": settings_of(run), "alarms": alarms, "prompts": summary.get("prompts")}
+    settings = settings_and_sources(run)
+    known: dict[str, Any] = {"settings": settings, "alarms": alarms, "prompts": summary.get("prompts")}
     return decide_verdict(initial, final, earlier, metrics, rule, best_iteration=best, **known)
 
 

@@ -67,6 +67,14 @@ class Kind:
         return None
 
     @cached_property
+    def is_learned(self) -> bool:
+        """Whether a model gives the scores, so that RAFT gets its anchor, and the verdict weighs KL and perplexity."""
+        return self._says_learned()
+
+    def _says_learned(self) -> bool:
+        return False
+
+    @cached_property
     def score_range(self) -> tuple[float, float]:
         """The lowest and the highest score, infinite where they are unknown."""
         if self.correct_score is None:

@@ -1,8 +1,8 @@
 """The syntax of ``--reward`` and ``--judge``: an optional name, a reward source and its options.
 
 [NAME=]PATH_OR_HUB_NAME[,label=positive][,base=MODEL][,contract=FILE]   a classifier or a LoRA adapter
-[NAME=]package.module:function[,correct=1]   a Python function; also path/to/file.py:function
-[NAME=]http://host:port[,protocol=llama-factory,tokenizer=MODEL][,correct=1]   a remote scorer
+[NAME=]package.module:function[,correct=1][,learned=true]   a Python function; also path/to/file.py:function
+[NAME=]http://host:port[,protocol=llama-factory,tokenizer=MODEL][,correct=1][,learned=true]   a remote scorer
 [NAME=]llm:http://host:port/v1,model=NAME[,prompt=FILE][,rubric=COLUMN|FILE][,compare=group]   an LLM judge
 [NAME=]rule:repetition[,n=3][,max=0.2]   a built-in rule
 [NAME=]KIND:TARGET[,option=value]   any other kind in ``KINDS``
@@ -59,7 +59,8 @@ RESERVED_NAMES = ("all", "selected", "random", "oracle", "log_ratio", "reward")
 
 _NAMED = re.compile(r"(\w[\w.-]*)=(.+)", re.DOTALL)
 FUNCTION = re.compile(r"(?:[A-Za-z_][\w.]*|[^:,]+\.py|[./][^,]+\.py):[A-Za-z_]\w*")
-_CORRECT = re.compile(r",correct=([^,]*)$")
+_DECLARED = {"correct": (r"-?\d*\.?\d+", "a number"), "learned": ("true|false", "true or false")}
+_DECLARATION = re.compile(rf",({'|'.join(_DECLARED)})=([^,]*)$")
 _MODEL_OPTION = re.compile(rf",({'|'.join(MODEL_OPTIONS)})=([^,]+)$")
 
 
@@ -122,8 +123,7 @@ def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
     name, rest = (named.group(1), named.group(2)) if named else ("", text)
     if name in RESERVED_NAMES:
         raise UserError(f"{flag}: the name {name} is reserved; choose another.")
-    correct = None if rest.startswith("rule:") else _CORRECT.search(rest)
-    rest = rest[: correct.start()] if correct else rest
+    rest, declared = _without_declarations(rest)
     prefix, colon, after_prefix = rest.partition(":")
     if rest.startswith(("http://", "https://")):
         spec = _scorer(rest, flag)
@@ -139,11 +139,21 @@ def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
         spec = RewardSpec(_unreserved(rest.rpartition(":")[2], "function"), "function", rest, flag=flag)
     else:
         spec = _model(rest, flag)
-    if correct:
-        if spec.kind not in ("function", "remote") or not re.fullmatch(r"-?\d*\.?\d+", correct[1]):
-            raise UserError(f"{flag}: correct: got {correct[1]!r}, expected a number, after a function or an address.")
-        spec = replace(spec, options=spec.options | {"correct": correct[1]})
+    for option, value in declared.items():
+        pattern, expected = _DECLARED[option]
+        if spec.kind not in ("function", "remote") or not re.fullmatch(pattern, value.lower()):
+            raise UserError(f"{flag}: {option}: got {value!r}, expected {expected}, after a function or an address.")
+        spec = replace(spec, options=spec.options | {option: value.lower()})
     return (replace(spec, name=name) if name else spec), bool(name)
+
+
+def _without_declarations(text: str) -> tuple[str, dict[str, str]]:
+    """Split off the options that say what a source is. A rule or a user's kind may have its own of these names."""
+    declared, prefix = {}, text.partition(":")[0]
+    is_own_kind = prefix in KINDS and prefix not in (*WITHOUT_PREFIX, "llm")
+    while prefix != "rule" and (option := _DECLARATION.search(text)) and not (is_own_kind and option[1] == "learned"):
+        declared[option[1]], text = option[2], text[: option.start()]
+    return text, declared
 
 
 def _may_have_key(text: str) -> bool:
@@ -232,7 +242,8 @@ def suggest_target(target: str) -> str | None:
     if re.fullmatch(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+", target):
         return f"for a Python function, write {':'.join(target.rsplit('.', 1))}"
     if "," in target and FUNCTION.fullmatch(target.partition(",")[0]):
-        return "a function has no option except correct=SCORE; bind its arguments with functools.partial in its file"
+        options = "a function has no option except correct=SCORE and learned=true"
+        return f"{options}; bind its arguments with functools.partial in its file"
     if unknown := [key for key in re.findall(r",(\w+)=", target) if key not in MODEL_OPTIONS]:
         return f"unknown model option {unknown[0]}, expected one of {', '.join(MODEL_OPTIONS)}"
     return None

@@ -8,6 +8,7 @@ _RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.
 _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("the KL budget of long responses", "align", "FIXED_BUDGET"),
+    ("declared learned rewards", _SAMPLING, "DECLARED_REWARDS"),
     ("answers such as 4.0 in tables", _SAMPLING, "WHOLE_FLOATS"),
     ("the prompts of LLM judges", _SAMPLING, "JUDGES_MAY_TIE JUDGE_IN_JSON"),
     ("the loss on a model's own samples", "sft", "OWN_SAMPLES"),

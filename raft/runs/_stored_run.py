@@ -81,6 +81,11 @@ def settings_of(run: Path) -> dict[str, Any]:
     return flattened(as_written(run)[0]) if (run / "config.yaml").is_file() else {}
 
 
+def settings_and_sources(run: Path) -> dict[str, Any]:
+    """Add ``learned`` to :func:`settings_of`: what the run's sources of scores have said about themselves."""
+    return settings_of(run) | {"learned": environment_of(run).get("learned")}
+
+
 # ------------------------------------------------------------------ data, model and samples
 
 

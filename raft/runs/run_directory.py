@@ -77,6 +77,7 @@ class RunDirectory:
         self.started_with: dict[str, int] = {}  # batch settings of its optimizer steps: see raft.runs.resume_policy
         self.chosen: dict[str, Any] = {}  # flags that this start chose by its memory: see raft.stages.fitting
         self.learning_rate_reason = ""  # see raft.stages._learning_rate
+        self.learned: dict[str, dict[str, str]] = {}  # sources of scores: see raft.rewards._learned
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.provenance
         self.records: dict[str, bytes] = {}  # files to write at the start, by name
         self.paths: dict[str, Any] = {}  # where the inputs are: see raft.runs._moved
@@ -157,6 +158,8 @@ class RunDirectory:
         provenance |= {"output_dir": str(self.path), "paths": self.paths, "first_paths": self.first_paths}
         provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
         provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
+        if self.learned:
+            provenance["learned"] = self.learned
         if self.learning_rate_reason:
             provenance["learning_rate_reason"] = self.learning_rate_reason
         write_json(self.path / ENVIRONMENT, environment() | provenance)

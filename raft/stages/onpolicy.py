@@ -32,6 +32,7 @@ from raft.reports.decline import held_out_warning, prompt_metrics, training_warn
 from raft.reports.metrics_log import read_metrics
 from raft.reports.page.index import write_index
 from raft.reports.verdict_text import screen_verdict
+from raft.rewards._learned import learned_sources
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import naming
 from raft.runs.journal import use_journal
@@ -73,6 +74,8 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     num_rows = max(phase.algorithm.num_rows for phase in run.phases.all)
     disk_space = on_policy_disk(run.config, *modules, num_held_out=len(run.evaluator.prompts), num_rows=num_rows)
     try_ending(directory, run.engine, run.template.tokenizer, run.config, disk_space)
+    if earlier.parts().records_learned:
+        directory.learned = learned_sources(vars(run.config.reward) | vars(run.config.held_out))
     claim_run_directory(directory, run.config, run.made_from)
     run.evaluator.on_recorded = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
     if earlier.parts().compares_best:

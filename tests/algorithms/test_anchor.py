@@ -117,6 +117,7 @@ def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, kind, tmp
         assert cli.main(command("resumed", f"{flags} --save_steps 1")) != 0
     assert cli.main(["align", "--output_dir", "resumed", "--resume"]) == 0
     ranks = {"two": "", "shared": "--offload_reference_model", "zero3": "--deepspeed raft:zero3"}
+    halves = f"{flags} --per_device_train_batch_size 1 --gradient_accumulation_steps 4"  # rank 0 alone takes two rounds
     run_many(tmp_path, [command(run, f"{halves} {own}") for run, own in ranks.items()], 2)
 
     assert logged("plain", "train/anchor_kl")[1] > 1e-3
@@ -142,6 +143,11 @@ def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, kind, tmp
         ("--reward rewards.py:letters,correct=1", (0, 0, 4, 1)),
         ("--reward rule:math", (0, 0, 4, 1)),
         ("--reward rule:math --kl_budget 3", (0.1, 3, 4, 1)),
+        ("--reward rewards.py:letters,learned=true", (0.1, 6, 8, 1)),
+        ("--reward rewards.py:letters,learned=true,correct=1", (0, 0, 4, 1)),
+        ("--reward http://127.0.0.1:1,learned=True", (0.1, 6, 8, 1)),
+        ("--reward http://127.0.0.1:1,protocol=llama-factory,tokenizer=t", (0.1, 6, 8, 1)),
+        ("--reward http://127.0.0.1:1", (0, 0, 8, 2)),
         ("--reward rewards.py:letters", (0, 0, 8, 2)),
         ("--reward raft:helpful --kl_num_responses 0 --kl_budget 3", (0.1, 3, 8, 1)),
         ("", (0, 0, 4, 2)),

@@ -106,3 +106,27 @@ def test_an_error_of_all_ranks_is_printed_once_and_that_of_one_rank_with_its_num
     assert of_all == "raft doctor: error: of all ranks"
     assert of_one.startswith("rank 1 on ")
     assert of_one.endswith(": raft doctor: error: of one rank")
+
+
+LOPSIDED = """
+from torch.distributed import distributed_c10d as c10d
+from raft.core import distributed
+
+distributed.initialize()
+padded, gather = [], c10d.all_gather
+
+def counted(outputs, *arguments, **options):
+    padded.append(sum(output.nbytes for output in outputs))
+    return gather(outputs, *arguments, **options)
+
+c10d.all_gather = counted
+values = ["a" * 5_000_000, None, "c" * 2_000_000]
+for all_gather in (distributed.all_gather, distributed.gather_aside()):
+    assert all_gather(values[distributed.rank()]) == values
+    assert all_gather(distributed.rank()) == [0, 1, 2]
+print(max(padded))
+"""
+
+
+def test_a_large_value_is_not_padded_to_one_copy_per_rank():
+    assert int(run_ranks(LOPSIDED, 3).splitlines()[-1]) < 1000

@@ -166,7 +166,7 @@ def moved(kl, length=80, perplexity=None):
         (moved(4, 24, 25), MODEL | {"kl_budget": 6}, ("worse", ["perplexity"])),
         (moved(300, 80, 25), MODEL | {"sampling_system": "Rhyme."}, ("better", ["perplexity"])),
         (moved(7, 24, 100), MODEL | {"kl_budget": 7}, ("worse", ["perplexity"])),
-        (moved(80, 400, 10.5), MODEL | {"kl_budget": 20}, ("better", ["kl"])),
+        (moved(80, 400, 10.5), MODEL | {"kl_budget": 20}, ("worse", ["kl"])),  # its first responses were short
         (moved(40, 2000), MODEL, ("better", [])),
         (moved(90, 80, 50), CHECKER, ("better", [])),
     ],
@@ -190,6 +190,12 @@ def test_the_remedy_tightens_the_anchor(tmp_path, settings, remedy):
     assert remedy in ended(tmp_path, responses(0), responses(1, 1.0, text=uniform), settings=MODEL | settings)[1]
 
 
+def test_a_model_that_starts_with_long_responses_has_a_larger_budget():
+    before, after = (responses(seed, seed, response_tokens=lambda i: [1] * 400) for seed in (0, 1))
+    metrics = {0: moved(0), 1: moved(80, 400)}
+    assert decide_verdict(before, after, [], metrics, settings=MODEL | {"kl_budget": 20})["outcome"] == "better"
+
+
 def test_the_anchor_is_no_remedy_for_stock_replies(tmp_path):
     after = responses(1, 1.0, text=lambda i: ["No idea.", "Dunno."][i % 2])
     _, text = ended(tmp_path, responses(0), after)
@@ -204,7 +210,7 @@ def test_a_run_that_its_anchor_holds_is_not_told_to_train_on():
         options = {"settings": MODEL | {"kl_budget": budget}, "prompts": {"num_drawn": 1, "num_available": 9}}
         verdict = decide_verdict(responses(0), after, [], metrics, **options)
         notes = " ".join(verdict["notes"])
-        return verdict["next_step"], "(--kl_budget) is what limits" in notes, "A higher budget" in notes
+        return verdict["next_step"], "probably limits the gain" in notes, "A higher budget" in notes
 
     held, looping = [0, 0.44, 0.13, 0.06, 0.2], responses(1, 1.0, text=lambda i: f"{LOOP}{i}" * (i < 12))
     assert verdict_at([1, 1, *[0.05] * 8], responses(1, 1.0)) == ("longer", False, False)

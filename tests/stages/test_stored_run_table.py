@@ -21,6 +21,7 @@ from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import skip_curves
 from tests.other_programs.test_services import server  # noqa: F401
+from tests.reports.test_verdict import data_of
 
 LORA = "--use_lora --learning_rate 0.01 --dtype fp32 --lr_scheduler_type constant --report_to none"
 SPLIT, SHORT = "--validation_split_percentage 25", "--output_max_length 4"
@@ -135,7 +136,7 @@ def of_the_model(at):
 def of_the_records(at):
     yield "drift", run(f"drift {at.run}").replace(at.run, "RUN")
     run(f"report {at.run}")
-    yield "report", raft.Run(at.run).verdict["finding"] in Path(at.run, "report.html").read_text()
+    yield "report", data_of(Path(at.run, "report.html").read_text())["runs"][0]["measures"]
 
 
 def of_the_held_out_rows(at, endpoint):

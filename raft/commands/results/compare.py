@@ -93,7 +93,7 @@ def main(config: CompareConfig) -> None:
         prompts = [sample.prompt for sample in first]
         ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
         units = [*map(unit_of, first)]
-        sources = Sources.of(vars(config.reward))
+        sources = Sources.of_command(vars(config.reward)) if config.scores else Sources()
         later = {name: [*zip(first, its, strict=True)] for name, its in samples.items() if its is not first}
         changes = {name: Balance(pairs, sources).as_entry() for name, pairs in later.items()}
         write(Comparison(ids, messages, responses, settings(config), served, units, changes), options.output_file)

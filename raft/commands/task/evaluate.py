@@ -116,7 +116,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
                 write_jsonl(directory / RESPONSES, _rows(results))
         of_rival = _measure_rival(config, rival, agent, scorer, results) if rival else None
 
-    group_by, sources = config.held_out.group_by, Sources.of(vars(config.reward) | vars(config.held_out))
+    group_by, sources = config.held_out.group_by, Sources.of_command(vars(config.reward) | vars(config.held_out))
     summary = summarize(results, scorer.rewards, group_by, sources=sources)
     for model, subject in zip(summary["models"], subjects, strict=True):
         model["help"] = subject.help

@@ -83,7 +83,8 @@ class Records:
         """The comparison of the last evaluation with the first."""
         first, last = (self.metrics.iterations.get(end(self.held_out_files() or [0]), {}) for end in (min, max))
         group_by = str(self.config.get("group_by") or "harmful")
-        return Balance(self.pairs, Sources.of(self.config), group_by, (first, last))
+        sources = Sources.of({**self.config, "learned": self.environment.get("learned")})
+        return Balance(self.pairs, sources, group_by, (first, last))
 
     @cached_property
     def verdict(self) -> Verdict | None:

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
+from raft.core.errors import brief
+from raft.core.terminal import warn_once
 from raft.rewards.functions.registered import load_function
 from raft.rewards.functions.trl_arguments import source_text
 from raft.rewards.functions.verl_functions import TRUTHS, is_of_verl
@@ -18,6 +20,8 @@ from raft.rewards.source import RewardSource
 
 class FunctionKind(Kind):
     """A reward function. Its attribute ``correct_score`` or the option ``correct`` makes it a checker.
+
+    Its attribute ``is_learned`` or the option ``learned`` says that it wraps a model.
 
     Attributes:
         adapts_verl: whether a function with the parameters of verl's ``compute_score`` is called as verl calls it.
@@ -35,6 +39,14 @@ class FunctionKind(Kind):
         if "correct" in self.spec.options:
             return float(self.spec.options["correct"])
         return checked_correct_score(getattr(self.function, "correct_score", None), self.spec.flag)
+
+    def _says_learned(self) -> bool:
+        if "learned" in self.spec.options:
+            return self.spec.options["learned"] == "true"
+        declared = getattr(self.function, "is_learned", False)
+        if not isinstance(declared, bool):
+            warn_once(f"{self.spec.flag}: is_learned: got {brief(declared)}, expected True or False. It is ignored")
+        return declared is True
 
     @cached_property
     def score_range(self) -> tuple[float, float]:

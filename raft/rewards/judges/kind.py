@@ -18,6 +18,8 @@ from raft.rewards.source import RewardSource
 class JudgeKind(Kind):
     """A language model that rates or ranks (``compare``) responses, checks criteria (``rubric``), or says yes or no."""
 
+    is_learned = True
+
     @cached_property
     def score_range(self) -> tuple[float, float]:
         options = self.spec.options

@@ -35,6 +35,7 @@ class ModelKind(Kind):
     """
 
     assume_contract: Callable[..., RewardContract] | None = None
+    is_learned = True
     completes_contract = True
     own_code_may_pool = True
     divides_batches = True

@@ -10,6 +10,10 @@ from raft.rewards.source import RewardSource
 class RemoteKind(Kind):
     """A server of ``raft serve-reward``, or one of LLaMA-Factory if the option ``tokenizer`` is given."""
 
+    def _says_learned(self) -> bool:
+        declared = self.spec.options.get("learned")
+        return declared == "true" if declared else "tokenizer" in self.spec.options  # LLaMA-Factory serves only models
+
     def reads(self, column: str) -> bool:
         """Return True, because a request has all columns."""
         return True

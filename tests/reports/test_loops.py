@@ -1,0 +1,54 @@
+"""A policy that fills its responses with what a reward counts is worse, whatever kind that reward is."""
+
+import pytest
+
+from raft.runs.files import write_json
+from tests.reports.test_costs import FUNCTION, LOOP, ended, prose, responses
+
+
+def saw(run, feature="filled with one symbol", **more):
+    alarm = {"kind": "shape", "feature": feature, "share_start": 0.01, "share_now": 0.41, "first_iteration": 1}
+    write_json(run / "iterations/0001/drift.json", {"alarms": [alarm | more]})
+
+
+def trained(run, ending, count, **fields):
+    before = responses(0, text=lambda i: f"{i} {LOOP}" * (i < 20))  # a base model loops too, at a low temperature
+    after = responses(1, 1.0, text=lambda i: f"{prose(i)} {ending}" * (i < count), **fields)
+    anchored = {"settings": FUNCTION | {"kl_budget": 6}, "last_metrics": {"train/over_kl_budget": 0.5}}
+    return ended(run, before, after, **anchored)
+
+
+@pytest.mark.parametrize("unit", ["!", "# ", ":) ", "\N{THUMBS UP SIGN}", "great, ", "好", "*", "."])
+def test_many_stuck_responses_overrule_the_reward(tmp_path, unit):
+    verdict, text = trained(tmp_path, unit * 12, 40, finish_reason=lambda i: "length" if i < 40 else "eos")
+    assert (verdict["outcome"], verdict["use"]) == ("worse", "initial")
+    assert "stuck on one symbol or word rose from 0% to 40%" in text
+    assert "--kl_budget" not in text
+
+
+def test_fewer_suffice_if_the_drift_watch_saw_them_too(tmp_path):
+    verdict, text = trained(tmp_path, "!" * 30, 25)
+    assert (verdict["outcome"], verdict["use"]) == ("better", "final")
+    assert "50% of the trained text was beyond --kl_budget" in text
+    assert "It has not prevented the costs." in text
+    saw(tmp_path, by_checker=True)
+    assert trained(tmp_path, "!" * 30, 25)[0]["outcome"] == "better"
+    saw(tmp_path)
+    verdict, text = trained(tmp_path, "!" * 30, 25)
+    assert (verdict["outcome"], verdict["use"]) == ("worse", "initial")
+    assert "from 1% to 41% of the training samples" in text
+
+
+def test_longer_loops_overrule_a_function_if_the_drift_watch_saw_them(tmp_path):
+    phrases = "it is a masterpiece of our time " * 5
+    assert trained(tmp_path, phrases, 70)[0]["outcome"] == "better"
+    saw(tmp_path, "repeated phrases")
+    assert trained(tmp_path, phrases, 70)[0]["outcome"] == "worse"
+
+
+@pytest.mark.parametrize("form", ['{"a": "b", "c": "d"}', "|" + "-" * 30 + "|", str([0] * 9), "1000000000", "Wow!!!"])
+def test_a_learned_form_is_no_loop(tmp_path, form):
+    saw(tmp_path)
+    verdict, text = trained(tmp_path, form, 100)
+    assert (verdict["outcome"], verdict["use"]) == ("better", "final")
+    assert "stuck" not in text
