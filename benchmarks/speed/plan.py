@@ -167,7 +167,7 @@ def run(arguments: list[str], directory: Path, ranks: int = 1) -> dict[str, int]
 
 
 def run_raft(*arguments: str, ranks: int = 1) -> tuple[str, int]:
-    """Run a ``raft`` command on one thread per rank, without GPU; returns its output and the peak of its resident memory.
+    """Run a ``raft`` command on one thread per rank of a CPU; return its output and the peak of its resident memory.
 
     Raises:
         RuntimeError: if it fails.
