@@ -37,6 +37,7 @@ from raft.onpolicy.reporter import say
 from raft.onpolicy.scoring import Scorer, assign_rewards
 from raft.onpolicy.skills import Benchmarks
 from raft.onpolicy.stopping import EvaluationDecision
+from raft.rewards.judges.group_judge import GroupJudge
 from raft.rewards.models._doubt import doubt_about
 from raft.rewards.rewards import Rewards
 from raft.rollout._evidence import per_prompt
@@ -341,9 +342,9 @@ class Evaluator:
             metrics["held_out/num_seen"] = self.num_seen
         doubts = {one.name: doubt_about(one.source.contract) for one in self.scorer.rewards.sources}
         weak = [f"The reward model '{name}' {doubt}." for name, doubt in doubts.items() if doubt]
-        weak += [
-            f"The judge '{one.name}' {one.source.doubt}." for one in self.scorer.rewards.sources if one.source.doubt
-        ]
+        for one in self.scorer.rewards.sources:
+            if isinstance(one.source, GroupJudge) and one.source.doubt:
+                weak.append(f"The judge '{one.name}' {one.source.doubt}.")
         if weak:
             metrics["held_out/weak_reward"] = " ".join(weak)
         if isinstance(self.config, AlignConfig) and self.config.is_anchored:  # --resume may change the budget

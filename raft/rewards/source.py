@@ -61,7 +61,6 @@ class RewardSource:
         is_environment_reward: whether the source passes on the results of an environment's ``get_reward``.
         judges_relevance: whether a good answer to another prompt should score lower. For a sentiment, it need not.
         contract: the contract of a reward model; None for every other source.
-        doubt: the end of a sentence that says why a judge's scores so far mean little; usually empty.
     """
 
     needs: Mapping[str, str] = MappingProxyType({})
@@ -74,7 +73,6 @@ class RewardSource:
     is_environment_reward: bool = False
     judges_relevance: bool = True
     contract: RewardContract | None = None
-    doubt: str = ""
 
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:
         """Score candidates on all ranks together.

@@ -69,6 +69,8 @@ class Progress:
 
     def consider_stopping(self, flags: OfflineStoppingConfig) -> None:
         """Apply ``--early_stopping`` to the evaluations so far."""
+        if flags.early_stopping != "none" and not self.losses:
+            warn_once("--early_stopping has no effect, because the trainer's evaluate() returns no loss")
         patience, min_gain = flags.early_stopping_patience, flags.early_stopping_min_gain
         for rule, reason in reasons_to_stop(self.losses, patience=patience, min_gain=min_gain).items():
             if flags.early_stopping in (rule, "both"):

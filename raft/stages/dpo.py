@@ -98,7 +98,7 @@ def main(config: DPOConfig) -> Path:
     journal.clear()
     counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)} | overlap
     results = {name: metrics.get(name) for name in ("accuracy", "margin", "loss", "kl")}
-    conclude(run, config, engine, trainer.progress, results | counts)
+    conclude(run, config, engine, trainer.held_out_history, results | counts)
     return run.path
 
 

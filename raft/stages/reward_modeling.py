@@ -109,7 +109,7 @@ def main(config: RewardModelingConfig) -> Path:
     summary |= {"worst_pairs": worst, "has_new_head": reader.saved is None}
     if held_out and distributed.is_main():
         print(_weaknesses.described(weaknesses))
-    conclude(run, config, engine, training.progress, summary | overlap)
+    conclude(run, config, engine, training.held_out_history, summary | overlap)
     if caveat := seen_caveat(overlap):
         warn_once(caveat)
     _warn_of_chance(contract)

@@ -129,7 +129,7 @@ def _train(config: SFTConfig) -> _Trained:
     export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
     summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
     summary |= {"num_held_out_rows": len(held_out)} | overlap
-    conclude(run, config, engine, training.progress, summary | {"check": check.results()})
+    conclude(run, config, engine, training.held_out_history, summary | {"check": check.results()})
     kept.delete_if_useless()
     if doubt:  # again, where the terminal stops
         note(doubt)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -52,7 +52,7 @@ class SupervisedTrainer:
         after_step: called on all ranks after each optimizer step.
         as_finished: returns a context in which the model is as it would be if training ended now.
         save_measured: saves the model in a folder, given its held-out metrics; None: as in ``exports/``.
-        progress: what training has measured so far.
+        held_out_history: what training has measured so far.
         after_checkpoint: called on all ranks after each checkpoint.
     """
 
@@ -65,10 +65,11 @@ class SupervisedTrainer:
     complete_export: Callable[[Path], object] = lambda directory: None
     card_for: Callable[[Path], str] = lambda directory: ""
     seen: _seen.Digests = field(default_factory=_seen.union)
+    _: KW_ONLY  # the fields of a subclass keep their positions
     after_step: Callable[[], None] = lambda: None
     as_finished: Callable[[], AbstractContextManager[None]] = nullcontext
     save_measured: Callable[[Path, Sums], object] | None = None
-    progress: Progress = field(default_factory=Progress)
+    held_out_history: Progress = field(default_factory=Progress)
     after_checkpoint: Callable[[], None] = lambda: None
 
     def run(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, *, save_steps: int) -> Sums:
@@ -92,7 +93,7 @@ class SupervisedTrainer:
         Returns:
             The metrics of the last evaluation, or {} without held-out rows.
         """
-        flags, progress = stopping_flags(config), self.progress
+        flags, progress = stopping_flags(config), self.held_out_history
         clock = Clock(engine, flags.max_minutes, engine.total_steps, run.opened_at)
         checkpoints = Checkpoints(
             run,
@@ -154,7 +155,7 @@ class SupervisedTrainer:
         )
         hidden, losses = not distributed.is_main(), []
         with tqdm(desc=self.name, initial=num_done, total=engine.total_steps, unit="step", disable=hidden) as bar:
-            while not self.progress.stopped and (metrics := next(steps, None)):
+            while not self.held_out_history.stopped and (metrics := next(steps, None)):
                 self.after_step()
                 if engine.num_steps % config.training.logging_steps == 0:
                     _log(run, engine.num_steps, "train", metrics)

@@ -159,7 +159,8 @@ function verdicts(judged) {
   if (!judged) return null;
   const several = new Set(judged.map(([name]) => name)).size > 1;
   return el("ul", { class: "verdicts" }, judged.map(([name, criterion, weight, met]) =>
-    el("li", { class: met === weight > 0 ? "" : "against" }, el("b", {}, met ? "yes" : "no"),
+    el("li", { class: met === null || met === weight > 0 ? "" : "against" },
+      el("b", {}, met === null ? "tie" : met ? "yes" : "no"),
       el("span", {}, several ? [visible(name), ": "] : null, visible(criterion), weight === 1 ? null : ` (weight ${weight})`))));
 }
 

@@ -168,7 +168,12 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: Prompts) -> dict[str, 
                 sample.selected,
                 "; ".join(sample.failures.values()) or None,
                 [
-                    [name, clipped(str(one["criterion"]), 300)[0], number(one["weight"]), bool(one["met"])]
+                    [
+                        name,
+                        clipped(str(one["criterion"]), 300)[0],
+                        number(one["weight"]),
+                        None if one.get("tied") else bool(one["met"]),
+                    ]
                     for name, verdicts in sample.judged.items()
                     for one in verdicts
                 ]

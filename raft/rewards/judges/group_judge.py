@@ -56,6 +56,7 @@ class GroupJudge(Judge):
         self.seed = seed
         self.is_independent, self._offers_ties = False, not earlier._has_earlier_prompts()
         self._position, self._lock, self._has_warned = PositionWatch(), threading.Lock(), False
+        self.doubt = ""  # the end of a sentence that says why its scores so far mean little
 
     def score(
         self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
