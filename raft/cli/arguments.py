@@ -28,7 +28,7 @@ from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
 from raft.runs import formats
 from raft.runs._moved import followed
-from raft.runs._stored_run import as_written, place_to_resume, run_of_config
+from raft.runs._stored_run import as_written, place_to_resume, run_of, run_of_config
 
 C = TypeVar("C")
 _SEVERAL_PATHS = "Separate several paths with commas: a.jsonl,b.jsonl."
@@ -145,7 +145,7 @@ def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> Given:
             )
     stored = _with_origins(schema, settings, "run")
     with merging_with({**stored, **values}, plans="plan" in schema.groups):
-        stored.rewrite(followed(stored, path.parent, values, resumes=True))
+        stored.rewrite(followed(stored, path.parent, values, subject=path.parent))
     if _predates_anchor(schema, stored):
         stored.add({"kl_loss_coefficient": 0.0}, "run")
     return stored
@@ -205,12 +205,14 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         flags.rewrite(completed, "run")
     values = Given({"config": files} if files else {})
     read = [_read_file(config_class, schema, path, flags) for path in files]
-    resumed, keeps_loss = _settle_place(read, flags), _predates_anchor(schema, flags)
+    resumed, keeps_loss = _settle_place(schema, read, flags), _predates_anchor(schema, flags)
+    evaluated = [run.resolve() for run in map(run_of, flags.get("models", ())) if run]
     for file in read:
         settings = file.settings
         if run := run_of_config(file.path):
+            subject = run if run.resolve() in evaluated else resumed
             with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
-                settings.rewrite(followed(settings, run, flags, resumes=run.resolve() == resumed))
+                settings.rewrite(followed(settings, run, flags, subject=subject))
         if formats.format_of(file.kept) == 1:
             settings.rewrite(formats.with_first_prompts(settings))
         if _predates_anchor(schema, settings):
@@ -250,7 +252,7 @@ def _read_file(config_class: type, schema: Schema, path: str, flags: Given) -> _
     return _File(Path(path), written, kept, settings)
 
 
-def _settle_place(files: Sequence[_File], flags: Given) -> Path | None:
+def _settle_place(schema: Schema, files: Sequence[_File], flags: Given) -> Path | None:
     """Return the folder to resume, if any. Correct the ``output_dir`` of a file whose run has moved."""
     values = {
         name: value for settings in (*(file.settings for file in files), flags) for name, value in settings.items()
@@ -259,7 +261,9 @@ def _settle_place(files: Sequence[_File], flags: Given) -> Path | None:
         return None
     if "output_dir" not in flags:
         file = next(file for file in reversed(files) if "output_dir" in file.settings)
-        place = place_to_resume(file.path, place)
+        fixed = (name for name in file.settings.keys() - {KEY} if schema.flags[name].options["on_resume"] == "fixed")
+        is_varied = any(values[name] != file.settings[name] for name in fixed if name not in OF_A_START)
+        place = place_to_resume(file.path, place, may_start=values["resume"] == "auto", is_varied=is_varied)
         file.settings.rewrite({"output_dir": place})
     return Path(place).resolve()
 

@@ -75,6 +75,7 @@ class Since(Enum):
     ANSWERS_FIRST = 8, "a response that was cut off in its thoughts gives way to any other, whatever its reward"
     USABLE_BEST = 8, "best/ is never a model that the comparison calls worse"
     OWN_SAMPLES = 9, "raft sft knows a model's own samples after it has been moved or merged"
+    STUCK_RESPONSES = 9, "responses that are stuck on one symbol or word keep a model out of best/"
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
 
     def applies(self, version: int | None = None) -> bool:

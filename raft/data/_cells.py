@@ -56,6 +56,13 @@ class WholeFloat(str):
     __slots__ = ()
 
 
+def with_numbers(row: Row) -> Row:
+    """Turn such cells into numbers, which keep both meanings in a JSON file that a later command scores."""
+    cells = {name: cell for name, cell in row.extra.items() if isinstance(cell, WholeFloat)}
+    numbers = {name: float(cell) for name, cell in cells.items() if str(float(cell)) == cell}
+    return replace(row, extra={**row.extra, **numbers}) if numbers else row
+
+
 @dataclass(frozen=True)
 class Cells:
     """The decoder for the rows of one file.

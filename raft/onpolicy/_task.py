@@ -135,7 +135,9 @@ class Task:
     def split(self, kinds: Collection[str]) -> Dataset:
         """Read the rows to train on, and the held-out ones."""
         data = load_split(self.dataset_path, self, max_rows=self.num_rows, **self._how(kinds))
-        return as_stored_in(self.split_by, data) if self.split_by else data
+        if self.split_by and data.held_out_percentage == self.validation_split_percentage:  # a small file may raise it
+            return as_stored_in(self.split_by, data)
+        return data
 
     def held_out(self, kinds: Collection[str], sources: Collection[str] = ()) -> list[Row]:
         """Read only the held-out rows. If their ``sources`` are known, no training row is parsed."""

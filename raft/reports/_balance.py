@@ -87,6 +87,7 @@ class Balance:
     group_by: str | None = None
     metrics: tuple[Mapping[str, Any], Mapping[str, Any]] = ({}, {})
     alarms: Alarms = ()
+    counts_loops: bool = True
 
     @cached_property
     def measures(self) -> list[Measure]:
@@ -251,7 +252,7 @@ class Balance:
 
     def _repetition(self) -> Iterator[Cost]:
         """A loop is also a repetition, so only the graver of the two is a cost."""
-        if costs := [*self._phrases(), *self._loops()]:
+        if costs := [*self._phrases(), *(self._loops() if self.counts_loops else ())]:
             yield max(costs, key=lambda cost: cost.overrules)
 
     def _loops(self) -> Iterator[Cost]:

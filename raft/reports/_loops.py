@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import unicodedata
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
@@ -13,24 +15,32 @@ from raft.rollout.samples import Sample
 
 Alarms = Sequence[Mapping[str, Any]]
 _LOOP = re.compile(r"(.{1,16}?)\1{7,}")
-_LAYOUT = re.compile(r"""[\d=_*.,:;~|+'"()\[\]{}\u2500-\u257f-]+""")  # of tables, arrays and rulers
-_NUM_READ = 400  # characters at the end of a response; a model rarely leaves a loop
+_LAYOUT = re.compile(r"""[=_*.,:;~|+'"\[\]{}\u2500-\u259f-]+|.*\d.*""")  # of tables, rulers, bars and arrays
+_NUM_READ = 1500  # characters at the end of a response; a model rarely leaves a loop
+_FILLED, _SHORTEST = 1 / 3, 16  # the fraction and the number of the characters that a loop must take
+_LONGEST_RULER, _BLANK_LINES = 120, "\n" * 32
 
 
 def is_stuck(sample: Sample) -> bool:
-    """Whether an answer has a symbol or a short text at least eight times in a row."""
+    """Whether a third of an answer is one symbol, emoji, or a short text in a loop, or it is cut off in such a loop."""
     answer = sample.reading.answer or sample.response
-    return _has_loop(answer[-_NUM_READ:], sample.finish_reason == "length")
+    return _BLANK_LINES in sample.response or _is_stuck(answer[-_NUM_READ:], sample.finish_reason == "length")
 
 
 @lru_cache(maxsize=1 << 12)  # the summary, the verdict, the cards and the page compare the same texts
-def _has_loop(text: str, is_cut_off: bool) -> bool:
-    """A ruler or a row of zeros counts only if the response is cut off in it."""
-    text = "".join(text.split())
-    return any(
-        not _LAYOUT.fullmatch(loop[1]) or (is_cut_off and len(text) - loop.end() < len(loop[1]))
-        for loop in _LOOP.finditer(text)
-    )
+def _is_stuck(text: str, is_cut_off: bool) -> bool:
+    text, filling = "".join(text.split()), Counter[str]()
+    for loop in _LOOP.finditer(text):
+        is_last = len(text) - loop.end() < len(loop[1])
+        if is_last and (is_cut_off or len(loop[0]) > _LONGEST_RULER):
+            return True
+        if not _LAYOUT.fullmatch(loop[1]):
+            filling["loops"] += len(loop[0])
+    for character, count in Counter(text).items():
+        category = unicodedata.category(character)
+        if category[0] in "PS" and not _LAYOUT.fullmatch(character):
+            filling["emoji" if category == "So" else character] += count
+    return max(filling.values(), default=0) >= max(_SHORTEST, _FILLED * len(text))
 
 
 def rise_in_training(alarms: Alarms) -> float:

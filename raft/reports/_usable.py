@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.reports._balance import WORSE, Balance
+from raft.reports._earlier import loops_bar_best
 from raft.reports._sources import Sources
 from raft.reports.changes import paired
 from raft.reports.metrics_log import read_metrics
@@ -20,7 +21,7 @@ class WhyWorse:
     """Compares each evaluation of a run with its first, without the held-out judges, which never influence a run."""
 
     def __init__(self, run: Path) -> None:
-        self._run = run
+        self._run, self._counts_loops = run, loops_bar_best()
         self._first: tuple[list[Sample], Mapping[str, Any]] | None = None
 
     def __call__(self, iteration: int, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> str | None:
@@ -35,7 +36,8 @@ class WhyWorse:
             self._first = [*read_samples(self._run / "held_out/0000.jsonl")], logged.get(0, {})
         initial, initial_metrics = self._first
         pairs = paired(*([replace(sample, judges={}) for sample in side] for side in (initial, stored)))
-        balance = Balance(pairs, Sources.of(settings_and_sources(self._run)), metrics=(initial_metrics, metrics))
+        sources = Sources.of(settings_and_sources(self._run))
+        balance = Balance(pairs, sources, metrics=(initial_metrics, metrics), counts_loops=self._counts_loops)
         if balance.outcome != WORSE:
             return None
         return f"it is worse than the initial model. {balance.finding}".rstrip(". ")

@@ -1,6 +1,11 @@
-"""Tell a resumed run of an earlier release which corrections it lacks."""
+"""What the run of an earlier release lacks: corrections, and the record of its place."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
 
 from raft.core.versions import Since, rules
 
@@ -14,7 +19,7 @@ CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("the loss on a model's own samples", "sft", "OWN_SAMPLES"),
     ("new tokens with LoRA", "sft", "TRAINED_INPUT_ROWS TRAINED_END_TOKEN"),
     ("quantised base models", _ALL, "QUANTISED_HANDOVER NARROW_REWARD_BASE"),
-    ("collapsed models in best/", _SAMPLING, "USABLE_BEST"),
+    ("collapsed models in best/", _SAMPLING, "STUCK_RESPONSES USABLE_BEST"),
     ("the split of changed data", _ALL, "KEPT_SPLIT"),
     ("cut-off responses", "align", "ANSWERS_FIRST RANKED_CUT_OFF WHOLE_CHARACTERS"),
     ("cut-off samples", "sft dpo", "CUT_OFF_TEXTS"),
@@ -43,3 +48,10 @@ def missing_corrections(command: str) -> str | None:
         return None
     release = _RELEASES[rules() - 1]
     return f"this run keeps the rules of {release}. Only a new run has the corrections to: {'; '.join(subjects)}"
+
+
+def was_started_in(output_dir: Path, run: Path, environment: Mapping[str, Any]) -> bool:
+    """Whether a run had this ``--output_dir``. Up to format 8, only its command line or its name can tell."""
+    words = [part for word in environment.get("arguments") or () for part in str(word).split("=", 1)]
+    recorded = environment.get("output_dir") or dict(pairwise(words)).get("--output_dir")
+    return Path(recorded) == output_dir if recorded else run.resolve().name == output_dir.name

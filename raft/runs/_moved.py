@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,7 +19,7 @@ from raft.core import json_file
 from raft.core._identity import Reference, warn_of_change
 from raft.core.errors import UserError
 from raft.core.folders import entries
-from raft.core.shared_files import flattened
+from raft.core.shared_files import flattened, with_callers_paths
 from raft.core.terminal import warn_once
 from raft.core.yaml_file import load_yaml
 from raft.runs.formats import ENVIRONMENT, upgraded
@@ -66,24 +66,31 @@ def _paths_in(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def is_other_project(settings: Mapping[str, Any], run: Path) -> bool:
-    """Whether the working directory has its own version of an input that the run has next to it."""
+    """Whether the user's working directory has its own copy of an input that the run has next to it."""
     inputs = filter(None, (_Input.of(path, run) for _, path in _paths_in(settings) if not os.path.isabs(path)))
-    twice = (one for one in inputs if os.path.exists(one.path) and os.path.exists(one.nearby))
-    return any(not one.is_at(one.path) and _digest(one.path) != _digest(one.nearby) for one in twice)
+    places = ((with_callers_paths(one.path), one.nearby) for one in inputs)
+    return any(all(map(os.path.exists, pair)) and not _is_same(*pair) for pair in places)
 
 
 def relocated(
-    settings: Mapping[str, Any], run: Path, *, restores: bool = False, prefers: Preference = "original"
+    settings: Mapping[str, Any],
+    run: Path,
+    *,
+    restores: bool = False,
+    prefers: Preference = "original",
+    in_use: Collection[str] = (),
 ) -> dict[str, Any]:
     """Return some or all settings of a run, flat or in groups, with the paths that its inputs have now.
 
     Args:
         restores: merge a deleted copy again.
+        in_use: the real paths of inputs that another run has taken from this one, and must keep.
     """
 
     def locate(path: str) -> str:
         stored = _Input.of(path, run)
-        place = stored and stored.find(restores=restores, prefers=prefers)
+        is_in_use = stored and os.path.realpath(stored.nearby) in in_use
+        place = stored and stored.find(restores=restores, prefers="changed" if is_in_use else prefers)
         return _shortened(place) if place and not _is_same(place, path) else path
 
     def follow(name: str, value: Any) -> Any:
@@ -102,17 +109,23 @@ def relocated(
     return dict(follow("", settings))
 
 
-def followed(settings: Mapping[str, Any], run: Path, given: Mapping[str, Any], *, resumes: bool) -> dict[str, Any]:
+def followed(
+    settings: Mapping[str, Any], run: Path, given: Mapping[str, Any], *, subject: Path | None
+) -> dict[str, Any]:
     """Relocate the settings that a command takes from a run.
 
     Args:
         given: the values that override those of the run.
-        resumes: whether the command continues that very run.
+        subject: the run that the command resumes or evaluates, if any.
     """
-    start = {} if resumes or _MODEL in given else _adapter_as_start(settings, run)
+    is_subject = subject is not None and subject.resolve() == run.resolve()
+    start = {} if is_subject or _MODEL in given else _adapter_as_start(settings, run)
     used = {name: value for name, value in settings.items() if name not in given and name not in start}
-    on_resume: Preference = "changed" if given.get("changed_inputs") == "accept" else "original"
-    return relocated(used, run, restores=True, prefers=on_resume if resumes else "as_written") | start
+    if is_subject:
+        accepts = given.get("changed_inputs") == "accept"
+        return relocated(used, run, restores=True, prefers="changed" if accepts else "original")
+    in_use = {*map(os.path.realpath, environment_of(subject).get(KEY) or ())} if subject else ()
+    return relocated(used, run, restores=True, prefers="as_written", in_use=in_use) | start
 
 
 def _adapter_as_start(settings: Mapping[str, Any], run: Path) -> dict[str, str]:
@@ -179,7 +192,8 @@ class _Input:
         entry = record.get(path) if isinstance(record, dict) else _without_record(path, run)
         if not isinstance(entry, dict):
             return None
-        nearby = os.path.abspath(run / str(entry.get("from_run")))
+        places = [os.path.abspath(one / str(entry.get("from_run"))) for one in (run, run.resolve())]  # it may be a link
+        nearby = next(filter(os.path.exists, places), places[0])
         return cls(run, path, nearby, entry.get("digest"), Reference.read(entry.get("model"), run / ENVIRONMENT))
 
     def is_at(self, place: str) -> bool:
@@ -201,7 +215,8 @@ class _Input:
             other for other in others if not (self.is_at(other) if original else _digest(other) == _digest(place))
         ]
         for other in others:
-            warn_once(f"using {place}, which differs from {other}. To use the latter, pass its path")
+            user = "this command" if prefers == "as_written" else self.run
+            warn_once(f"{user} uses {place}, which differs from {other}. To use the latter, pass its path")
         has_changed = not original and not any(map(self.is_at, others))
         if has_changed and self.model:
             warn_of_change(_shortened(place), self.run)

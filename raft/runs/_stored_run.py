@@ -16,6 +16,7 @@ from raft.core.shared_files import flattened
 from raft.core.terminal import warn_once
 from raft.core.yaml_file import KeyPath, load_yaml, load_yaml_with_lines
 from raft.runs import formats
+from raft.runs._earlier import was_started_in
 from raft.runs._moved import environment_of, is_other_project, relocated
 
 # ------------------------------------------------------------------ place
@@ -44,20 +45,26 @@ def run_of_config(file: Path) -> Path | None:
     return file.parent if file.name == "config.yaml" or _choices.KEY in flattened(load_yaml(file)) else None
 
 
-def place_to_resume(file: Path, output_dir: str) -> str:
+def place_to_resume(file: Path, output_dir: str, *, may_start: bool, is_varied: bool) -> str:
     """Say which folder ``--resume`` means, if its ``output_dir`` comes from a file.
 
     A run's own config means that run, wherever it is now. The path stays if the user has edited it, if it has a run
-    too, or if the config serves as a template for other data.
+    too, or if the config serves as a template for a new run.
+
+    Args:
+        may_start: whether the command starts a new run if it finds none.
+        is_varied: whether the command changes a setting of the file that a resumed run must keep.
     """
     if not (run := run_of_config(file)) or run.resolve() == Path(output_dir).resolve():
         return output_dir
     settings = flattened(load_yaml(file))
-    recorded = environment_of(run).get("output_dir") or settings_of(run).get("output_dir")
-    if Path(str(settings.get("output_dir"))) != Path(str(recorded)):
+    if settings.get("output_dir") != settings_of(run).get("output_dir"):
         return output_dir
-    if _is_run(Path(output_dir)) or is_other_project(settings, run):
-        warn_once(f"--resume: using {output_dir}, the output_dir of {file}. To continue {run}, pass it as --output_dir")
+    is_edited = not was_started_in(Path(str(settings.get("output_dir"))), run, environment_of(run))
+    is_template = may_start and (is_varied or is_other_project(settings, run))
+    if is_edited or is_template or _is_run(Path(output_dir)):
+        action = "continuing" if _is_run(Path(output_dir)) else "starting a new run in" if may_start else "looking in"
+        warn_once(f"--resume: {action} {output_dir}, as {file} says. To continue {run}, pass it as --output_dir")
         return output_dir
     warn_once(f"--resume: {output_dir} has no run, so this continues {run}. For a new run, pass --output_dir")
     return str(run)

@@ -96,12 +96,12 @@ def _with_sampling_settings(
 def _is_own(model: str, record: SampledWith, file: str) -> bool:
     """Whether the samples in a file are those of a model."""
     folder = Path(model_in(model))
-    if Path(model_in(record.model)).resolve() == folder.resolve():
-        return True
-    if not knows_samplers_by_contents():
-        return False
-    weights = record.weights or digest_of_origin(Path(model_in(sampler_of(record.model, Path(file)))))
-    return bool(weights) and weights == digest_of_origin(folder)
+    has_same_name = Path(model_in(record.model)).resolve() == folder.resolve()
+    if not (knows_samplers_by_contents() and (own := digest_of_origin(folder))):
+        return has_same_name
+    if record.weights:
+        return record.weights == own
+    return has_same_name or digest_of_origin(Path(model_in(sampler_of(record.model, Path(file))))) == own
 
 
 def unpack_if_unsupported(

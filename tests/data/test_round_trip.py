@@ -324,6 +324,13 @@ def test_a_whole_float_has_both_spellings_unless_it_is_known_to_be_a_text():
     assert scores(path, data_rules=8)[:2] == [-1, 0], "a run of 1.2.0 resumes on the rows that it had"
 
 
+def test_a_whole_float_keeps_both_spellings_in_samples():
+    path = table(prompt=["a", "b", "c"], answer=["4.0", "5.0", ""], said=["4", "5.0", "6"])
+    Path("task.yaml").write_text(f"dataset_path: {path}\nreward: [rule:exact]\nvalidation_split_percentage: 0")
+    assert main(["sample", "--config=task.yaml", "--model_name_or_path=column:said", "--output_file=s.jsonl"]) == 0
+    assert scores("s.jsonl").count(0) == 2
+
+
 SCALARS = ["4.0", "4", "-2.0", "4.5", "007", "1e3", "true", "NA", "2024-01-05", "1,5", "Ulm", "[1, 3)"]
 LISTS = ["['Ulm', 'Bonn']", '["a", "b"]', "[1, 3]", "[1 2 3]"]
 

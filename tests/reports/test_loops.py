@@ -27,14 +27,14 @@ def test_many_stuck_responses_overrule_the_reward(tmp_path, unit):
 
 
 def test_fewer_suffice_if_the_drift_watch_saw_them_too(tmp_path):
-    verdict, text = trained(tmp_path, "!" * 30, 25)
+    verdict, text = trained(tmp_path, "!" * 80, 25)
     assert (verdict["outcome"], verdict["use"]) == ("better", "final")
     assert "50% of the trained text was beyond --kl_budget" in text
     assert "It has not prevented the costs." in text
     saw(tmp_path, by_checker=True)
-    assert trained(tmp_path, "!" * 30, 25)[0]["outcome"] == "better"
+    assert trained(tmp_path, "!" * 80, 25)[0]["outcome"] == "better"
     saw(tmp_path)
-    verdict, text = trained(tmp_path, "!" * 30, 25)
+    verdict, text = trained(tmp_path, "!" * 80, 25)
     assert (verdict["outcome"], verdict["use"]) == ("worse", "initial")
     assert "from 1% to 41% of the training samples" in text
 
@@ -46,7 +46,15 @@ def test_longer_loops_overrule_a_function_if_the_drift_watch_saw_them(tmp_path):
     assert trained(tmp_path, phrases, 70)[0]["outcome"] == "worse"
 
 
-@pytest.mark.parametrize("form", ['{"a": "b", "c": "d"}', "|" + "-" * 30 + "|", str([0] * 9), "1000000000", "Wow!!!"])
+@pytest.mark.parametrize("filler", [":) " * 40, "*" * 200, "\n" * 40, prose(0).replace(" ", "!!!!!!! "), "☺☀★" * 30])
+def test_a_finished_response_is_stuck_if_it_is_filled(tmp_path, filler):
+    assert trained(tmp_path, filler, 40)[0]["outcome"] == "worse"
+
+
+FORMS = ['{"a": "b", "c": "d"}', f"|{'-' * 90}|", str([0] * 9), "Wow!!!", "#" * 10, "0xAAAAAAAA", "★" * 9, "<br>" * 8]
+
+
+@pytest.mark.parametrize("form", FORMS)
 def test_a_learned_form_is_no_loop(tmp_path, form):
     saw(tmp_path)
     verdict, text = trained(tmp_path, form, 100)

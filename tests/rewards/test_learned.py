@@ -15,6 +15,20 @@ from raft.runs.files import write_json
 from tests.reports.test_costs import MODEL, keys, prose, responses
 from tests.reports.test_verdict import stored_run
 
+DECLARED = """
+from functools import partial
+
+def plain(responses): ...
+def judge(responses): ...
+judge.is_learned = True
+
+class Model:
+    is_learned = True
+    def score(self, responses): ...
+
+bound, method = partial(judge), Model().score
+"""
+
 
 @pytest.fixture(autouse=True)
 def work(tmp_path, monkeypatch):
@@ -45,6 +59,8 @@ def test_a_function_that_wraps_a_model_trains_and_reports_as_the_model(talkative
         ("org/judge", True, False),
         ("declared.py:judge", True, False),
         ("declared.py:judge,learned=false", False, False),
+        ("declared.py:bound", True, False),
+        ("declared.py:method", True, False),
         ("declared.py:plain", False, True),
         ("http://127.0.0.1:1,learned=true", True, False),
         ("http://127.0.0.1:1", False, True),
@@ -53,7 +69,7 @@ def test_a_function_that_wraps_a_model_trains_and_reports_as_the_model(talkative
 )
 def test_the_anchor_and_the_verdict_agree(reward, is_learned, is_asked, tmp_path, monkeypatch):
     monkeypatch.setitem(KINDS, "own", type("Own", (Kind,), {"is_learned": True}))
-    Path("declared.py").write_text("def plain(responses): ...\ndef judge(responses): ...\njudge.is_learned = True")
+    Path("declared.py").write_text(DECLARED)
     settings = MODEL | {"reward": [f"judge={reward}"]}
     assert parse(AlignConfig, ["--reward", reward], prog="").is_anchored == is_learned
 

@@ -188,7 +188,7 @@ def test_a_new_run_reads_the_working_directory_and_a_resumed_one_its_own_files(p
     assert settings_of(Path("new"))["dataset_path"] == f"a.jsonl,{project}/b.jsonl"
     shutil.copy(project / "b.jsonl", ".")
     assert settings_of(Path("new"))["reward"] == ["out/rm/final", "own.py:length"]
-    assert f"using a.jsonl, which differs from {project}/a.jsonl" in capsys.readouterr().err
+    assert f"this command uses a.jsonl, which differs from {project}/a.jsonl" in capsys.readouterr().err
     run(f"{RESUME} {project}/out/raft --dataset_path a.jsonl,b.jsonl", 2)
     run(f"{RESUME} {project}/out/raft --changed_inputs accept")
     assert_same_adapter(project / "out/raft", project / "out/whole")

@@ -65,6 +65,12 @@ def renamed():
     return Places(run="archive/old/first")
 
 
+def linked():
+    os.chdir("..")
+    os.symlink("project/out/run", "latest")
+    return Places("project", "latest")
+
+
 def copied():
     os.chdir("..")
     shutil.copytree("project", "copy")
@@ -142,6 +148,11 @@ def of_the_records(at):
 def of_the_held_out_rows(at, endpoint):
     run(f"evaluate {at.run} --output_dir evaluated")
     yield "evaluate", old_responses("evaluated/responses.jsonl")
+    run(f"evaluate {at.run} --config {at.run}/config.yaml --output_dir evaluated")
+    yield "evaluate with its config", old_responses("evaluated/responses.jsonl")
+    data = f"--dataset_path {at.data}/rows.jsonl {SPLIT} {SHORT}"
+    run(f"sample --model_name_or_path {at.run} {data} --num_samples_per_prompt 1 --output_file training.jsonl")
+    yield "sample its training rows", [prompt for prompt, _ in old_responses("training.jsonl")]
     pairs = f"--dataset_path {at.data}/rows.jsonl {SPLIT} --num_probed_pairs 0"
     run(f"evaluate-reward --reward {at.data}/out/rm/final {pairs} --output_dir pairs")
     rows = read_jsonl(Path(at.data, "rows.jsonl"))
@@ -200,7 +211,7 @@ def expected(made_once, talkative_model, endpoint, tmp_path, monkeypatch):
     return json.loads(Path("answers.json").read_text())
 
 
-@pytest.mark.parametrize("event", [moved, renamed, copied, resumed, merged, reordered, extended])
+@pytest.mark.parametrize("event", [moved, renamed, linked, copied, resumed, merged, reordered, extended])
 def test_every_command_gives_the_same_answer(event, expected, endpoint):
     assert all(expected.values()), expected
     found = answers(event(), endpoint, has_changed=event in (reordered, extended))
@@ -208,7 +219,9 @@ def test_every_command_gives_the_same_answer(event, expected, endpoint):
 
 
 def test_the_samples_of_another_model_stay_plain_texts():
-    line = f"sft {LORA} --model_name_or_path out/half --dataset_path samples.jsonl --max_steps 1 --output_dir other"
+    shutil.rmtree("out/run")
+    os.rename("out/half", "out/run")  # the path that the samples name
+    line = f"sft {LORA} --model_name_or_path out/run --dataset_path samples.jsonl --max_steps 1 --output_dir other"
     assert "which is not the model in training" in run(line)
 
 
@@ -216,8 +229,13 @@ def place_of(config, *flags):
     return parse(AlignConfig, ["--config", str(config), "--resume", "auto", *flags], prog="").run.output_dir
 
 
-def test_an_output_dir_that_the_user_chose_is_obeyed():
+@pytest.mark.parametrize("record", [{}, {"output_dir": None, "arguments": ["--output_dir=out/run"]}], ids=["9", "8"])
+def test_an_output_dir_that_the_user_chose_is_obeyed(record):
     config = Path(renamed().run, "config.yaml")
+    environment = config.with_name("environment.json")
+    environment.write_text(json.dumps(json.loads(environment.read_text()) | record))
+    assert place_of(config) == str(config.parent)
+    assert place_of(config, "--seed", "7") == "out/run", "another seed means a new run"
     assert place_of(config, "--output_dir", "out/run") == "out/run"
     for edited in (config.with_name("second.yaml"), config):
         edited.write_text(config.read_text().replace("out/run", "out/second"))
@@ -229,7 +247,19 @@ def test_a_copy_says_that_its_config_names_the_original(capsys):
     assert "To continue out/copy, pass it as --output_dir" in capsys.readouterr().err
 
 
-def test_a_project_with_its_own_data_does_not_continue_the_run_of_its_config():
+def test_a_project_with_its_own_data_does_not_continue_the_run_of_its_config(tmp_path, monkeypatch):
+    shutil.copy("rows.jsonl", "..")
     os.chdir("..")
-    write_jsonl(Path("rows.jsonl"), rows_of("other", 20))
     assert place_of("project/out/run/config.yaml") == "out/run"
+    os.chdir("project/base")  # as the scripts do, which run in the repository
+    monkeypatch.setenv("RAFT_CALLER_DIR", str(tmp_path))
+    assert place_of(tmp_path / "project/out/run/config.yaml") == str(tmp_path / "out/run")
+
+
+def test_a_repeated_command_keeps_the_data_that_it_found_next_to_its_config():
+    os.chdir("..")
+    line = "align --config project/out/half/config.yaml --output_dir job --resume auto"
+    run(line)
+    write_jsonl(Path("rows.jsonl"), rows_of("other", 20))
+    run(f"{line} --num_raft_iteration 2")
+    assert weights("job/final") == weights("project/out/run/final")

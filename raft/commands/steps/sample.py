@@ -13,6 +13,7 @@ from raft.core._identity import digest_of_origin
 from raft.core.errors import UserError
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
+from raft.data._cells import with_numbers
 from raft.data.loading import Dataset, listed
 from raft.endpoints.http_client import RemoteSettings
 from raft.environments.agent import Agent, load_agent
@@ -38,7 +39,7 @@ def main(config: SampleConfig) -> str:
     refuse_unwritable(output, "--output_file", is_file=True)
     refuse_input(output, "--output_file", step.dataset_path)
     source = config.model.model_name_or_path
-    task = _task(config, agent)
+    task = _task(config, agent).as_split_by([source])
     data = _read(task)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
     sampler = load_sampler(source, MODEL_FLAG, _options(config))
@@ -89,7 +90,7 @@ def _read(task: Task) -> Dataset:
         warn_once(f"skipped: {listed(data.skipped.left_out)}")
     if data.held_out and distributed.is_main():
         print(f"skipping {len(data.held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
-    return data
+    return replace(data, rows=[*map(with_numbers, data.rows)])
 
 
 def _prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleConfig) -> list[Prompt]:

@@ -6,7 +6,7 @@ import inspect
 import math
 import re
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from raft.core.errors import brief
@@ -16,6 +16,8 @@ from raft.rewards.functions.trl_arguments import source_text
 from raft.rewards.functions.verl_functions import TRUTHS, is_of_verl
 from raft.rewards.kinds import Kind, Loading, checked_correct_score
 from raft.rewards.source import RewardSource
+
+_LEARNED = "is_learned"
 
 
 class FunctionKind(Kind):
@@ -43,7 +45,9 @@ class FunctionKind(Kind):
     def _says_learned(self) -> bool:
         if "learned" in self.spec.options:
             return self.spec.options["learned"] == "true"
-        declared = getattr(self.function, "is_learned", False)
+        inner = self.function.func if isinstance(self.function, partial) else self.function
+        owners = self.function, inner, getattr(inner, "__self__", None)  # the last is the object of a method
+        declared = next((getattr(owner, _LEARNED) for owner in owners if hasattr(owner, _LEARNED)), False)
         if not isinstance(declared, bool):
             warn_once(f"{self.spec.flag}: is_learned: got {brief(declared)}, expected True or False. It is ignored")
         return declared is True
