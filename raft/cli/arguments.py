@@ -261,9 +261,12 @@ def _settle_place(schema: Schema, files: Sequence[_File], flags: Given) -> Path 
         return None
     if "output_dir" not in flags:
         file = next(file for file in reversed(files) if "output_dir" in file.settings)
-        fixed = (name for name in file.settings.keys() - {KEY} if schema.flags[name].options["on_resume"] == "fixed")
-        is_varied = any(values[name] != file.settings[name] for name in fixed if name not in OF_A_START)
-        place = place_to_resume(file.path, place, may_start=values["resume"] == "auto", is_varied=is_varied)
+        fixed = {name for name in file.settings if schema.flags[name].options["on_resume"] == "fixed"}
+        fixed -= {KEY, *OF_A_START}
+        written = _read_mapping(schema, file.kept, str(file.path), {})
+        edited = {*edited_in(written, {name: flag.default for name, flag in schema.flags.items()})} - {"data_rules"}
+        changes = {name: values[name] for name in fixed if name in edited or values[name] != file.settings[name]}
+        place = place_to_resume(file.path, place, changes, may_start=values["resume"] == "auto")
         file.settings.rewrite({"output_dir": place})
     return Path(place).resolve()
 

@@ -40,7 +40,7 @@ _BY_NAME = {
     **dict.fromkeys((*REPLIES, "solution"), Role.RESPONSE),
     "margin": Role.NUMBER,
 }
-_OF_SAMPLES = ("columns", "episode", "response_mask", "sampled_with")  # of the rows that raft writes
+_OF_SAMPLES = ("columns", "episode", "response_mask", "sampled_with", "whole_floats")  # of the rows that raft writes
 _ANY_ROLE = {*ROLES, *TOOL_ROLES, "tool_call", "tool_response"}
 _BODIES = {"content", "value", "tool_calls", "function_call"}
 _MESSAGES_AS_TEXT = re.compile(r"""\s*\[?\s*\{\s*['"](role|from|content|value)['"]\s*:""")
@@ -54,13 +54,6 @@ class WholeFloat(str):
     """A cell such as ``4.0``, which may also mean 4: pandas writes integers in this way if some are missing."""
 
     __slots__ = ()
-
-
-def with_numbers(row: Row) -> Row:
-    """Turn such cells into numbers, which keep both meanings in a JSON file that a later command scores."""
-    cells = {name: cell for name, cell in row.extra.items() if isinstance(cell, WholeFloat)}
-    numbers = {name: float(cell) for name, cell in cells.items() if str(float(cell)) == cell}
-    return replace(row, extra={**row.extra, **numbers}) if numbers else row
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,6 @@ from pathlib import Path
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from raft.core._rank_0 import from_rank_0
 from raft.core.terminal import note
 from raft.data import _seen
 from raft.data.earlier import keeps_split
@@ -30,6 +29,8 @@ def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
 
     New prompts stay where they are, as do those that were on both sides. All ranks must call this.
     """
+    from raft.core._rank_0 import from_rank_0  # imports torch
+
     if not (data.held_out_percentage and keeps_split()):
         return data
     recorded = from_rank_0(lambda: _seen.recorded_in(run.path, _FILE) if run.resumes else _seen.NOTHING)

@@ -55,7 +55,7 @@ class Task:
         named_columns: those that other flags name, such as gates and ``--group_by``.
         agent: the loaded code of ``acting``.
         response_columns: those that flags name as a sampler.
-        split_by: a stored run, whose prompts stay on their sides of the split.
+        splits: stored runs by the percentage that they held out. With the same one, their prompts keep their sides.
     """
 
     dataset_path: str
@@ -74,7 +74,7 @@ class Task:
     agent: Agent | None = None
     chosen_response_limit: int = 0
     response_columns: Collection[str] = ()
-    split_by: Path | None = None
+    splits: Mapping[float, Path] = field(default_factory=dict)
 
     @classmethod
     def of(cls, config: Any, agent: Agent | None = None) -> Task:
@@ -113,10 +113,8 @@ class Task:
     def as_split_by(self, models: Iterable[str]) -> Task:
         """Keep the split of the first run among the models that had this data, unless the user has chosen another."""
         is_split = self.validation_split_percentage and not self.eval_dataset_path
-        for run in filter(None, map(run_of, models)) if is_split else ():
-            if percentage_held_out(run, self.dataset_path) == self.validation_split_percentage:
-                return replace(self, split_by=run)
-        return self
+        runs = [*filter(None, map(run_of, models))] if is_split else []
+        return replace(self, splits={percentage_held_out(run, self.dataset_path): run for run in reversed(runs)})
 
     def reads(self, column: str) -> bool:
         """Whether anything other than the model reads a column."""
@@ -135,9 +133,8 @@ class Task:
     def split(self, kinds: Collection[str]) -> Dataset:
         """Read the rows to train on, and the held-out ones."""
         data = load_split(self.dataset_path, self, max_rows=self.num_rows, **self._how(kinds))
-        if self.split_by and data.held_out_percentage == self.validation_split_percentage:  # a small file may raise it
-            return as_stored_in(self.split_by, data)
-        return data
+        run = self.splits.get(data.held_out_percentage)
+        return as_stored_in(run, data) if run else data
 
     def held_out(self, kinds: Collection[str], sources: Collection[str] = ()) -> list[Row]:
         """Read only the held-out rows. If their ``sources`` are known, no training row is parsed."""

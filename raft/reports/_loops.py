@@ -15,10 +15,10 @@ from raft.rollout.samples import Sample
 
 Alarms = Sequence[Mapping[str, Any]]
 _LOOP = re.compile(r"(.{1,16}?)\1{7,}")
-_LAYOUT = re.compile(r"""[=_*.,:;~|+'"\[\]{}\u2500-\u259f-]+|.*\d.*""")  # of tables, rulers, bars and arrays
+_LAYOUT = re.compile(r"""[\d&=_*.,:;~|+'"\[\]{}\u2500-\u259f-]+""")  # of tables, rulers, bars and arrays
 _NUM_READ = 1500  # characters at the end of a response; a model rarely leaves a loop
 _FILLED, _SHORTEST = 1 / 3, 16  # the fraction and the number of the characters that a loop must take
-_LONGEST_RULER, _BLANK_LINES = 120, "\n" * 32
+_LONGEST_RULER, _GRID_LINES, _BLANK_LINES = 120, 4, "\n" * 32
 
 
 def is_stuck(sample: Sample) -> bool:
@@ -29,14 +29,15 @@ def is_stuck(sample: Sample) -> bool:
 
 @lru_cache(maxsize=1 << 12)  # the summary, the verdict, the cards and the page compare the same texts
 def _is_stuck(text: str, is_cut_off: bool) -> bool:
+    is_grid = len({*text.splitlines()}) >= _GRID_LINES  # such as a map, or rows of stars
     text, filling = "".join(text.split()), Counter[str]()
     for loop in _LOOP.finditer(text):
         is_last = len(text) - loop.end() < len(loop[1])
         if is_last and (is_cut_off or len(loop[0]) > _LONGEST_RULER):
             return True
-        if not _LAYOUT.fullmatch(loop[1]):
+        if not _LAYOUT.fullmatch(loop[1]) or len(loop[0]) > 2 * _LONGEST_RULER:
             filling["loops"] += len(loop[0])
-    for character, count in Counter(text).items():
+    for character, count in Counter("" if is_grid else text).items():
         category = unicodedata.category(character)
         if category[0] in "PS" and not _LAYOUT.fullmatch(character):
             filling["emoji" if category == "So" else character] += count

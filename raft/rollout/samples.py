@@ -10,6 +10,7 @@ from typing import Any
 
 from raft.core import json_file
 from raft.core.errors import UserError, brief
+from raft.data._cells import WholeFloat
 from raft.data.chat.thoughts import Reading, read
 from raft.data.chat.tool_calls import Call, calls_in, structured, transcript, with_calls
 from raft.data.dialogues import Message
@@ -248,6 +249,8 @@ class Sample:
             row["judge_reasons"] = self.judge_reasons
         if self.aborted:
             row["aborted"] = self.aborted
+        if whole_floats := [name for name, cell in columns.items() if isinstance(cell, WholeFloat)]:
+            row["whole_floats"] = whole_floats
         if self.is_retry:
             row["retry"] = True
         if self.sampled_with:
@@ -278,7 +281,10 @@ class Sample:
         stored = StoredRow(row, where)
         stored.require(required)
         get = stored.get
-        prompt = Prompt(str(get("prompt_id", "")), stored.messages(), [], get("columns", {}), get("prompt_tail"), where)
+        columns = get("columns", {})
+        if names := get("whole_floats"):
+            columns = {name: WholeFloat(cell) if name in names else cell for name, cell in columns.items()}
+        prompt = Prompt(str(get("prompt_id", "")), stored.messages(), [], columns, get("prompt_tail"), where)
         return cls(
             sample_id=get("sample_id", 0),
             prompt_index=get("prompt_index", 0),

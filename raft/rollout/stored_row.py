@@ -24,6 +24,7 @@ TYPES: dict[str, tuple[Any, str]] = {
     "prompt": ((list, str), "messages or a text"),
     "prompt_tail": _TEXT,
     "columns": _OBJECT,
+    "whole_floats": _LIST,
     "response": _TEXT,
     "as_sampled": _TEXT,
     "response_tokens": _LIST,

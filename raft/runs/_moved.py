@@ -72,6 +72,13 @@ def is_other_project(settings: Mapping[str, Any], run: Path) -> bool:
     return any(all(map(os.path.exists, pair)) and not _is_same(*pair) for pair in places)
 
 
+def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
+    """Whether the new value of a flag only gives other paths to the contents that a run had."""
+    old, new = ([path for _, path in _paths_in({name: one})] for one in (stored, value))
+    inputs = (_Input.of(path, run) for path in old)
+    return 0 < len(old) == len(new) and all(one and one.is_at(path) for one, path in zip(inputs, new, strict=True))
+
+
 def relocated(
     settings: Mapping[str, Any],
     run: Path,

@@ -6,6 +6,7 @@ Commands ask here which stored facts apply, so that they agree after a run or it
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from raft.core.terminal import warn_once
 from raft.core.yaml_file import KeyPath, load_yaml, load_yaml_with_lines
 from raft.runs import formats
 from raft.runs._earlier import was_started_in
-from raft.runs._moved import environment_of, is_other_project, relocated
+from raft.runs._moved import environment_of, is_other_project, names_same_inputs, relocated
 
 # ------------------------------------------------------------------ place
 
@@ -45,7 +46,7 @@ def run_of_config(file: Path) -> Path | None:
     return file.parent if file.name == "config.yaml" or _choices.KEY in flattened(load_yaml(file)) else None
 
 
-def place_to_resume(file: Path, output_dir: str, *, may_start: bool, is_varied: bool) -> str:
+def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, may_start: bool) -> str:
     """Say which folder ``--resume`` means, if its ``output_dir`` comes from a file.
 
     A run's own config means that run, wherever it is now. The path stays if the user has edited it, if it has a run
@@ -53,7 +54,7 @@ def place_to_resume(file: Path, output_dir: str, *, may_start: bool, is_varied: 
 
     Args:
         may_start: whether the command starts a new run if it finds none.
-        is_varied: whether the command changes a setting of the file that a resumed run must keep.
+        changes: the user's new values of settings that a resumed run must keep.
     """
     if not (run := run_of_config(file)) or run.resolve() == Path(output_dir).resolve():
         return output_dir
@@ -61,8 +62,9 @@ def place_to_resume(file: Path, output_dir: str, *, may_start: bool, is_varied: 
     if settings.get("output_dir") != settings_of(run).get("output_dir"):
         return output_dir
     is_edited = not was_started_in(Path(str(settings.get("output_dir"))), run, environment_of(run))
-    is_template = may_start and (is_varied or is_other_project(settings, run))
-    if is_edited or is_template or _is_run(Path(output_dir)):
+    is_varied = not all(names_same_inputs(name, settings.get(name), value, run) for name, value in changes.items())
+    is_template = is_edited or is_varied or is_other_project(settings, run)
+    if (is_template if may_start else is_edited) or _is_run(Path(output_dir)):
         action = "continuing" if _is_run(Path(output_dir)) else "starting a new run in" if may_start else "looking in"
         warn_once(f"--resume: {action} {output_dir}, as {file} says. To continue {run}, pass it as --output_dir")
         return output_dir

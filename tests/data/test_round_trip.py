@@ -329,6 +329,7 @@ def test_a_whole_float_keeps_both_spellings_in_samples():
     Path("task.yaml").write_text(f"dataset_path: {path}\nreward: [rule:exact]\nvalidation_split_percentage: 0")
     assert main(["sample", "--config=task.yaml", "--model_name_or_path=column:said", "--output_file=s.jsonl"]) == 0
     assert scores("s.jsonl").count(0) == 2
+    assert '"answer": "4.0"' in Path("s.jsonl").read_text(), "a function still gets the text"
 
 
 SCALARS = ["4.0", "4", "-2.0", "4.5", "007", "1e3", "true", "NA", "2024-01-05", "1,5", "Ulm", "[1, 3)"]

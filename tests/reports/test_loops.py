@@ -46,12 +46,24 @@ def test_longer_loops_overrule_a_function_if_the_drift_watch_saw_them(tmp_path):
     assert trained(tmp_path, phrases, 70)[0]["outcome"] == "worse"
 
 
-@pytest.mark.parametrize("filler", [":) " * 40, "*" * 200, "\n" * 40, prose(0).replace(" ", "!!!!!!! "), "☺☀★" * 30])
+@pytest.mark.parametrize(
+    "filler",
+    [
+        ":) " * 40,
+        "*" * 200,
+        "*" * 400 + " End.",
+        " 10/10" * 20,
+        "\n" * 40,
+        prose(0).replace(" ", "!!!!!!! "),
+        "☺☀★" * 30,
+    ],
+)
 def test_a_finished_response_is_stuck_if_it_is_filled(tmp_path, filler):
     assert trained(tmp_path, filler, 40)[0]["outcome"] == "worse"
 
 
 FORMS = ['{"a": "b", "c": "d"}', f"|{'-' * 90}|", str([0] * 9), "Wow!!!", "#" * 10, "0xAAAAAAAA", "★" * 9, "<br>" * 8]
+FORMS.append("\n".join(f"{i * 7919:020b}".replace("0", "#").replace("1", ".") for i in range(50, 70)))
 
 
 @pytest.mark.parametrize("form", FORMS)

@@ -235,6 +235,9 @@ def test_an_output_dir_that_the_user_chose_is_obeyed(record):
     environment = config.with_name("environment.json")
     environment.write_text(json.dumps(json.loads(environment.read_text()) | record))
     assert place_of(config) == str(config.parent)
+    assert place_of(config, "--dataset_path", shutil.copy("rows.jsonl", "moved.jsonl")) == str(config.parent)
+    config.with_name("other.yaml").write_text(re.sub(r"\bseed: \d+", "seed: 7", config.read_text()))
+    assert place_of(config.with_name("other.yaml")) == "out/run"
     assert place_of(config, "--seed", "7") == "out/run", "another seed means a new run"
     assert place_of(config, "--output_dir", "out/run") == "out/run"
     for edited in (config.with_name("second.yaml"), config):

@@ -13,7 +13,6 @@ from raft.core._identity import digest_of_origin
 from raft.core.errors import UserError
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
-from raft.data._cells import with_numbers
 from raft.data.loading import Dataset, listed
 from raft.endpoints.http_client import RemoteSettings
 from raft.environments.agent import Agent, load_agent
@@ -90,7 +89,7 @@ def _read(task: Task) -> Dataset:
         warn_once(f"skipped: {listed(data.skipped.left_out)}")
     if data.held_out and distributed.is_main():
         print(f"skipping {len(data.held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
-    return replace(data, rows=[*map(with_numbers, data.rows)])
+    return data
 
 
 def _prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleConfig) -> list[Prompt]:

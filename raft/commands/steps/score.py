@@ -158,7 +158,7 @@ def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:
     else:
         output |= {"prompt": list(row.messages[:-1]), "response": row.messages[-1]["content"], "score": scores[0]}
     if "sample_id" in row.extra and "finish_reason" in row.extra:  # raft select and raft sft need the rest
-        passed_on = ("columns", "episode", "response_mask", "sampled_with")
+        passed_on = ("columns", "episode", "response_mask", "sampled_with", "whole_floats")
         output |= {key: row.extra[key] for key in passed_on if key in row.extra}
         output |= {"response_tokens": row.response_tokens and [*row.response_tokens]}
     plain = {key: value for key, value in row.extra.items() if isinstance(value, str | int | float | bool)}
