@@ -133,7 +133,7 @@ class Task:
     def split(self, kinds: Collection[str]) -> Dataset:
         """Read the rows to train on, and the held-out ones."""
         data = load_split(self.dataset_path, self, max_rows=self.num_rows, **self._how(kinds))
-        run = self.splits.get(data.held_out_percentage)
+        run = self.splits.get(data.held_out_percentage or 0.0)
         return as_stored_in(run, data) if run else data
 
     def held_out(self, kinds: Collection[str], sources: Collection[str] = ()) -> list[Row]:
