@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import socket
 import sys
 import time
@@ -24,7 +23,6 @@ from raft.core.errors import UserError, place
 T = TypeVar("T")
 MEET_WITHIN_MINUTES = 10
 SAME_ERROR_WITHIN_SECONDS = 5
-_MOST_PADDED = 1 << 20  # bytes that a rank receives in one gather of objects
 _timeout = timedelta(seconds=DDP_TIMEOUT)
 _helpers: list[Callable[[], None]] = []  # see helping
 _aside: list[Any] = []  # see gather_aside
@@ -237,16 +235,13 @@ def all_gather(value: T) -> list[T]:
 
 
 def _gathered(value: T, group: Any = None) -> list[T]:
-    """torch pads each rank's value to the largest, so a large value goes in a broadcast of its own."""
-    own = bytearray(pickle.dumps(value))
-    parts: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(parts, own if len(own) * len(parts) <= _MOST_PADDED else len(own), group=group)
-    for source, part in enumerate(parts):
-        if isinstance(part, int):
-            part = own if source == dist.get_rank() else bytearray(part)
-            dist.broadcast(torch.frombuffer(part, dtype=torch.uint8), source, group=group)
-        parts[source] = pickle.loads(part)  # as all_gather_object does: the sender is a rank of this run
-    return parts
+    """Broadcast each rank's value in turn, because ``all_gather_object`` pads all of them to the largest."""
+    values: list[T] = []
+    for source in range(dist.get_world_size()):
+        box: list[Any] = [value]
+        dist.broadcast_object_list(box, src=source, group=group)
+        values += box
+    return values
 
 
 def gather_aside() -> Callable[[T], list[T]]:

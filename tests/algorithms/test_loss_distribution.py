@@ -1,5 +1,6 @@
 """Only the selection moves the model: its own samples are fitted under the settings that they were sampled with."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from raft.cli.arguments import parse
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
+from tests.stages.test_moved_runs import change_weights
 
 COLD = {"temperature": 0.6, "top_k": 20, "top_p": 0.8}
 
@@ -124,6 +126,7 @@ def test_a_token_that_has_left_the_likeliest_ones_still_has_a_finite_loss(raft):
     [
         ("", True),
         ("--model_name_or_path link", True),
+        ("--model_name_or_path copy", True),
         ("--loss_distribution model", False),
         ("--model_name_or_path other", False),
     ],
@@ -131,7 +134,8 @@ def test_a_token_that_has_left_the_likeliest_ones_still_has_a_finite_loss(raft):
 def test_sft_fits_only_the_samples_of_its_own_model_as_sampled(raft, talkative_model, flags, is_tempered, capsys):
     Path("link").symlink_to(talkative_model)
     for loader in (AutoModelForCausalLM, AutoTokenizer):
-        loader.from_pretrained(talkative_model).save_pretrained("other")
+        loader.from_pretrained(talkative_model).save_pretrained("copy")
+    change_weights(shutil.copytree("copy", Path("other")))
     sample = "sample --dataset_path rows.jsonl --raft_batch_size 2 --num_samples_per_prompt 2 --output_min_length 0"
     settings = {"cold": COLD, "warm": {"temperature": 1.3}, "greedy": {"temperature": 0, "num_samples_per_prompt": 1}}
     rows = []

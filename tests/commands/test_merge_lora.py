@@ -96,7 +96,7 @@ def test_language_model(tiny_model: str, adapter: str, tmp_path: Path, capsys: p
         torch.testing.assert_close(merged(input_ids=row).logits, expected, rtol=0, atol=5e-5)
         assert (expected - before).abs().max() > 0.1  # the adapter changes the logits
     written = {path.name for path in (tmp_path / "merged").iterdir()}
-    assert written == FILES | {"generation_config.json", "Modelfile"}
+    assert written == FILES | {"generation_config.json", "Modelfile", "raft_origin.json"}
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "merged")
     assert tokenizer.chat_template == AutoTokenizer.from_pretrained(adapter).chat_template
     assert capsys.readouterr().out.splitlines()[-1] == f"wrote {tmp_path / 'merged'}"
@@ -257,7 +257,11 @@ def test_an_output_directory_in_use(adapter: str, tmp_path: Path) -> None:
     assert (merged / "diary.txt").read_text() == "precious"
     (merged / "config.json").write_text("{}")
     run("--adapter", adapter, "--output_dir", merged, "--overwrite_output_dir")
-    assert {path.name for path in merged.iterdir()} == FILES | {"generation_config.json", "Modelfile"}
+    assert {path.name for path in merged.iterdir()} == FILES | {
+        "generation_config.json",
+        "Modelfile",
+        "raft_origin.json",
+    }
 
 
 @pytest.mark.parametrize("which", ["adapter", "base", "parent"])

@@ -113,20 +113,21 @@ from torch.distributed import distributed_c10d as c10d
 from raft.core import distributed
 
 distributed.initialize()
-padded, gather = [], c10d.all_gather
+sizes = []
 
-def counted(outputs, *arguments, **options):
-    padded.append(sum(output.nbytes for output in outputs))
-    return gather(outputs, *arguments, **options)
+def counted(collective):
+    def call(tensors, *arguments, **options):
+        sizes.extend(tensor.nbytes for tensor in (tensors if isinstance(tensors, list) else [tensors]))
+        return collective(tensors, *arguments, **options)
+    return call
 
-c10d.all_gather = counted
+c10d.all_gather, c10d.broadcast = counted(c10d.all_gather), counted(c10d.broadcast)
 values = ["a" * 5_000_000, None, "c" * 2_000_000]
 for all_gather in (distributed.all_gather, distributed.gather_aside()):
     assert all_gather(values[distributed.rank()]) == values
-    assert all_gather(distributed.rank()) == [0, 1, 2]
-print(max(padded))
+print(sum(sizes))
 """
 
 
 def test_a_large_value_is_not_padded_to_one_copy_per_rank():
-    assert int(run_ranks(LOPSIDED, 3).splitlines()[-1]) < 1000
+    assert int(run_ranks(LOPSIDED, 3).splitlines()[-1]) == pytest.approx(2 * 7_000_000, abs=1000)
