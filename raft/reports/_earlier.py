@@ -1,4 +1,4 @@
-"""What a report assumes about a run that is older than one of its records."""
+"""The assumptions of a report about a run that is older than one of its records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the run of an earlier release lacks: corrections, and the record of its place."""
+"""The corrections that a run of an earlier release lacks, and the place where it started."""
 
 from __future__ import annotations
 

@@ -210,8 +210,9 @@ class _Input:
         """Choose a place. Warn if its contents have changed, or if the user may expect another place."""
         order = (self.nearby, self.path) if self.model or self.digest else (self.path, self.nearby)
         places = [*filter(os.path.exists, order)]
-        allowed = [self.path] if prefers == "as_written" and self.path in places else places
-        stays = prefers != "original" and (self.nearby in places or allowed is not places)
+        is_as_written = prefers == "as_written" and self.path in places
+        allowed = [self.path] if is_as_written else places
+        stays = is_as_written or (prefers != "original" and self.nearby in places)
         original = next(filter(self.is_at, allowed), None)
         if self.model and not (original or stays):
             original = self.model.find(self.run, restores=restores)
