@@ -211,6 +211,13 @@ def test_preview_needs_only_a_tokenizer_and_does_not_import_torch(tiny_model: st
     assert (json.loads(done.stdout.splitlines()[-1])["num_rows"], done.stderr) == (5, "")
 
 
+def test_a_task_with_tools_is_shown_in_a_process_of_its_own(tiny_model):
+    flags = ["--config=raft:calculator", f"--model_name_or_path={tiny_model}", "--num_rows=2", "--json"]
+    done = subprocess.run([sys.executable, "-m", "raft", "preview", *flags], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout.splitlines()[-1])["num_rows"] == 2
+
+
 def test_user_errors_are_one_sentence(chats: Path, tiny_model: str, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ("--dataset_path", chats, "--model_name_or_path", tiny_model)
     assert "found a conversation" in preview(capsys, *flags, "--stage", "reward", code=2)

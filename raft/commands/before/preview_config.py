@@ -81,8 +81,8 @@ class PreviewConfig:
 
     @property
     def _needs_torch(self) -> bool:
-        """Whether the command looks at the model's classes, to find out how a reward model is read."""
-        return self.preview.stage == "reward"
+        """Whether the command looks at a reward model's classes, or may load a task's tools and environments."""
+        return self.preview.stage == "reward" or bool(self.preview.task)
 
     @classmethod
     def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
