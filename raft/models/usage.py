@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -193,6 +194,11 @@ def _literal(value: object) -> str:
 
 
 def public(text: str) -> str:
-    """Shorten an absolute path to its last two parts, since cards are published."""
-    parts = Path(text).parts
-    return "/".join(parts[-2:]) if text.startswith("/") and len(parts) > 2 else text
+    """Shorten an absolute path to its last two parts, since cards are published.
+
+    A script makes its caller's paths absolute. They become relative again, unless they would then name the home folder.
+    """
+    path, caller = Path(text), Path(os.environ.get("RAFT_CALLER_DIR", "/"))
+    if caller in path.parents and caller not in Path(os.path.expanduser("~")).parents and caller != caller.parent:
+        return str(path.relative_to(caller))
+    return "/".join(path.parts[-2:]) if text.startswith("/") and len(path.parts) > 2 else text

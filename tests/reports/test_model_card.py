@@ -81,6 +81,14 @@ def test_equal_runs_have_equal_cards(tmp_path: Path) -> None:
     assert 'pipeline("text-generation", "run/final", ' in cards[0]
 
 
+@pytest.mark.parametrize(("caller", "name"), [("me/work", "models/run/final"), ("", "run/final")])
+def test_a_card_has_the_paths_of_a_scripts_caller_but_not_the_home_folder(caller, name, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "me"))
+    monkeypatch.setenv("RAFT_CALLER_DIR", str(tmp_path / caller))
+    run = finished_run(tmp_path / "me/work/models/run")
+    assert f'pipeline("text-generation", "{name}", ' in write_card(run).read_text()
+
+
 def test_the_card_of_the_best_policy_has_its_own_figures(run: Path) -> None:
     text = write_card(run, "best").read_text()
     assert "This is iteration 2 of 3." in text

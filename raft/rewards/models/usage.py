@@ -82,6 +82,8 @@ def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name:
 
     remark = "" if is_pooled else "; `apply_chat_template` may end with another token"
     advice = f"With transformers, write the text as in training{remark}."
+    if dtype == "bfloat16":
+        advice += " In bf16, peft's scores can differ noticeably from those of `raft score`; in float32 they agree."
     return "\n".join([advice, "", "```python", *code, "```"])
 
 
