@@ -28,7 +28,7 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.learning import MODEL, difference, print_table
+from benchmarks.learning import MODEL, bits, difference, print_table
 from benchmarks.tasks.trial import raft
 from raft.core.errors import UserError
 from raft.data.dialogues import parse_markup
@@ -41,6 +41,7 @@ MAX_PROMPT, MAX_RESPONSE = 256, 128  # tokens, as in the paper
 TEMPERATURE = 0.5  # the default of an evaluation
 SFT, PROMPTED, BEST_OF_8 = "sft", "prompted", "best-of-8"
 ADVICE = "Answer the last message directly, with concrete and helpful details. Do not repeat yourself."
+WITH_ADVICE = f"--sampling_system={ADVICE}"
 SIMILAR = 1.5  # the largest ratio of two responses' characters at which their lengths count as similar
 PENALTIES = (
     f"--reward=rule:overlong,max={MAX_RESPONSE},cache={MAX_RESPONSE}",
@@ -66,6 +67,7 @@ RUNS = {
 """The script of each aligned model, and its own flags."""
 ROWS = (SFT, PROMPTED, BEST_OF_8, *RUNS)
 SCORERS = ("reward", "judge")
+LONGER = "the longer one wins"
 Row = dict[str, Any]
 
 
@@ -179,15 +181,15 @@ class Experiment:
         return read_jsonl(file)
 
     def rival(self, row: str) -> list[Row]:
-        """Responses of the SFT model for this row's sheet alone, so that one unlucky draw cannot flatter every row."""
-        return self.sampled(f"rival-of-{row}", self.sft(), f"--seed={1 + ROWS.index(row)}")
+        """Responses of SFT with advice for this row's sheet alone, so that one unlucky draw cannot flatter all."""
+        return self.sampled(f"rival-of-{row}", self.sft(), WITH_ADVICE, f"--seed={1 + ROWS.index(row)}")
 
     def responses(self, row: str) -> Path:
         """A file with a response to each held-out prompt, its ``reward`` and its ``judge``."""
         folder = self.held_out
         if (file := folder / f"{row}.jsonl").is_file():
             return file
-        advice = [f"--sampling_system={ADVICE}"] * (row == PROMPTED)
+        advice = [WITH_ADVICE] * (row == PROMPTED)
         samples = self.sampled(row, self.model(row), *advice, k=8 if row == BEST_OF_8 else 1)
         samples = _scored(samples, "reward", self.reward(), folder / row)
         best = [max(group, key=itemgetter("reward")) for _, group in groupby(samples, itemgetter("prompt_id"))]
@@ -213,14 +215,34 @@ class Experiment:
         return _read(stored)
 
     def reading(self, row: str) -> str:
-        """Count the verdicts on a blind sheet that pairs a row's responses with the SFT model's. It starts empty."""
+        """Count the verdicts on a blind sheet that pairs a row's responses with those of SFT with advice.
+
+        The sheet starts empty. One table groups the pairs by their lengths, and one by the reward model's choice.
+        """
         if not (sheet := self.held_out / "blind" / f"{row}.csv").is_file():
-            pairs = {SFT: self.rival(row), "itself" if row == SFT else row: read_jsonl(self.responses(row))}
-            for first, second in zip(*pairs.values(), strict=True):
-                shorter, longer = sorted(len(one["response"]) for one in (first, second))
-                first["columns"] = {"lengths": "similar" if longer <= SIMILAR * shorter else "different"}
+            name = "itself" if row == PROMPTED else row
+            rivals = _scored(self.rival(row), "reward", self.reward(), self.held_out / f"rival-of-{row}")
+            pairs = {PROMPTED: rivals, name: read_jsonl(self.responses(row))}
+            for rival, own in zip(*pairs.values(), strict=True):
+                shorter, longer = sorted(len(one["response"]) for one in (rival, own))
+                rival["columns"] = {
+                    "lengths": "similar" if longer <= SIMILAR * shorter else "different",
+                    "reward": f"prefers {name if own['reward'] > rival['reward'] else PROMPTED}",
+                }
             write_sheet(sheet, pairs, seed=ROWS.index(row))
-        return count_verdicts(sheet, group_by="lengths")
+        return "\n".join(count_verdicts(sheet, group_by=column) for column in ("lengths", "reward"))
+
+    def rankings(self, part: str) -> dict[str, str]:
+        """Rank the pairs of a held-out part by each scorer and by length. A 1 says that the chosen response won."""
+        won = {}
+        for name, model in zip(SCORERS, (self.reward, self.judge), strict=True):
+            if not (file := self.folder / f"pairs/{part}-{name}.jsonl").is_file():
+                flags = [f"--dataset_path=data/{part}.jsonl", f"--reward={model()}", f"--output_file={file}"]
+                raft(self.folder, "score", *flags)
+            pairs = read_jsonl(file)
+            won[name] = [pair["chosen_score"] > pair["rejected_score"] for pair in pairs]
+        won[LONGER] = [len(pair["chosen"]) > len(pair["rejected"]) for pair in pairs]
+        return {name: "".join(str(int(one)) for one in ranked) for name, ranked in won.items()}
 
 
 def _read(file: Path) -> Row:
@@ -275,6 +297,17 @@ def print_results(results: dict[str, Row]) -> None:
         print_table(("RAFT local minus", *SCORERS), *((rival, *lead(local, rival)) for rival in rivals))
 
 
+def print_rankings(rankings: dict[str, dict[str, str]]) -> None:
+    """Print each scorer's accuracy on the pairs of each part and of all, and its lead over the longer response."""
+    pooled = {name: "".join(won[name] for won in rankings.values()) for name in (*SCORERS, LONGER)}
+    lines: list[Sequence[str]] = [("pairs", "ranked by", "accuracy", "points above length")]
+    for part, won in (rankings | {"all": pooled}).items():
+        for name, ranked in won.items():
+            lead = "" if name == LONGER else difference(bits([ranked]), bits([won[LONGER]]))
+            lines.append((f"{part}, {len(ranked)}", name, f"{bits([ranked]).mean():.1%}", lead))
+    print_table(*lines)
+
+
 def _prepare(folder: Path, settings: Row, data: Path) -> None:
     """Store the settings and the data. Once a stage has started in the folder, refuse a change of either."""
     divided = split(data)
@@ -297,7 +330,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--data", type=Path, required=True, help="has helpful-base.jsonl and helpful-base-test.jsonl")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
     parser.add_argument("--part", choices=("test", "validation"), default="test")
-    parser.add_argument("--num_prompts", type=int, default=100)
+    parser.add_argument("--num_prompts", type=int, default=200)
     parser.add_argument("--minutes", type=float, default=30, help="of each alignment")
     parser.add_argument("--model", default=MODEL)
     parser.add_argument("--judge_model", default="cross-encoder/ms-marco-MiniLM-L6-v2")
@@ -312,12 +345,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(str(error))
     finished = [file.stem for file in experiment.held_out.glob("*.json")]
     results = {row: experiment.result(row) for row in ROWS if row in (SFT, *options.rows, *finished)}
-    accuracies = {name: _read(experiment.folder / name / "final/reward_model.json")["accuracy"] for name in SCORERS}
+    rankings = {part: experiment.rankings(part) for part in dict.fromkeys(("validation", options.part))}
     readings = {row: experiment.reading(row).splitlines() for row in results}
-    record = {"settings": settings, "accuracy on the validation pairs": accuracies, "rows": results, "read": readings}
+    record = {"settings": settings, "pairs": rankings, "rows": results, "read": readings}
     write_json(options.results_dir / f"paper-{experiment.held_out.name}.json", record)
     print_results(results)
-    print("\naccuracy on the validation pairs:", ", ".join(f"{name} {one:.1%}" for name, one in accuracies.items()))
+    print()
+    print_rankings(rankings)
     print(f"\nblind readings: enter A, B or tie in the sheets in {experiment.held_out / 'blind'}, and run this again")
     for lines in readings.values():
         print("", *lines, sep="\n")

@@ -6,13 +6,23 @@ from subprocess import CalledProcessError
 
 import pytest
 
-from benchmarks.tasks.paper import Experiment, main, print_results, split
+from benchmarks.tasks.paper import LONGER, Experiment, main, print_rankings, print_results, split
 from raft.runs.files import write_jsonl
 
 
 def pair(question, turn=""):
     start = f"\n\nHuman: {question}\n\nAssistant:{turn}"
     return {"chosen": f"{start} Yes.", "rejected": f"{start} No."}
+
+
+@pytest.fixture
+def by_letters(tmp_path, monkeypatch):
+    """The reward counts the letter a, and the judge b."""
+    for name, letter in {"reward": "a", "judge": "b"}.items():
+        file = tmp_path / f"by_{letter}.py"
+        file.write_text(f"def count(responses): return [float(one.count({letter!r})) for one in responses]")
+        monkeypatch.setattr(Experiment, name, lambda self, file=file: f"{file}:count")
+    monkeypatch.setattr(Experiment, "sft", lambda self: "unused")
 
 
 def test_dialogues_with_the_same_opening_stay_in_one_part(tmp_path):
@@ -26,12 +36,13 @@ def test_dialogues_with_the_same_opening_stay_in_one_part(tmp_path):
     assert len(parts["train"]) + len(parts["validation"]) == 198
 
 
-def test_a_reading_keeps_its_verdicts_and_counts_them_by_length(tmp_path, monkeypatch):
-    monkeypatch.setattr(Experiment, "sft", lambda self: "unused")
+def test_a_reading_keeps_its_verdicts_and_counts_them_by_length_and_reward(tmp_path, by_letters):
     experiment = Experiment(tmp_path, Namespace(part="test", num_prompts=3))
-    for name, responses in {"sampled-rival-of-top": ["aaaa"] * 3, "top": ["b" * 6, "b" * 7, "b" * 2]}.items():
+    for name, responses in {"sampled-rival-of-top": ["aaaa"] * 3, "top": ["b" * 6, "a" * 7, "b" * 2]}.items():
         rows = [{"prompt": [{"role": "user", "content": "Hi"}], "response": one} for one in responses]
-        write_jsonl(experiment.held_out / f"{name}.jsonl", rows)
+        write_jsonl(
+            experiment.held_out / f"{name}.jsonl", [row | {"reward": row["response"].count("a")} for row in rows]
+        )
     assert experiment.reading("top").startswith("0 of 3 verdicts")
 
     sheet = experiment.held_out / "blind/top.csv"
@@ -40,16 +51,32 @@ def test_a_reading_keeps_its_verdicts_and_counts_them_by_length(tmp_path, monkey
         row[4] = "A" if len(row[2]) > len(row[3]) else "B"
     with sheet.open("w", newline="") as file:
         csv.writer(file).writerows([header, *rows])
-    counts = [line.split()[-3:] for line in experiment.reading("top").splitlines()]
-    assert counts == [["sft", "top", "tie"], ["1", "2", "0"], ["0", "1", "0"], ["1", "1", "0"]]  # all, similar, others
+    assert {" ".join(line.split()) for line in experiment.reading("top").splitlines()} == {
+        "3 of 3 verdicts prompted top tie",
+        "all 1 2 0",
+        "lengths similar 0 1 0",
+        "lengths different 1 1 0",
+        "reward prefers prompted 1 1 0",
+        "reward prefers top 0 1 0",
+    }
 
 
-def test_each_sheet_has_its_own_draw_of_the_sft_model(tmp_path, tiny_model, monkeypatch):
+def test_scorers_are_compared_with_length_on_the_same_pairs(tmp_path, by_letters, capsys):
+    sides = [("aa", "bbb"), ("aaa", "a"), ("bbb", "a"), ("aa", "bb")]
+    write_jsonl(tmp_path / "data/test.jsonl", [{"prompt": "Hi", "chosen": one, "rejected": two} for one, two in sides])
+    rankings = Experiment(tmp_path, Namespace()).rankings("test")
+    assert rankings == {"reward": "1101", "judge": "0010", LONGER: "0110"}
+    print_rankings({"test": rankings, "validation": {"reward": "1", "judge": "0", LONGER: "0"}})
+    assert "| all, 5 | reward | 80.0% | +40.0" in capsys.readouterr().out
+
+
+def test_each_sheet_has_its_own_draw_of_the_sft_model_with_advice(tmp_path, tiny_model, monkeypatch):
     monkeypatch.setattr(Experiment, "sft", lambda self: tiny_model)
     write_jsonl(tmp_path / "data/test.jsonl", [pair("Why?")])
     experiment = Experiment(tmp_path, Namespace(part="test", num_prompts=1))
-    draws = experiment.sampled("sft", tiny_model), experiment.rival("sft"), experiment.rival("top")
-    assert len({rows[0]["response"] for rows in draws}) == 3
+    draws = experiment.rival("sft"), experiment.rival("top")
+    assert len({rows[0]["response"] for rows in draws}) == 2
+    assert all("Do not repeat yourself" not in str(rows[0]["prompt"]) for rows in draws), "the sheet would show it"
 
 
 def test_a_missing_file_is_named_before_anything_is_written(tmp_path, capsys):
