@@ -96,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options = parser.parse_args(arguments)
-    trial = Trial.prepared(TASKS["wikisql"], options.data, options.runs_dir)
+    trial = Trial.prepared(TASKS["wikisql"], options.data, options.runs_dir / "equal_time")  # in fp32, as TRL
     curves = {method: [curve(trial, method, seed) for seed in options.seeds] for method in options.methods}
     before = published.untrained(trial)
     write_json(options.results_dir / "equal_time-wikisql.json", trial.results())

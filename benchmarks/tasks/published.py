@@ -1,6 +1,6 @@
 """Tasks that others published: the untrained model, its best prompt, SFT on what the data holds, and RAFT.
 
-    .venv-benchmarks/bin/python benchmarks/tasks/published.py --data DIRECTORY [--tasks wikisql svamp]
+    python benchmarks/tasks/published.py --data DIRECTORY [--tasks wikisql svamp]
 
 benchmarks/published.md lists the files that the directory must have. The same command continues after an interruption.
 """
@@ -22,6 +22,7 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
 from benchmarks.learning import bits, conversation, difference, print_table
 from benchmarks.tasks.timed_runs import MARKS, Clock, timed, train_here
 from benchmarks.tasks.trial import TASKS, Result, Trial, raft
+from raft.core.errors import UserError
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 UNTRAINED, PROMPT, SFT, RAFT = "untrained", "prompt", "sft", "raft"
@@ -76,8 +77,8 @@ def untrained(trial: Trial) -> Result:
 def supervised(trial: Trial, seed: int) -> Result:
     """Train on the data's own responses, with LoRA and default settings."""
     name = f"{SFT}-{seed}"
-    flags = [f"--model_name_or_path={trial.task.model}", "--dataset_path=gold.jsonl", "--dtype=fp32", "--use_lora"]
-    flags += [f"--seed={seed}", f"--output_dir={name}", "--overwrite_output_dir"]
+    flags = [f"--model_name_or_path={trial.task.model}", "--dataset_path=gold.jsonl", "--use_lora"]
+    flags += [f"--dtype={trial.dtype}", f"--seed={seed}", f"--output_dir={name}", "--overwrite_output_dir"]
     return {"minutes": round(raft(trial.folder, "sft", *flags), 2)} | trial.served(name, trial.folder / name / "final")
 
 
@@ -133,7 +134,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     further = [f"--loss_distribution={options.loss_distribution}"] if options.loss_distribution else []
     for name in options.tasks:
-        trial = Trial.prepared(TASKS[name], options.data, options.runs_dir)
+        try:
+            trial = Trial.prepared(TASKS[name], options.data, options.runs_dir, dtype="auto")
+        except UserError as error:
+            parser.error(f"{error} benchmarks/published.md says how to make the files.")
         for method in options.methods:
             measure(trial, method, options.seeds, further)
         write_json(options.results_dir / f"published-{name}.json", trial.results())

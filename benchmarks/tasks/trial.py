@@ -117,17 +117,18 @@ def raft(folder: Path, *words: str, version: str = ROOT) -> float:
 
 @dataclass(frozen=True)
 class Trial:
-    """A task whose rows, runs and results are in ``folder``."""
+    """A task whose rows, runs and results are in ``folder``, and whose commands compute in ``dtype``."""
 
     task: Task
     folder: Path
+    dtype: str = "fp32"
 
     @classmethod
-    def prepared(cls, task: Task, data: Path, runs: Path) -> Trial:
+    def prepared(cls, task: Task, data: Path, runs: Path, dtype: str = "fp32") -> Trial:
         """Write the rows of each part, and the training rows again with the data's responses."""
         train, validation, test = (rows_of(data, name) for name in task.files)
         train = train[NUM_VALIDATION if task.files[0] == task.files[1] else 0 :][: task.num_prompts]
-        trial = cls(task, (runs / "published" / task.name).resolve())
+        trial = cls(task, (runs / "published" / task.name).resolve(), dtype)
         for part, rows in {"train": train, "validation": validation[:NUM_VALIDATION], "test": test[:NUM_TEST]}.items():
             write_jsonl(trial.folder / f"{part}.jsonl", [{name: row[name] for name in task.columns} for row in rows])
         if task.gold:
@@ -151,7 +152,7 @@ class Trial:
         return [
             f"--config={CONFIGS / self.task.name}.yaml",
             f"--dataset_path={self.folder}/train.jsonl",
-            "--dtype=fp32",
+            f"--dtype={self.dtype}",
         ]
 
     def messages(self, row: dict[str, Any], response: str | None = None) -> list[dict[str, str]]:
