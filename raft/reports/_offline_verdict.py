@@ -9,6 +9,7 @@ from typing import Any
 from raft.functional._held_out_losses import best_step, has_risen
 from raft.functional.statistics import wilson_interval
 from raft.reports._balance import BETTER, UNCHANGED, UNKNOWN, WORSE
+from raft.reports._measures import repeats_itself
 from raft.reports.verdict import Verdict
 from raft.rewards.models._doubt import LEAST_MARGIN
 
@@ -91,7 +92,7 @@ class OfflineRun:
         if check.get("has_labels") or check.get("exact"):
             yield (
                 f"{check['exact']:.0%} of {check['num_rows']} {check['rows']} responses are exactly right, where "
-                f"always giving the most common one gets {check['most_common']:.0%}."
+                f"always giving the most common response of training gets {check['most_common']:.0%}."
             )
         if (accuracy := self.summary.get("accuracy")) is not None:
             yield f"It ranks {accuracy:.0%} of {self.summary['num_held_out_pairs']} held-out pairs correctly."
@@ -99,6 +100,12 @@ class OfflineRun:
             yield f"The held-out loss went from {losses[0]:.3f} to {losses[max(losses)]:.3f}."
         if check.get("num_ends"):
             yield f"The model stops at the end of {check['num_stops']} of {check['num_ends']} wanted responses."
+        examples = check.get("examples", ())
+        if loops := sum(repeats_itself(one["after"]["text"]) and not repeats_itself(one["wanted"]) for one in examples):
+            yield (
+                f"With greedy decoding, it repeats itself in {loops} of {len(examples)} examples: "
+                "check with raft chat --temperature 0.7 whether sampling avoids that."
+            )
         if "forgetting" in check:
             yield f"The perplexity of general English text is {check['forgetting']:.3g} times what it was."
 
@@ -153,7 +160,8 @@ class OfflineRun:
             if abs(self.evaluations[max(losses)]["margin"]) < LEAST_MARGIN:  # the right direction, but hardly a step
                 return _Trouble(TOO_LITTLE, text, more)
         if self.summary.get("accuracy") is not None and not self._ranks_better(step=None):
-            return _Trouble(UNKNOWN, "is not measurably better than chance on these pairs")
+            unfinished = more if "max_minutes" in more else {}  # otherwise it may only lack held-out pairs
+            return _Trouble(UNKNOWN, "is not measurably better than chance on these pairs", unfinished)
         return None
 
     def _more_training(self) -> dict[str, Any]:

@@ -167,7 +167,7 @@ def test_a_run_of_sft_is_measured_on_its_task(server, capsys):  # noqa: F811
     assert [model["num_scored"] for model in evaluate(f"run {served}")["models"]] == [5, 5]
     assert server.seen[-1][1]["messages"][0]["content"] == "New"
     assert main(["compare", "run", served, "--num_rows", "1", "--max_new_tokens", "1"]) == 0
-    assert f"To check the served model on its task: raft evaluate run {served}" in capsys.readouterr().err
+    assert capsys.readouterr().err.count(f"To check the served model on its task: raft evaluate run {served}") == 2
     config = Path("run/config.yaml")
     config.write_text(config.read_text().replace("model_name_or_path: model", "model_name_or_path: a/moved/model"))
     assert len(evaluate("run")["models"]) == 1

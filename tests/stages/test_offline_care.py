@@ -180,6 +180,24 @@ def test_pairs_are_judged_by_loss_and_accuracy(command, course, margin, outcome,
     assert (verdict["outcome"], verdict["use"]) == (outcome, use)
 
 
+@pytest.mark.parametrize(("stopped", "minutes"), [({"rule": "max_minutes"}, 12), (None, None)])
+def test_a_reward_model_at_chance_trains_on_if_its_time_was_up(stopped, minutes):
+    found = {0: {"loss": 0.694, "accuracy": 0.45}, 9: {"loss": 0.678, "accuracy": 0.55}}
+    summary = found[9] | {"num_steps": 9, "num_held_out_pairs": 20, "stopped": stopped}
+    settings = vars(TrainingConfig()) | {"max_minutes": 4}
+    verdict = OfflineRun("reward", summary, found, settings).verdict()
+    assert (verdict["outcome"], verdict["flags"].get("max_minutes")) == ("unknown", minutes)
+
+
+def test_the_verdict_counts_examples_that_loop_unless_the_data_does():
+    loop, plain = "I am not sure. " * 5, "It opened in 1999."
+    pairs = [(plain, loop), (plain, plain), (loop, loop)]
+    examples = [{"wanted": wanted, "after": {"text": text, "stops": True}} for wanted, text in pairs]
+    summary, losses = {"num_steps": 2, "check": {"examples": examples}}, {0: {"loss": 2.6}, 2: {"loss": 2.2}}
+    verdict = OfflineRun("sft", summary, losses, vars(TrainingConfig())).verdict()
+    assert "repeats itself in 1 of 3 examples" in " ".join(verdict["notes"])
+
+
 def test_early_stopping_needs_held_out_rows(train, capsys):
     train("sft --early_stopping both", code=2)
     assert "--validation_split_percentage" in capsys.readouterr().err.splitlines()[-1]

@@ -74,10 +74,7 @@ def main(config: CompareConfig) -> None:
         refuse_unwritable(Path(file), "--output_file", is_file=True)
         refuse_input(Path(file), "--output_file", options.dataset_path)
     run = config.served_run()
-    is_served = run_of(options.models[0]) and any(text.startswith("llm:") for text in options.models)
-    if is_served and named(options.dataset_path) == PROMPTS:
-        command = without_passwords(shlex.join(["raft", "evaluate", *options.models]))
-        note(f"The prompts are those of {options.dataset_path}. To check the served model on its task: {command}")
+    _note_other_task(config)
     samples, served = compare_served(config, run) if run else (answer(config), {})
     first = next(iter(samples.values()))
     if any(x.prompt.messages != y.prompt.messages for its in samples.values() for x, y in zip(its, first, strict=True)):
@@ -97,6 +94,16 @@ def main(config: CompareConfig) -> None:
         later = {name: [*zip(first, its, strict=True)] for name, its in samples.items() if its is not first}
         changes = {name: Balance(pairs, sources).as_entry() for name, pairs in later.items()}
         write(Comparison(ids, messages, responses, settings(config), served, units, changes), options.output_file)
+        _note_other_task(config)  # again, where the terminal stops
+
+
+def _note_other_task(config: CompareConfig) -> None:
+    """Say if a run and a server are compared on the included prompts, which do not test what the run has learned."""
+    options = config.compare
+    is_served = run_of(options.models[0]) and any(text.startswith("llm:") for text in options.models)
+    if is_served and named(options.dataset_path) == PROMPTS:
+        command = without_passwords(shlex.join(["raft", "evaluate", *options.models]))
+        note(f"The prompts are those of {options.dataset_path}. To check the served model on its task: {command}")
 
 
 def _is_done_without_sampling(config: CompareConfig) -> bool:
