@@ -75,6 +75,7 @@ EXCLUDED = {
     "convert_hf_to_gguf": "llama.cpp; tests/other_programs/test_real_servers.py",
     "llama-quantize": "llama.cpp; tests/other_programs/test_real_servers.py",
     "llama-server": "llama.cpp; tests/other_programs/test_real_servers.py",
+    "curl http://127.0.0.1:8080": "llama.cpp; tests/other_programs/test_real_servers.py sends such requests",
     "ollama ": "Ollama; tests/other_programs/test_real_servers.py",
     "bash tests/serving.sh": "the Internet: installs servers",
     "lm_eval run": "lm-eval, which is optional; tests/other_programs/test_lm_eval.py",

@@ -26,16 +26,17 @@ def follow(tiny_model, tmp_path, monkeypatch, no_reports):
     shutil.copytree(tiny_model, MODEL)
 
     def run(name, address=""):
-        Path(f"{name}.yaml").write_text(
-            re.sub(r"http://[\d.:]+", address, documented.settings_in(PAGE)[f"{name}.yaml"])
-        )
+        if config := documented.settings_in(PAGE).get(f"{name}.yaml"):
+            Path(f"{name}.yaml").write_text(re.sub(r"http://[\d.:]+", address, config))
         for item in documented.printed_in(PAGE):
             if item.text.startswith("raft ") and name in item.text and "llm:" not in item.text:
                 _, command, *flags = shlex.split(item.text)
                 assert main([command, *documented.tiny(f"raft {command}", flags)]) == 0, item.text
         (file,) = Path("output_models").glob("evaluate-*/evaluation.json")
         models = json.loads(file.read_text())["models"]
-        assert [model["name"] for model in models] == ["SmolLM2-135M-Instruct", "SmolLM2-135M-Instruct + prompt", name]
+        first, prompted, trained = (model["name"] for model in models if not model["name"].endswith("+ examples"))
+        assert (first, prompted) == ("SmolLM2-135M-Instruct", "SmolLM2-135M-Instruct + prompt")
+        assert trained.startswith(name)
         return models
 
     return run
@@ -67,3 +68,8 @@ def test_the_config_for_a_judge(follow, server):  # noqa: F811
     Path("cheerful.txt").write_text(re.findall(r"```text\n(.*?)```", PAGE.read_text(), re.S)[0])
     server.answer = lambda body: said("Yes" if len(body["messages"][0]["content"]) % 2 else "No")
     assert follow("judged", server.url)[-1]["num_scored"] == 2
+
+
+def test_the_commands_for_pairs(follow):
+    write_jsonl(Path("pairs.jsonl"), ({"prompt": f"Day {i}?", "chosen": "Good.", "rejected": "No."} for i in range(20)))
+    assert follow("pairs")[-1]["num_scored"] == 2
