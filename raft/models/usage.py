@@ -194,11 +194,13 @@ def _literal(value: object) -> str:
 
 
 def public(text: str) -> str:
-    """Shorten an absolute path to its last two parts, since cards are published.
+    """Shorten the absolute paths in a setting, which may list several, since cards are published."""
+    return re.sub(r"(?<![^,=])/[^,]*", lambda match: _public_path(Path(match[0])), text)
 
-    A script makes its caller's paths absolute. They become relative again, unless they would then name the home folder.
-    """
-    path, caller = Path(text), Path(os.environ.get("RAFT_CALLER_DIR", "/"))
-    if caller in path.parents and caller not in Path(os.path.expanduser("~")).parents and caller != caller.parent:
+
+def _public_path(path: Path) -> str:
+    """Keep a path's last two parts, or all below the folder of a script's caller, unless they name the home folder."""
+    caller, home = Path(os.environ.get("RAFT_CALLER_DIR", "/")), Path(os.path.expanduser("~")).resolve()
+    if caller in path.parents and caller not in (*home.parents, Path("/")):
         return str(path.relative_to(caller))
-    return "/".join(path.parts[-2:]) if text.startswith("/") and len(path.parts) > 2 else text
+    return "/".join(path.parts[-2:]) if len(path.parts) > 2 else str(path)

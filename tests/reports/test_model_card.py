@@ -10,7 +10,7 @@ from huggingface_hub import ModelCard
 
 from raft.core import json_file
 from raft.reports.alignment import summarize
-from raft.reports.model_card import published_base, write_card
+from raft.reports.model_card import command_line, published_base, write_card
 from raft.runs.files import write_json
 from tests.reports.test_alignment import write_run
 
@@ -87,6 +87,14 @@ def test_a_card_has_the_paths_of_a_scripts_caller_but_not_the_home_folder(caller
     monkeypatch.setenv("RAFT_CALLER_DIR", str(tmp_path / caller))
     run = finished_run(tmp_path / "me/work/models/run")
     assert f'pipeline("text-generation", "{name}", ' in write_card(run).read_text()
+
+
+@pytest.mark.parametrize(("caller", "folder"), [("/home/me/work", ""), ("/elsewhere", "work/")])
+def test_every_path_of_a_setting_is_shortened(caller, folder, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/me")
+    monkeypatch.setenv("RAFT_CALLER_DIR", caller)
+    line = "--dataset_path {0}a.jsonl,{0}b.jsonl --reward=n={0}r.py:f,file={0}key.txt --judge llm:http://host/a/v1"
+    assert command_line(line.format("/home/me/work/").split()) == line.format(folder)
 
 
 def test_the_card_of_the_best_policy_has_its_own_figures(run: Path) -> None:
