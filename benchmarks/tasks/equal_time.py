@@ -2,8 +2,7 @@
 
     .venv-benchmarks/bin/python benchmarks/tasks/equal_time.py --data DIRECTORY
 
-benchmarks/equal_time.md describes the method. RAFT's runs are those of published.py, and the same command continues
-after an interruption.
+benchmarks/equal_time.md describes the method. The same command continues after an interruption.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tasks that others published: the untrained model, its best prompt, SFT on what the data holds, and RAFT.
 
-    python benchmarks/tasks/published.py --data DIRECTORY [--tasks wikisql svamp]
+    python benchmarks/tasks/published.py --data DIRECTORY --tasks wikisql svamp
 
 benchmarks/published.md lists the files that the directory must have. The same command continues after an interruption.
 """
@@ -27,6 +27,7 @@ from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 UNTRAINED, PROMPT, SFT, RAFT = "untrained", "prompt", "sft", "raft"
 OF_COMMONGEN = {
+    "sampling": "--loss_distribution=sampling",
     "random": "--collection_strategy=random",
     "likely": "--reward=benchmarks.tasks.rewards:likely_sentence,correct=1",
 }
@@ -82,16 +83,16 @@ def supervised(trial: Trial, seed: int) -> Result:
     return {"minutes": round(raft(trial.folder, "sft", *flags), 2)} | trial.served(name, trial.folder / name / "final")
 
 
-def aligned(trial: Trial, method: str, seed: int, further: Sequence[str] = ()) -> Result:
+def aligned(trial: Trial, method: str, seed: int) -> Result:
     """Train with RAFT or a variant, and test the model."""
     name = f"{method}-{seed}"
-    flags = [f"--seed={seed}", *OF_COMMONGEN.get(method, "").split(), *further]
+    flags = [f"--seed={seed}", *OF_COMMONGEN.get(method, "").split()]
     run = trial.once(f"training-{name}", partial(timed, train_here, trial, Clock(MARKS, trial.folder / name), *flags))
     return {"minutes": run["minutes"]} | trial.served(name, trial.folder / name / "run/final")
 
 
-def measure(trial: Trial, method: str, seeds: Sequence[int], further: Sequence[str] = ()) -> None:
-    """Measure what is missing of a method, if it applies to the task. ``further`` has more flags for RAFT."""
+def measure(trial: Trial, method: str, seeds: Sequence[int]) -> None:
+    """Measure what is missing of a method, if it applies to the task."""
     if method == UNTRAINED:
         untrained(trial)
     elif method == PROMPT:
@@ -100,8 +101,8 @@ def measure(trial: Trial, method: str, seeds: Sequence[int], further: Sequence[s
         for seed in seeds:
             trial.once(f"{SFT}-{seed}", partial(supervised, trial, seed))
     elif method == RAFT or (method in OF_COMMONGEN and trial.task.name == "commongen"):
-        for seed in seeds if method == RAFT else seeds[:1]:
-            trial.once(f"{method}-{seed}", partial(aligned, trial, method, seed, further))
+        for seed in seeds:
+            trial.once(f"{method}-{seed}", partial(aligned, trial, method, seed))
 
 
 def solved(runs: Sequence[Result]) -> np.ndarray:
@@ -126,20 +127,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
-    parser.add_argument("--methods", nargs="*", choices=METHODS, default=METHODS)
+    parser.add_argument("--methods", nargs="*", choices=METHODS, default=[UNTRAINED, PROMPT, SFT, RAFT])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
-    parser.add_argument("--loss_distribution", choices=("model", "sampling"), help="default: that of raft align")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options = parser.parse_args(arguments)
-    further = [f"--loss_distribution={options.loss_distribution}"] if options.loss_distribution else []
     for name in options.tasks:
         try:
             trial = Trial.prepared(TASKS[name], options.data, options.runs_dir, dtype="auto")
         except UserError as error:
             parser.error(f"{error} benchmarks/published.md says how to make the files.")
         for method in options.methods:
-            measure(trial, method, options.seeds, further)
+            measure(trial, method, options.seeds)
         write_json(options.results_dir / f"published-{name}.json", trial.results())
         print(f"\n{name}\n")
         report(trial.results())

@@ -104,8 +104,7 @@ def test_the_benchmarks_choose_a_prompt_train_and_test(talkative_model, tmp_path
     for part, count in {"train": 70, "validation": 2, "test": 3}.items():
         write_jsonl(tmp_path / f"wikisql/{part}.jsonl", [row | {"question": f"{part} {i}"} for i in range(count)])
     folders = [*(f"--{name}={tmp_path}" for name in ("data", "runs_dir", "results_dir")), "--seeds=0"]
-    published.main([*folders, "--tasks=wikisql", "--loss_distribution=sampling"])
-    assert "loss_distribution: sampling" in Path("raft-0/run/config.yaml").read_text()
+    published.main([*folders, "--tasks=wikisql"])
     assert "gold_query" not in read_jsonl(Path("train.jsonl"))[0]
     results = json.loads((tmp_path / "published-wikisql.json").read_text())
     assert [results[name]["right"] for name in ("untrained", "prompt", "sft-0", "raft-0")] == ["000"] * 4
