@@ -39,7 +39,7 @@ from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 MAX_PROMPT, MAX_RESPONSE = 256, 128  # tokens, as in the paper
 TEMPERATURE = 0.5  # the default of an evaluation
-SFT, PROMPTED, BEST_OF_8 = "sft", "prompted", "best-of-8"
+SFT, PROMPTED, BEST_OF_8, ORIGINAL = "sft", "prompted", "best-of-8", "original"
 ADVICE = "Answer the last message directly, with concrete and helpful details. Do not repeat yourself."
 WITH_ADVICE = f"--sampling_system={ADVICE}"
 SIMILAR = 1.5  # the largest ratio of two responses' characters at which their lengths count as similar
@@ -65,7 +65,7 @@ RUNS = {
     "ppo-5e-4": ("run_ppo", *SHORT_PPO, "--learning_rate=5e-4"),
 }
 """The script of each aligned model, and its own flags."""
-ROWS = (SFT, PROMPTED, BEST_OF_8, *RUNS)
+ROWS = (SFT, PROMPTED, BEST_OF_8, *RUNS, ORIGINAL)
 SCORERS = ("reward", "judge")
 LONGER = "the longer one wins"
 Row = dict[str, Any]
@@ -138,10 +138,10 @@ class Experiment:
         """A reward model of another family, which no run trains against."""
         return self.on_pairs("judge", "run_reward_modeling", self.options.judge_model, "--template=human_assistant")
 
-    def model(self, row: str) -> Path:
+    def model(self, row: str) -> Path | str:
         """The exported model of a row, rounded to bf16."""
         if row not in RUNS:
-            return self.sft()
+            return self.options.model if row == ORIGINAL else self.sft()
         flags = [f"--model_name_or_path={self.sft()}", f"--reward={self.reward()}", "--use_lora"]
         flags += [f"--prompt_max_length={MAX_PROMPT}", f"--output_max_length={MAX_RESPONSE}"]
         flags += [f"--max_minutes={self.options.minutes}", "--num_eval_prompts=16"]  # the table has the evaluation
@@ -171,7 +171,7 @@ class Experiment:
         """The folder of the responses and their figures."""
         return self.folder / f"{self.options.part}-{self.options.num_prompts}"
 
-    def sampled(self, name: str, model: Path, *own: str, k: int = 1) -> list[Row]:
+    def sampled(self, name: str, model: Path | str, *own: str, k: int = 1) -> list[Row]:
         """A model's k responses to each held-out prompt."""
         if not (file := self.held_out / f"sampled-{name}.jsonl").is_file():
             write_jsonl(self.held_out / "prompts.jsonl", [{"prompt": chat[:-1]} for chat in self.dialogues()])
@@ -206,6 +206,7 @@ class Experiment:
             if row not in (PROMPTED, BEST_OF_8):  # they have the weights of SFT
                 result["perplexity"] = perplexity(self.model(row), self.dialogues())
             result["tokens"] = fmean(len(one["response_tokens"]) for one in rows)
+            result["cut off"] = fmean(one["finish_reason"] == "length" for one in rows)
             result["repeating"] = fmean(repeats_itself(one["response"]) for one in rows)
             if row in RUNS:
                 summary = _read(self.folder / row / "summary.json")
@@ -261,7 +262,7 @@ def _scored(rows: Sequence[Row], name: str, model: Path, scratch: Path) -> list[
 
 
 @torch.no_grad()
-def perplexity(path: Path, chats: Sequence[Sequence[Row]]) -> float:
+def perplexity(path: Path | str, chats: Sequence[Sequence[Row]]) -> float:
     """Compute the perplexity of the first 128 tokens of the chosen responses, with transformers alone."""
     tokenizer = AutoTokenizer.from_pretrained(path)
     model, losses = AutoModelForCausalLM.from_pretrained(path, dtype=torch.bfloat16).float().eval(), []
