@@ -338,6 +338,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models/paper"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options = parser.parse_args(arguments)
+    if Path(options.model).is_dir():  # the commands run in other folders
+        options.model = str(Path(options.model).resolve())
     experiment = Experiment(options.runs_dir.resolve(), options)
     settings = {name: getattr(options, name) for name in ("model", "judge_model", "minutes")}
     try:

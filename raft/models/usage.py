@@ -195,7 +195,7 @@ def _literal(value: object) -> str:
 
 def public(text: str) -> str:
     """Shorten the absolute paths in a setting, which may list several, since cards are published."""
-    return re.sub(r"(?<![^,=])/[^,]*", lambda match: _public_path(Path(match[0])), text)
+    return re.sub(r"(?:^|(?<=[,=])|(?<=, ))/[^,]*", lambda match: _public_path(Path(match[0])), text)
 
 
 def _public_path(path: Path) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -93,8 +94,8 @@ def test_a_card_has_the_paths_of_a_scripts_caller_but_not_the_home_folder(caller
 def test_every_path_of_a_setting_is_shortened(caller, folder, monkeypatch):
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.setenv("RAFT_CALLER_DIR", caller)
-    line = "--dataset_path {0}a.jsonl,{0}b.jsonl --reward=n={0}r.py:f,file={0}key.txt --judge llm:http://host/a/v1"
-    assert command_line(line.format("/home/me/work/").split()) == line.format(folder)
+    line = "--dataset_path '{0}a.csv, {0}b.csv' --reward=n={0}r.py:f,file={0}key.txt --judge llm:http://host/a/v1"
+    assert command_line(shlex.split(line.format("/home/me/work/"))) == line.format(folder)
 
 
 def test_the_card_of_the_best_policy_has_its_own_figures(run: Path) -> None:
