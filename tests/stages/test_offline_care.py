@@ -236,9 +236,8 @@ def test_nohup_keeps_a_run_going(train, clock):
 def test_the_check_agrees_with_transformers(train, tiny_model):
     rows = [*read_jsonl(Path("labels.jsonl"))[:8], {"prompt": "1 cat", "completion": "plant"}]
     write_jsonl(Path("test.jsonl"), rows)
-    check = train("sft --learning_rate 1e-2 --num_train_epochs 10 --eval_dataset_path test.jsonl", data="labels")[
-        "check"
-    ]
+    line = "sft --learning_rate 1e-2 --num_train_epochs 10 --eval_dataset_path test.jsonl --dtype fp32"
+    check = train(line, data="labels")["check"]
     tokenizer = AutoTokenizer.from_pretrained("run/final")
     before, after = map(AutoModelForCausalLM.from_pretrained, (tiny_model, "run/final"))
 
