@@ -41,7 +41,8 @@ def runs(tiny_model, tmp_path_factory):
     flags = f"--model_name_or_path {tiny_model} --dtype fp32 --no_use_lora --learning_rate 1e-3 --num_train_epochs 4"
     for name, flag in (("with", ""), ("without", "--spoiled_pairs false"), ("weak", "--max_steps 1")):
         raft(f"reward {data} {flags} {flag} --save_steps 50 --output_dir {root}/{name}")
-        raft(f"evaluate-reward {data} --reward {root}/{name}/final --output_dir {root}/{name}/evaluation")
+        reward = f"--reward {root}/{name}/final --reward_dtype fp32"
+        raft(f"evaluate-reward {data} {reward} --output_dir {root}/{name}/evaluation")
     return root
 
 
