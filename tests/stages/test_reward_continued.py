@@ -270,7 +270,7 @@ def test_evaluation_takes_the_pairs_that_training_held_out(layout, flags):
     write_jsonl(Path("many.jsonl"), ({"prompt": f"Q{i}", "chosen": f"Yes {i}", "rejected": "No"} for i in range(12)))
     data = "--dataset_path many.jsonl --validation_split_percentage 25"
     raft(f"reward --model_name_or_path rm {data} --max_steps 1 --dtype fp32 --output_dir run {flags}")
-    raft(f"evaluate-reward --reward run/final {data} --num_probed_pairs 0 --output_dir evaluation")
+    raft(f"evaluate-reward --reward run/final {data} --num_probed_pairs 0 --reward_dtype fp32 --output_dir evaluation")
     rows = read_jsonl(Path("evaluation/scores.jsonl"))
     assert ([row["source"] for row in rows] == [f"many.jsonl:{line}" for line in (10, 11, 12)]) == bool(flags)
     mean = sum(row["chosen_score"] + row["rejected_score"] for row in rows) / 6

@@ -9,6 +9,8 @@ import re
 import shutil
 import sqlite3
 import sys
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -199,6 +201,7 @@ def stored_as(model):
 
 
 @pytest.mark.parametrize(("flags", "dtype"), PRECISIONS)
+@pytest.mark.usefixtures("plain_4bit_kernels")
 def test_the_card_loads_an_adapters_base_as_training_did(flags, dtype):
     write_jsonl(Path("rows.jsonl"), [{"prompt": "Late", "response": "Shipping"}] * 2)
     line = "sft --model_name_or_path base --dataset_path rows.jsonl --max_steps 1 --use_lora --output_dir run"
@@ -207,6 +210,7 @@ def test_the_card_loads_an_adapters_base_as_training_did(flags, dtype):
 
 
 @pytest.mark.parametrize(("flags", "dtype"), [*PRECISIONS, ("bf16 --no_use_lora", None)])
+@pytest.mark.usefixtures("plain_4bit_kernels")
 def test_the_card_loads_a_reward_model_as_training_did_and_scores_in_fp32(flags, dtype):
     write_jsonl(Path("pairs.jsonl"), [{"prompt": f"Late {i}", "chosen": "Yes", "rejected": "No"} for i in range(8)])
     line = "reward --model_name_or_path base --dataset_path pairs.jsonl --learning_rate 0.01 --output_dir run"
@@ -234,3 +238,10 @@ def test_the_cards_servers_get_the_prompt_and_decoding_of_the_run(condition, fla
     assert f"--temp 0 --top-p 1 --top-k 0 --min-p 0{' --reasoning off' * is_off}  #" in card
     assert '--max-lora-rank 32 --lora-modules aligned="$model" --tokenizer "$model"' in card
     assert """--override-generation-config '{"temperature": 0.0, """ in card
+
+
+@pytest.fixture
+def plain_4bit_kernels(monkeypatch):
+    """On CPUs with AVX512-BF16, bitsandbytes repacks weights in a way that fails on the tiny model's narrow layers."""
+    if bitsandbytes := find_spec("bitsandbytes") and import_module("bitsandbytes"):
+        monkeypatch.setattr(bitsandbytes.nn.modules, "has_avx512bf16", lambda: False)
