@@ -1,7 +1,8 @@
-"""The checkers of two published tasks: svamp.yaml and commongen.yaml name them."""
+"""The checkers that svamp.yaml, commongen.yaml and raft_defaults.py name."""
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from collections.abc import Sequence
@@ -29,6 +30,19 @@ def _has_value(text: str, expected: float) -> bool:
         return bool(re.search(r"[\d)]\s*[-+*/]", text)) and math.isclose(float(calc(text)), expected, abs_tol=0.006)
     except (ValueError, SyntaxError, ArithmeticError):
         return False
+
+
+def json_object(responses: Sequence[str], **columns: Any) -> list[float]:
+    """Return 1 for a JSON object with at least one field, and no other text."""
+    return [float(_is_object(response)) for response in responses]
+
+
+def _is_object(text: str) -> bool:
+    try:
+        value = json.loads(text)
+    except ValueError:
+        return False
+    return isinstance(value, dict) and bool(value)
 
 
 def sentence(responses: Sequence[str], concept_set: Sequence[str], **columns: Any) -> list[float]:

@@ -338,6 +338,7 @@ class _AlignPool(TypedDict, total=False):
     teacher_thoughts: bool | None
     pool_iterations: int
     restart_from_initial: bool
+    second_try: Literal["auto", "true", "false"] | bool
 
 
 class _AlignStep(TypedDict, total=False):

@@ -30,6 +30,7 @@ from raft.models.adapter_settings import FINGERPRINT_FILE, adapter_base
 from raft.models.pretrained import check_model_path, is_adapter, model_in
 from raft.models.tokenizer_files import VOCABULARIES
 from raft.models.weights import INDEX
+from raft.onpolicy._written import names_file
 from raft.onpolicy.candidates import _name_and_target
 from raft.onpolicy.skills import _is_task, _name_of
 from raft.rewards.functions.registered import load_module, registered, source_code
@@ -166,7 +167,8 @@ def of_sampler(text: str, flag: str) -> Parts:
 def of_candidates(text: str, flag: str) -> Parts:
     """Describe a sampler whose name is part of its samples and random numbers."""
     name, target = _name_and_target(text)
-    return of_sampler(target, flag) | {"NAME=": name}
+    describe = of_file if names_file(target) else of_sampler
+    return describe(target, flag) | {"NAME=": name}
 
 
 def of_benchmark(text: str, flag: str) -> Parts:

@@ -15,11 +15,13 @@ from raft.environments.episodes import acting
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy import earlier
+from raft.onpolicy._rate_search import RateSearch, has_stated_rate
+from raft.onpolicy._second_try import SecondTry, has_second_try
 from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.candidates import Candidates
 from raft.onpolicy.checkpoints import Checkpoints
-from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.evaluation import Evaluator
 from raft.onpolicy.phases import Phase, Phases, Plan, Switch, parts_of
 from raft.onpolicy.policy_metrics import PolicyMetrics
@@ -27,6 +29,7 @@ from raft.onpolicy.progress import Progress
 from raft.onpolicy.reporter import Reporter
 from raft.onpolicy.scoring import Scorer
 from raft.onpolicy.skills import Benchmarks
+from raft.onpolicy.step_size import StepSize
 from raft.onpolicy.training import Trainer
 from raft.rewards.rewards import Rewards
 from raft.rollout.decoding.backend import Backend
@@ -108,18 +111,18 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
     collector = parts.collector(
         loaded.prompts, sampler, scorer, loaded.measures, engine, progress, check_rewards=parts.check_first_rewards
     )
+    control = RateSearch if parts.step_size is StepSize and has_stated_rate(config) else parts.step_size
+    trainer = Trainer(directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints, control)
     return {
         "config": config,
         "directory": directory,
         "progress": progress,
         "engines": engines,
         "template": template,
-        "phases": _phases(loaded, parts.phases),
+        "phases": _phases(loaded, parts.phases, template),
         "collector": collector,
         "measures": loaded.measures,
-        "trainer": Trainer(
-            directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints, parts.step_size
-        ),
+        "trainer": trainer,
         "evaluator": evaluator,
         "checkpoints": checkpoints,
         "reporter": loaded.reporter,
@@ -136,12 +139,20 @@ def _policy(loaded: Loaded, template: ConversationTemplate, *, may_stream: bool)
     return ModelSampler(template, model)
 
 
-def _phases(loaded: Loaded, kind: type[Phases]) -> Phases:
+def _phases(loaded: Loaded, kind: type[Phases], template: ConversationTemplate) -> Phases:
     """Give each algorithm its final settings. Help and candidates belong to the first one."""
     plan, phases = loaded.algorithm, []
     for algorithm, config in parts_of(plan, loaded.config):
         final = algorithm.with_config(config) if isinstance(algorithm, Configured) else algorithm
         phases.append(Phase(final, config, replace(loaded.source, temperature=config.sampling.temperature)))
     phases[0].guide, phases[0].candidates = loaded.guide, loaded.candidates
+    phases[0].second_try = _second_try(loaded, phases[0].config, template)
     rule = plan.config.algorithm.switch_rule if isinstance(plan, Switch) else None
     return kind(phases, loaded.progress, rule)
+
+
+def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTemplate) -> SecondTry | None:
+    if not (isinstance(config, AlignConfig) and has_second_try(config, loaded.rewards)):
+        return None
+    room = max_context_length(loaded.engines["policy"].module.config) - config.sampling.output_max_length
+    return SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)

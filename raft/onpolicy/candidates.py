@@ -17,6 +17,7 @@ from raft.data.dialogues import PREFILL, Message
 from raft.endpoints.http_client import RemoteSettings
 from raft.environments.agent import Agent
 from raft.environments.episodes import acting
+from raft.onpolicy._written import WrittenResponses, names_file
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rewards.config import RewardConfig
@@ -157,7 +158,11 @@ def load_candidates(
     for text in config.pool.candidates:
         name, target = _name_and_target(text)
         require(name != POLICY and name not in sources, f"{FLAG}: the name {name} is taken; write NAME={target}.")
-        sampler = load_sampler(target, FLAG, options)
+        if names_file(target):
+            require(agent is None, f"{FLAG}: got a file with tools or an environment, expected column:NAME.")
+            sampler: Sampler = WrittenResponses(target, FLAG, config.reading.encoding)
+        else:
+            sampler = load_sampler(target, FLAG, options)
         sources[name] = Candidates(
             name=name,
             k=sampler.responses_per_prompt(prompts, config.pool.candidates_per_prompt),

@@ -5,6 +5,8 @@ useful responses: see ``raft.onpolicy.rounds``.
 
 *Candidates* are responses from other samplers than the policy, such as a teacher model (``--candidates``). They answer
 the same prompts and get the same rewards, so an algorithm can train on them too.
+
+Prompts that are still unsolved may then get one more round, with worked examples: see ``raft.onpolicy._second_try``.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from raft.core.environment import growing_heap
 from raft.engine.engine import Engine
 from raft.environments.failures import check_calls
+from raft.onpolicy._written import WrittenResponses
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT, RoundsConfig
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.cut_off import discard_cut_off, keep_ranking
@@ -64,7 +67,7 @@ class Collector:
         return self.scorer.rewards.checkers
 
     def collect(self, phase: Phase) -> list[Sample]:
-        """Return the policy's samples of this iteration, followed by the candidates, all with their rewards."""
+        """Return the policy's samples of this iteration, the candidates and the second tries, all with rewards."""
         if self.progress.steps_taken and self.progress.iteration in self.progress.memory.get(UNTIL_CORRECT, ()):
             # With auto, 13bec043 chose rounds for this iteration, and the journal has only their responses.
             phase = replace(phase, config=replace(phase.config, rounds=RoundsConfig("until_correct")))
@@ -75,7 +78,8 @@ class Collector:
             # An endpoint starts on its candidates now, and works on them while the policy samples.
             for source in phase.candidates:
                 stack.enter_context(source.asking(list(first_prompts.values()), config.sampling.for_training(), draw))
-            return self._collect_in_rounds(phase)
+            samples = self._collect_in_rounds(phase)
+            return samples + self._second_tries(phase, samples)
 
     def _collect_in_rounds(self, phase: Phase) -> list[Sample]:
         # A judge that ranks the responses to a prompt against each other must see the candidates in the same call.
@@ -104,6 +108,22 @@ class Collector:
             candidates = self.take_candidates(phase, samples)
         self.settle_cut_off(config, samples + candidates)
         return samples + candidates
+
+    def _second_tries(self, phase: Phase, samples: Sequence[Sample]) -> list[Sample]:
+        """Sample and score k responses with worked examples, for the unsolved prompts that the phase chooses."""
+        helped = phase.second_try.prompts(samples) if phase.second_try else {}
+        if not (phase.second_try and helped):
+            return []
+        prompts = {number: one.prompt for number, one in helped.items()}
+        first_id = 1 + max(sample.sample_id for sample in samples)
+        size = phase.second_try.batch_size(prompts.values())
+        draw = Draw(phase.config.run.seed, "second_try", self.progress.iteration, first_id, max_batch_size=size)
+        tries = self._sample_with(phase, prompts, phase.config.raft.k, draw, is_retry=True)
+        for sample in tries:
+            sample.example_ids = helped[sample.prompt_index].example_ids
+        self.score(phase, tries)
+        self.settle_cut_off(phase.config, [*samples, *tries])
+        return tries
 
     def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         """Keep the responses that were cut off where the reward needs them, once their prompts get no more."""
@@ -164,15 +184,20 @@ class Collector:
         config = phase.config
         iteration = self.progress.iteration
         k = config.raft.samples_per_prompt
-        params = config.sampling.for_training()
         draw = Draw(config.run.seed, "sampling", iteration, first_id, attempt=str(iteration))
         if responses is not None:
             k, draw = len(responses), replace(draw, numbers=random_numbers(config, [*prompts], responses))
+        return self._sample_with(phase, prompts, k, draw, is_retry=is_retry)
 
+    def _sample_with(
+        self, phase: Phase, prompts: Mapping[int, Prompt], k: int, draw: Draw, *, is_retry: bool
+    ) -> list[Sample]:
+        config = phase.config
+        params = config.sampling.for_training()
         # Slow reward sources start on finished responses while the others are still being sampled. A judge that
         # compares the k responses to a prompt cannot start early if candidates will join them later.
         group_size = None if phase.candidates else k
-        early_scoring = self.scorer.scoring_early("scoring", self._round_name(first_id), group_size)
+        early_scoring = self.scorer.scoring_early("scoring", self._round_name(draw.first_id), group_size)
         with self.progress.timed("sampling"), early_scoring as on_ended:
             if on_ended:
                 draw = replace(draw, on_ended=lambda sample: on_ended(replace(sample, is_retry=is_retry)))
@@ -189,6 +214,9 @@ class Collector:
         candidates = self.ask_candidates(phase, policy_samples)
         if candidates:
             self.score(phase, candidates)
+            for source in phase.candidates:
+                if isinstance(source.sampler, WrittenResponses):
+                    source.sampler.warn_of_rejected(one for one in candidates if one.source == source.name)
             drop_candidates_without_gain(candidates, policy_samples, phase.config.raft)
         return candidates
 

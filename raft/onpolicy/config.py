@@ -473,6 +473,8 @@ class AlignConfig(OnPolicyConfig):
         if not self.needs.pool:
             why = "raft: importance weights need samples of the current policy" if self.needs.ratios else "raft"
             allowed = () if self.needs.ratios else ("candidates", "candidates_per_prompt", *vars(self.guidance))
+            if self.pool.second_try == "false":
+                allowed = (*allowed, "second_try")
             for flags in (self.guidance, self.pool):
                 check_unchanged(flags, algorithm, expected=why, but=allowed)
 

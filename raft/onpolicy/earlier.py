@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from raft.core.versions import Since
 from raft.models.movement import record_of, rounding_kl
+from raft.onpolicy._rate_search import RateSearch
 from raft.onpolicy.collecting import Collector
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.metrics import MAX_CHARACTERS
@@ -55,10 +56,16 @@ def _spaces_evaluations() -> bool:
     return Since.RARE_EVALUATIONS.applies()
 
 
+def _step_control() -> type[StepSize]:
+    if Since.RATE_BY_RULE.applies():
+        return StepSize
+    return RateSearch if Since.BOUNDED_STEPS.applies() else _Format6StepSize
+
+
 def parts() -> Parts:
     """Translate the format of the run."""
     latest = Parts(
-        step_size=StepSize if Since.BOUNDED_STEPS.applies() else _Format6StepSize,
+        step_size=_step_control(),
         collector=Collector if Since.RANKED_CUT_OFF.applies() else _Format6Collector,
         compares_best=Since.USABLE_BEST.applies(),
         records_learned=Since.DECLARED_REWARDS.applies(),
@@ -103,7 +110,7 @@ class _Format6Collector(Collector):
         pass
 
 
-class _Format6StepSize(StepSize):
+class _Format6StepSize(RateSearch):
     """Counts the sharpening by a low temperature as justified, and takes each measurement at its face value."""
 
     def _record(self) -> None:

@@ -13,6 +13,7 @@ from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.engine.engine import Engine
 from raft.models.logprobs import SampledFrom
+from raft.onpolicy._second_try import SecondTry
 from raft.onpolicy.algorithm import Algorithm
 from raft.onpolicy.candidates import Candidates
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -33,6 +34,7 @@ class Phase:
         source: the distribution that its responses are sampled from.
         guide: help while sampling.
         candidates: other samplers, whose responses compete with the policy's.
+        second_try: chooses the unsolved prompts to sample again; None if the phase has no second try.
     """
 
     algorithm: Algorithm
@@ -40,6 +42,7 @@ class Phase:
     source: SampledFrom
     guide: Guide = field(default_factory=Guide)
     candidates: Sequence[Candidates] = ()
+    second_try: SecondTry | None = None
 
 
 @dataclass(frozen=True)

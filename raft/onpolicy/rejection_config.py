@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from typing import Literal
 
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
@@ -57,7 +58,8 @@ class PoolConfig:
 
     candidates: list[str] = argument(
         [],
-        f"Responses that compete with the policy's own: [NAME=] and a model or run, {HELP}.",
+        "Responses that compete with the policy's own: [NAME=] and a model or run, a file with the columns prompt and "
+        f"response such as a run's unsolved.jsonl, {HELP}.",
         metavar="SOURCE",
         commas=False,
     )
@@ -68,6 +70,13 @@ class PoolConfig:
         False,
         "Reset weights and optimizer before each iteration's training, as ReST-EM does. The default schedule is "
         "then constant.",
+    )
+    second_try: Literal["auto", "true", "false"] = argument(
+        "auto",
+        "With a checker, sample a prompt without a correct response again, after the run's own solutions to similar "
+        "prompts. auto: where that pays, and never with a paid reward. true: for every such prompt.",
+        resolved_at_start=True,  # a run from before this flag continues with its legacy value
+        legacy_value="false",
     )
 
     def __post_init__(self) -> None:

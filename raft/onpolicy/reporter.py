@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from raft.core import distributed
 from raft.core.progress import tqdm
+from raft.onpolicy import _unsolved
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.metrics import episode_metrics, iteration_metrics, source_metrics
 from raft.onpolicy.progress import Progress
@@ -54,6 +55,8 @@ def report_iteration(
     result |= metrics
     directory.log({"iteration": clock.iteration, **metrics})
     directory.write_json(f"{directory.iteration(clock.iteration)}/metrics.json", metrics)
+    if unsolved := _unsolved.record_of(clock.iteration, samples):
+        directory.write_json(f"{directory.iteration(clock.iteration)}/{_unsolved.FILE}", unsolved)
     tqdm.write(text)
     if reporter.plots_due and clock.iteration != config.raft.num_raft_iteration:  # the end of the run draws too
         with clock.timed("plots"):

@@ -237,10 +237,12 @@ class OnPolicyRun(Released):
         progress = self.progress
         phase = self.phases.current  # read before the next line, which may switch to the next phase
         switch_metrics, switch_announcement = self.phases.advance(samples, measured)
+        try_metrics, try_announcement = phase.second_try.advance(samples) if phase.second_try else ({}, "")
         peak_gib = distributed.all_reduce_max(peak_memory()) / 2**30
         metrics = {
             **measured,
             **switch_metrics,
+            **try_metrics,
             **token_usage.new_metrics(),
             **progress.new_seconds(),
             "memory/peak_GiB": peak_gib,
@@ -258,7 +260,8 @@ class OnPolicyRun(Released):
             self._warn_about_rewards(samples)
             self._forecast()
         self._warn_about_truncation(phase.config, samples)
-        for line in (switch_announcement, describe_budget(self.config, progress, len(self.collector.prompts))):
+        budget = describe_budget(self.config, progress, len(self.collector.prompts))
+        for line in (try_announcement, switch_announcement, budget):
             if line:
                 self.say(line)
 

@@ -23,9 +23,11 @@ from raft.engine.settings import deepspeed_config
 from raft.functional.engine_memory import gathers_whole
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_torch import to_pack
-from raft.models.loading import DTYPES, check_context_length
+from raft.models.loading import DTYPES, check_context_length, max_context_length
 from raft.models.pretrained import MODEL_FLAG
 from raft.onpolicy._filling import filling_advice
+from raft.onpolicy._second_try import may_have_second_try
+from raft.onpolicy._solutions import MAX_EXAMPLE_TOKENS
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rollout.compatibility import (
     check_tokenizer_matches_model,
@@ -73,7 +75,8 @@ def load_sampler(
         backend = final.backend
         if room:
             backend = with_vllm_memory(backend, room, engine.module, DTYPES[config.model.dtype])
-        options: dict[str, Any] = {"width": _width(config, num_guiding), "num_rows": config.sampling.rollout_batch_size}
+        width = _width_with_examples(config, engine, num_guiding)
+        options: dict[str, Any] = {"width": width, "num_rows": config.sampling.rollout_batch_size}
         options["lora_rank"] = config.lora.lora_r if config.backend.vllm_adapter_only else 0
         options["with_logprobs"] = config.uses_ratios
         return final, load_backend(backend, config.model, tokenizer, **options)
@@ -157,6 +160,14 @@ def _own_samples(config: OnPolicyConfig) -> int:
 def _width(config: OnPolicyConfig, num_guiding: int) -> int:
     """Count the most tokens of a prompt with its response."""
     return config.sampling.prompt_max_length + num_guiding + config.sampling.output_max_length
+
+
+def _width_with_examples(config: OnPolicyConfig, engine: Engine, num_guiding: int) -> int:
+    """Add the examples of a second try, as far as the context allows. vLLM refuses a longer row than it started for."""
+    width = _width(config, num_guiding)
+    if not may_have_second_try(config):
+        return width
+    return max(width, min(width + MAX_EXAMPLE_TOKENS, max_context_length(engine.module.config)))
 
 
 def _slot_bytes(config: OnPolicyConfig, engine: Engine, num_guiding: int) -> int:

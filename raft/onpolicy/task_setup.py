@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from raft.core import distributed
 from raft.core.config import require
 from raft.core.terminal import note
 from raft.data._kept_split import as_in_run
@@ -16,7 +17,9 @@ from raft.environments.agent import Agent, load_agent
 from raft.environments.config import ENVIRONMENT_REWARD
 from raft.onpolicy import _task, earlier
 from raft.onpolicy._first_ids import with_first_ids
+from raft.onpolicy._free_text import with_anchor_for_free_text
 from raft.onpolicy._unseen import SeenInRun, seen_at_start, unknown_training, with_earlier_split
+from raft.onpolicy._written import answered_first
 from raft.onpolicy.candidates import Candidates, load_candidates
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.data import settle_prompts
@@ -95,6 +98,10 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     task = _task.Task.of(config, agent)
     data = as_in_run(task.split({"prompt"}), directory)
     config, prompts, held_out, seen = settle_prompts(config, template, task, data, at_start)
+    if not directory.resumes:
+        config, choice = with_anchor_for_free_text(config, prompts)
+        if choice and distributed.is_main():
+            print(choice)
     prompts = with_first_ids(prompts, "dataset_path", task.dataset_path, directory)
     flag = "eval_dataset_path" if task.eval_dataset_path else "dataset_path"
     held_out = with_first_ids(held_out, flag, task.eval_dataset_path or task.dataset_path, directory)
@@ -107,6 +114,7 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     adopt_template(template, (prompt.messages for prompt in prompts), directory)
     guide, num_guiding = load_guide(config, prompts, template)
     candidates = load_candidates(config, prompts, template, agent)
+    prompts = answered_first(prompts, (source.sampler for source in candidates), config.run.seed)
     inputs = _Inputs(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, (), seen)
     return config, inputs
 

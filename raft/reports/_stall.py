@@ -13,13 +13,12 @@ from typing import Any
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.rounds import NO_SIGNAL
-from raft.rewards.references import has_only_checkers
+from raft.reports._unsolved import FILE
 from raft.rollout.samples import POLICY, Sample
 
 _KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
 _WINDOW = 96  # prompts
 _FEW = 0.1
-_WIDER = ((8, 1.0), (16, 1.2))  # responses per prompt and their temperature: see benchmarks/exploration.md
 _HELP = "See docs/troubleshooting.md#learning-has-stalled"
 
 
@@ -82,23 +81,11 @@ def _stall(counts: Sequence[Sequence[int]], end: int) -> tuple[int, int, int] | 
 
 
 def _remedy(config: OnPolicyConfig, unsolved_fraction: float) -> str:
-    """Name flags for wider sampling, which can be added to the flags of the run."""
+    """More samples hardly ever solve a kind of prompt that the model never gets right, so they are not advised."""
     if unsolved_fraction < _FEW:
         return "Add harder prompts."
-    raft, sampling = config.raft, config.sampling
-    flags = ["--top_k 0"] * (sampling.top_k > 0) + ["--top_p 1"] * (sampling.top_p < 1)
-    wider = [(k, temperature) for k, temperature in _WIDER if k > raft.k or temperature > sampling.temperature]
-    if wider and not flags:
-        k = max(wider[0][0], raft.k)
-        if raft.top_reward_percentage is None or raft.num_samples_per_prompt is not None:
-            flags.append(f"--num_samples_per_prompt {k}")
-        if raft.top_reward_percentage is not None:
-            flags.append(f"--top_reward_percentage {1 / k:g}")
-        flags.append(f"--temperature {max(wider[0][1], sampling.temperature):g}")
-        if budget := config.rounds.max_samples_per_prompt:
-            flags.append(f"--max_samples_per_prompt {budget * k // raft.k}")
-        elif not config.rounds.exceeds_b_times_k and has_only_checkers(vars(config.reward)):  # skip solved prompts
-            flags.append(f"--sampling_strategy dynamic --max_samples_per_prompt {k}")
-    if not flags:
-        return "The unsolved prompts need help from outside the model."
-    return f"For more prompts to learn from, try a run in a new --output_dir with {' '.join(flags)}"
+    needs_raft = "" if config.needs.pool else " of --algorithm raft"
+    return (
+        f"The run's {FILE} will list the unsolved prompts. Check their references, write responses for a few, and "
+        f"pass them as --candidates to a new run{needs_raft}."
+    )

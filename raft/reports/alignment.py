@@ -88,10 +88,13 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
     mean, of_selected = metrics["reward/all_mean"], metrics["reward/selected_mean"]
     if has_checker := "samples/accuracy" in metrics:
         accuracy, num_retries = metrics["samples/accuracy"], metrics.get("samples/num_retries", 0)
-        if num_retries:
-            yield f"{accuracy:.1%} of {num - num_retries} correct at the first try, {num_retries} more tries"
+        num_plain_retries = num_retries - sum(bool(sample.example_ids) for sample in samples)
+        if num_plain_retries:
+            yield f"{accuracy:.1%} of {num - num_retries} correct at the first try, {num_plain_retries} more tries"
         else:
-            yield f"{accuracy:.1%} of {num} correct"
+            yield f"{accuracy:.1%} of {num - num_retries} correct"
+    if num_tried := metrics.get("second_try/num_prompts"):
+        yield f"second try solved {metrics['second_try/num_solved']} of {num_tried}"
     if not reward_is_verdict(samples) and not math.isnan(mean):
         yield f"mean reward {mean:.3f}" + ("" if math.isnan(of_selected) else f" (selected {of_selected:.3f})")
     if has_checker and selects and (selected := [sample for sample in samples if sample.selected]):

@@ -190,7 +190,9 @@ def _step_flags(run: Path, settings: Mapping[str, Any], is_larger: bool) -> list
     """Return the flags that change the step size: the rates, and their target if the run adapted them."""
     rows = read_metrics(run / "metrics.jsonl").iterations.values()
     if any(row.get("step_size/target") is not None for row in rows):
-        factors = {"target_step": 2.0, "learning_rate": 2.0}
+        factors = {"target_step": 2.0}
+        if not was_derived(settings, "learning_rate"):  # a derived rate follows the target
+            factors["learning_rate"] = 2.0
     else:
         factors = dict.fromkeys(("learning_rate", "switch_learning_rate"), _RATE_FACTOR)
     flags: list[object] = []

@@ -115,6 +115,7 @@ class Sample:
         sampled_with: the settings that changed the distribution of the model that sampled it. None if there are none,
             and for the candidates and held-out responses of a run.
         aborted: why it could not be continued or encoded, as ``cause: details``. It then counts as cut off.
+        example_ids: in a second try, the IDs of the prompts whose solutions stood before its own prompt.
     """
 
     sample_id: int
@@ -142,6 +143,7 @@ class Sample:
     sampled_with: _sampled.SampledWith | None = None
     aborted: str | None = None
     judge_reasons: dict[str, str] = field(default_factory=dict)
+    example_ids: tuple[str, ...] = ()
 
     @property
     def reading(self) -> Reading:
@@ -253,6 +255,8 @@ class Sample:
             row["whole_floats"] = whole_floats
         if self.is_retry:
             row["retry"] = True
+        if self.example_ids:
+            row["example_ids"] = [*self.example_ids]
         if self.sampled_with:
             row[_sampled.KEY] = self.sampled_with.as_json()
         if self.source != POLICY:
@@ -309,6 +313,7 @@ class Sample:
             is_retry=get("retry", False),
             sampled_with=stored.sampled_with(),
             aborted=get("aborted"),
+            example_ids=tuple(map(str, get("example_ids", []))),
         )
 
 

@@ -45,6 +45,7 @@ TYPES: dict[str, tuple[Any, str]] = {
     "discarded": _TEXT,
     "selected": (bool, "true or false"),
     "retry": (bool, "true or false"),
+    "example_ids": _LIST,
 }
 """For each key, the types of its value and their name in errors."""
 

@@ -1,4 +1,4 @@
-"""Scale the usual learning rate to the model, for the updates that do not measure their steps as RAFT does.
+"""Scale the usual learning rate to the model.
 
 Adam moves each weight by about the rate, however large the weight is. The usual rates come from models whose weights
 are near 0.02, so they hardly change a model whose weights are ten times that. benchmarks/rates.md has the measurements.
@@ -13,7 +13,8 @@ from raft.core import distributed, json_file
 from raft.core.config import StageConfig
 from raft.core.origins import given_settings, with_derived
 from raft.models._weight_size import weight_size
-from raft.onpolicy._defaults import derive, usual
+from raft.onpolicy._defaults import derive, usual, usual_raft_rate
+from raft.onpolicy.config import AlignConfig
 from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory
 
@@ -28,11 +29,15 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_
     run.learning_rate_reason = reason
     if distributed.is_main():
         print(f"learning rate: {rate:g}, {reason}")
+        if isinstance(config, AlignConfig):
+            print(f"--target_step {config.step.target_step:g}: the rate falls if an iteration moves the model too far")
     return with_derived(config, learning_rate=rate)
 
 
 def usual_rate(config: Any) -> float:
     """Return the rate of a stage for weights of the usual size."""
+    if isinstance(config, AlignConfig):
+        return usual_raft_rate(vars(config.lora) | vars(config.step))
     rows = [row for row in config.defaults if row.flag == "learning_rate"]
     return float((usual(rows) | derive(rows, vars(config.lora)))["learning_rate"])
 

@@ -25,6 +25,7 @@ from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports._stall import stall_metrics, stall_notice
+from raft.reports._unsolved import describe_unsolved, write_unsolved
 from raft.reports._usable import WhyWorse
 from raft.reports.alignment import iteration_text, summarize, write_before_after
 from raft.reports.changes import paired
@@ -201,8 +202,12 @@ class RunReporter:
 
         group_column = self.config.held_out.group_by or "harmful"
         summary = summarize(path, {**progress, "seconds": seconds}, group_column)
+        if (num_unsolved := write_unsolved(path)) is not None:
+            summary["num_unsolved"] = num_unsolved
         self.directory.write_json("summary.json", summary)
         write_before_after(path, summary)
+        if line := describe_unsolved(path, num_unsolved):
+            print(line)
         for name in ("final", "best"):
             if (path / name).is_dir():
                 write_card(path, name)

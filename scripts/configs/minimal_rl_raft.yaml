@@ -16,6 +16,7 @@ num_raft_iteration: 300 # the authors make one pass over the problems; their cur
 raft_batch_size: 1024
 num_samples_per_prompt: 4
 keep_per_prompt: all # every correct response
+second_try: false # as published
 temperature: 1.0
 prompt_max_length: 1024
 output_max_length: 3072

@@ -1,4 +1,4 @@
-"""The step control finds the same rate in bf16 as in fp32, whatever the steps of an iteration and their responses.
+"""The brake and the search reach the same rate in bf16 as in fp32, whatever an iteration's steps and responses.
 
 The policy is simulated: its KL per token grows with the sum of the squared rates. Rounding adds 0.001 or 0.005 nats,
 as it does for SmolLM2-135M and distilgpt2, and each measurement of it errs.
@@ -14,6 +14,7 @@ import pytest
 from raft.cli.arguments import parse
 from raft.data.tokens.encoding import TokenRow
 from raft.onpolicy import step_size
+from raft.onpolicy._rate_search import RateSearch
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.progress import Progress
 from raft.onpolicy.step_size import Evidence, StepSize
@@ -24,12 +25,24 @@ ENGINE = SimpleNamespace(generating=lambda by_layer: nullcontext())
 
 @pytest.fixture(scope="module")
 def config():
-    return parse(AlignConfig, ["--reward", "rewards.py:any", "--dtype", "bf16", "--raft_batch_size", "64"], prog="")
+    flags = f"--reward rewards.py:any --dtype bf16 --raft_batch_size 64 --learning_rate {FIRST_RATE} --target_step 4"
+    return parse(AlignConfig, flags.split(), prog="")
 
 
 @pytest.fixture
 def simulate(config, monkeypatch):
-    def run(right_rate, num_steps, num_tokens, rounding, warm_up=0, exponent=1.0, seed=0, selections=None, decay=1.0):
+    def run(
+        right_rate,
+        num_steps,
+        num_tokens,
+        rounding,
+        warm_up=0,
+        exponent=1.0,
+        seed=0,
+        selections=None,
+        decay=1.0,
+        kind=RateSearch,
+    ):
         """Return the KL per response of each iteration. At the right rate, the first one moves by ``LARGEST``."""
         random, progress, rates, moved = Random(seed), Progress(), [], []
         rows = [TokenRow([0] * (num_tokens + 1), [False] + [True] * num_tokens)] * 64
@@ -47,7 +60,7 @@ def simulate(config, monkeypatch):
         for iteration in range(len(selections) if selections else NUM_ITERATIONS):
             rates.clear()
             evidence = Evidence(selections[iteration] if selections else log(8), num_tokens, 0)
-            control = StepSize(config, ENGINE, None, progress, rows, evidence, num_steps)
+            control = kind(config, ENGINE, None, progress, rows, evidence, num_steps)
             control.start()
             for step in range(num_steps):
                 rates.append(control.peak * (min(1, (iteration + step / num_steps) / warm_up) if warm_up else 1))
@@ -79,10 +92,11 @@ def test_a_rate_that_is_far_too_low_rises_until_the_step_is_justified(
 @SIZES
 @pytest.mark.parametrize("warm_up", [0, 2])
 @pytest.mark.parametrize("right_rate", [FIRST_RATE / 5, FIRST_RATE])
+@pytest.mark.parametrize("kind", [StepSize, RateSearch])
 def test_rounding_neither_hides_a_high_rate_nor_lowers_a_right_one(
-    simulate, num_steps, num_tokens, warm_up, right_rate
+    simulate, num_steps, num_tokens, warm_up, right_rate, kind
 ):
-    moved = simulate(right_rate, num_steps, num_tokens, 0.005, warm_up)
+    moved = simulate(right_rate, num_steps, num_tokens, 0.005, warm_up, kind=kind)
     assert LARGEST / 5 < min(moved[2:]) <= max(moved[2:]) < 1.5 * LARGEST
 
 

@@ -1,12 +1,11 @@
 """A run with a checker says once that its prompts no longer teach anything, and what would help."""
 
-import re
 from pathlib import Path
 
 import pytest
 
 from raft.cli import main as cli
-from raft.runs.files import read_jsonl, write_jsonl
+from raft.runs.files import write_jsonl
 from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
 
 REWARDS = """
@@ -46,6 +45,7 @@ def test_a_stall_is_reported_once_also_after_a_resume(align):
     assert printed.count("learning has stalled") == 1
     assert "only 6 of the last 96 prompts" in printed
     assert "66 were always solved, and 24 never" in printed
+    assert "unsolved.jsonl will list the unsolved prompts" in printed
     assert printed.index("iteration 2:") < printed.index("learning has stalled") < printed.index("iteration 3:")
     first = rows_of(Path("run"), "prompts/num_graded")[0]
     assert [first[f"prompts/num_{name}"] for name in ("graded", "too_easy", "too_hard")] == [48, 33, 12]
@@ -53,21 +53,6 @@ def test_a_stall_is_reported_once_also_after_a_resume(align):
     resumed = align(STALLED, "--num_raft_iteration 4 --resume")
     assert "iteration 4:" in resumed
     assert "stalled" not in resumed
-
-
-@pytest.mark.parametrize(
-    ("own", "k", "then"),
-    [
-        ("", 8, "--num_samples_per_prompt 16 --temperature 1.2"),
-        ("--top_reward_percentage 0.125 --num_samples_per_prompt 8 --temperature 1", 16, "help from outside"),
-        ("--top_k 1", 4, "--num_samples_per_prompt 8 --temperature 1 "),
-    ],
-)
-def test_its_flags_can_be_added_to_the_command(align, own, k, then):
-    flags = re.search(r"--output_dir with (--.*)", align(STALLED, own))[1]
-    printed = align(STALLED, f"{own} {flags} --output_dir wider")
-    assert len(read_jsonl(Path("wider/iterations/0001/samples.jsonl"))) == 48 * k
-    assert then in printed
 
 
 def test_prompts_that_are_all_solved_call_for_harder_ones(align):

@@ -23,6 +23,7 @@ from raft.core.config import require
 from raft.core.origins import with_derived
 from raft.models.lora import needs_merged_copy
 from raft.models.pretrained import model_in, silence_libraries
+from raft.onpolicy._free_text import with_anchor_for_free_text
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
 from raft.planning._remedies import tried_remedies
@@ -116,6 +117,7 @@ def _with_open_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyCon
     """Plan for the most that the run may choose by itself: the longest responses, and all iterations."""
     prompts, held_out = prompts_of(config)
     config = with_budget_defaults(config, len(prompts), len(held_out))
+    config, _ = with_anchor_for_free_text(config, prompts)
     longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out))
     config = with_derived(config, prompt_max_length=max(config.sampling.prompt_max_length, longest))
     config = with_longest_responses(config, longest, on_gpu=machine.on_gpu)

@@ -24,6 +24,7 @@ SECTIONS = {
     "skills": "pass@k and benchmarks",
     "episodes": "Tools and turns",
     "candidates": "Candidates by source",
+    "second_try": "Second try",
     "algorithm": "Algorithm",
     "ranking": "Ranking",
     "diversity": "Diversity",

@@ -52,6 +52,30 @@ function examplesSection({ runs }) {
   return parts.length ? section("examples", runs.length > 1 ? "Examples" : runs[0].examples.title, parts) : null;
 }
 
+const FIRST_UNSOLVED = 6;
+
+function unsolvedSection({ runs }) {
+  const parts = runs.filter((run) => run.unsolved).map(({ name, unsolved: { rows, total, file } }) => {
+    const cards = (some) => el("div", { class: "evidence" }, some.map(unsolvedCard));
+    const rest = rows.slice(FIRST_UNSOLVED);
+    const found = isNumber(total) ? count(total, "training prompt") : "These training prompts";
+    return [runs.length > 1 ? el("h3", {}, visible(name)) : null,
+      el("p", { class: "soft lead" }, `${found} got no correct response when last sampled. The latest are first, because the model may have learned the others since. `,
+        `Check whether their references are right. ${isNumber(total) ? "The" : "When the run ends, the"} file ${file} lists all. `,
+        "To teach the model some of them, write responses into a copy, and pass it as --candidates."),
+      cards(rows.slice(0, FIRST_UNSOLVED)),
+      rest.length ? el("details", {}, el("summary", {}, `${rest.length} more`), cards(rest)) : null];
+  });
+  return parts.length ? section("unsolved", "Unsolved", parts) : null;
+}
+
+function unsolvedCard({ source, iteration, num_wrong: numWrong, prompt, columns, response, reason }) {
+  return el("div", { class: "example" }, block(prompt, null, "text prompt-text"),
+    responseCard("typical response", { grade: visible(reason ? `wrong: ${reason}` : "wrong"), response }),
+    columns.map(([name, text]) => el("p", { class: "judge-reason" }, el("b", {}, visible(name), ": "), visible(text))),
+    el("p", { class: "note" }, visible(source), ` · ${count(numWrong, "wrong response")} in iteration ${iteration}`));
+}
+
 // The chart of the metric that the first sentence is about.
 function mainChart(data) {
   const key = data.runs.map((run) => run.headline.key).find(Boolean);

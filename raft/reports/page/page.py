@@ -25,6 +25,7 @@ from raft.functional.statistics import MIN_PAIRS
 from raft.functional.subsets import evenly_spaced
 from raft.reports._supervised import examples_of
 from raft.reports.page._costs import comparison_table, cost_cards
+from raft.reports.page._unsolved import unsolved_list
 from raft.reports.page.charts import charts
 from raft.reports.page.headline import headline, verdict_box
 from raft.reports.page.index import lacks_index, read_choice
@@ -153,6 +154,7 @@ def describe(run: Records) -> dict[str, Any]:
         "labels": [asdict(label) for label in run.labels],
         "verdict": verdict_box(run),
         "examples": examples_of(run.summary),
+        "unsolved": unsolved_list(run),
         "best_iteration": run.summary.get("best_iteration"),
         "facts": facts(run),
         "results": results(run),

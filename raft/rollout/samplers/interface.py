@@ -14,7 +14,7 @@ from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
 
-PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2}
+PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2, "second_try": 3}
 AS_SENT = "as_sent"
 """The key of a message that holds ``Sample.as_sent``, so that a sampler gets its own earlier turns back unchanged."""
 UNLIMITED = 10**9  # tokens of context
@@ -31,6 +31,7 @@ class Draw:
         attempt: distinguishes calls that use the same random numbers, such as the evaluations of a run.
         on_ended: a sampler may call it with each sample of this rank as soon as that sample has ended.
         numbers: seed the samples in place of their IDs, if there are any.
+        max_batch_size: limits the responses that a local model decodes together, as for unusually long prompts.
     """
 
     seed: int = 0
@@ -40,6 +41,7 @@ class Draw:
     attempt: str = ""
     on_ended: Callable[[Sample], None] | None = field(default=None, compare=False, kw_only=True)
     numbers: tuple[int, ...] = field(default=(), kw_only=True)
+    max_batch_size: int = field(default=UNLIMITED, kw_only=True)
 
     def key(self, number: int) -> Sequence[int]:
         """Return the seed of a sample's random numbers; ``number`` counts from 0 in this draw."""

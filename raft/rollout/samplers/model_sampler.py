@@ -104,7 +104,7 @@ class ModelSampler(Sampler):
                 [prompt.context for prompt in prompts],
                 num_samples=k,
                 sampling=params,
-                rollout_batch_size=running.batch_size,
+                rollout_batch_size=min(running.batch_size, draw.max_batch_size),
                 seed=draw.seed,
                 iteration=draw.iteration,
                 purpose=draw.purpose,

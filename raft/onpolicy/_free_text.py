@@ -1,0 +1,98 @@
+"""Anchor RAFT if its checkers accept free text, and say why a run with checkers has an anchor or has none.
+
+A checker with a *reference*, such as an answer or tests, pins down what a correct response says, and the model may have
+to move far to say it. A checker without one accepts any text that meets its conditions. Nothing then keeps the model
+from a pattern that meets them and makes no sense, except the anchor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from raft.core.origins import is_given, with_derived
+from raft.data.split import spread
+from raft.functional._resemblance import boilerplate
+from raft.functional._unicode import folded, words_of
+from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, objection
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.rewards._learned import specs_in
+from raft.rewards.kinds import Kind, kind_of
+from raft.rollout.prompts import Prompt
+
+C = TypeVar("C", bound=OnPolicyConfig)
+_NUM_PROMPTS = 256  # that are read to tell conditions from references
+_MOST = 0.9
+_RULES_OF_FREE_TEXT = ("instructions",)
+_NAMES_OF_ANSWERS = {"answer", "answers", "label", "labels", "solution", "target", "reference", "gold", "truth"}
+
+
+def with_anchor_for_free_text(config: C, prompts: Sequence[Prompt]) -> tuple[C, str | None]:
+    """Return the config of a new run with its default anchor, and a line that explains the choice, if one was made."""
+    if not _is_open(config):
+        return config, None
+    flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
+    checkers = [kind for kind in map(kind_of, specs_in(flags, "reward")) if kind.correct_score is not None]
+    if not checkers:
+        return config, None
+    some = spread(prompts, _NUM_PROMPTS)
+    reasons = (_reason_to_move_far(checker, some) for checker in checkers)
+    if reason := next(filter(None, reasons), None) or objection(flags):
+        return config, f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
+    line = (
+        "anchor: the checker has no reference and may accept nonsense, so the loss holds the model near its start "
+        f"(--kl_budget {KL_BUDGET:g}). If the model must move far, set --kl_loss_coefficient 0"
+    )
+    return with_derived(config, kl_loss_coefficient=KL_COEFFICIENT, kl_budget=KL_BUDGET), line
+
+
+def _is_open(config: OnPolicyConfig) -> bool:
+    """Whether this is RAFT on single responses, and neither the user nor a learned reward has decided its anchor."""
+    if not isinstance(config, AlignConfig) or config.algorithm.algorithm != "raft" or config.acting.acts:
+        return False
+    return not (config.is_anchored or is_given(config, "kl_loss_coefficient") or is_given(config, "kl_budget"))
+
+
+def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
+    spec = checker.spec
+    if spec.kind == "rule":
+        return None if spec.target in _RULES_OF_FREE_TEXT else f"rule:{spec.target} knows the right answer or its form"
+    if spec.kind != "function":
+        return f"{spec.name} may know the right answers"
+    columns = dict.fromkeys(column for prompt in prompts for column in prompt.extra)
+    for column in filter(checker.names, columns):
+        if _is_named_as_answer(column) or not _is_condition(column, prompts):
+            return f"the checker has a reference, the column {column}"
+    return None
+
+
+def _is_named_as_answer(column: str) -> bool:
+    """A prompt can contain its own answer, as in extraction from a passage. Then only the name can tell."""
+    return not _NAMES_OF_ANSWERS.isdisjoint(_words(column))
+
+
+def _is_condition(column: str, prompts: Sequence[Prompt]) -> bool:
+    """Whether a column only repeats what its prompt asks for, such as the words to use.
+
+    Words that all prompts have do not suffice, because a list of all labels does not show the right one.
+    """
+    asked = [_words(*(turn["content"] for turn in prompt.messages)) for prompt in prompts]
+    common = boilerplate(asked)
+    values = (_words(*_texts(prompt.extra.get(column))) for prompt in prompts)
+    is_shown = [value <= words and not value <= common for value, words in zip(values, asked, strict=True) if value]
+    return sum(is_shown) > _MOST * len(is_shown)
+
+
+def _words(*texts: str) -> frozenset[str]:
+    """List words and numbers. A single Latin letter is a tag or a choice, which any prompt may contain by chance."""
+    words = (word for text in texts for word in words_of(folded(text)))
+    return frozenset(word for word in words if not (len(word) == 1 and word.isascii() and word.isalpha()))
+
+
+def _texts(value: Any) -> Iterator[str]:
+    if isinstance(value, Mapping):
+        value = [*value.values()]
+    if isinstance(value, list | tuple):
+        yield from (text for part in value for text in _texts(part))
+    elif value is not None:
+        yield str(value)

@@ -1,0 +1,252 @@
+"""The second try: a prompt without a correct response is sampled again, after the run's solutions to similar prompts.
+
+RAFT strengthens only what the model already does now and then. Worked examples let it solve a new kind of prompt, and
+training on the plain prompt then teaches it to do so without them.
+
+Examples make prompts long, and help only where prompts resemble each other. So with ``--second_try auto``:
+
+* only prompts that are near a solved one get a second try;
+* the run pauses the second try while it solves no more prompts than further plain responses would.
+
+The state changes only after an iteration's training, so a run that resumes inside an iteration repeats its choices.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from raft.core.config import require
+from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.dialogues import Message, assistant
+from raft.data.split import spread
+from raft.functional._resemblance import boilerplate
+from raft.onpolicy._solutions import (
+    MAX_EXAMPLE_TOKENS,
+    Solution,
+    SolutionIndex,
+    is_solution,
+    key_of,
+    with_new_solutions,
+    words_in,
+)
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.onpolicy.progress import Progress
+from raft.rewards._learned import specs_in
+from raft.rewards.kinds import kind_of
+from raft.rewards.rewards import Rewards
+from raft.rollout.prompts import Guide, Prompt
+from raft.rollout.samples import POLICY, Sample
+
+_SOLUTIONS, _RECORD = "solutions", "second_try"  # the keys in the run's progress
+_NUM_FOR_BOILERPLATE = 256  # training prompts
+_NEAR = 0.4  # the resemblance that a prompt needs to its nearest example
+_ENOUGH_TRIES = 32  # prompts, to judge whether it pays
+_FEW = 0.1  # a lower fraction of solved prompts never pays
+
+
+def may_have_second_try(config: OnPolicyConfig) -> bool:
+    """Whether the flags allow a second try, before the rewards are loaded."""
+    if not isinstance(config, AlignConfig) or config.pool.second_try == "false" or _objection_of_flags(config):
+        return False
+    return any(kind_of(spec).correct_score is not None for spec in specs_in(vars(config.reward), "reward"))
+
+
+def has_second_try(config: AlignConfig, rewards: Rewards) -> bool:
+    """Whether a run may give prompts a second try. Raise UserError if it must and cannot."""
+    if config.pool.second_try == "false":
+        return False
+    objection = _objection_of_flags(config) or _objection_of_rewards(rewards)
+    if config.pool.second_try == "true":
+        require(not objection, f"--second_try true: {objection}.")
+        return True
+    return not objection and not any(named.source.is_paid for named in rewards.sources)
+
+
+def _objection_of_rewards(rewards: Rewards) -> str | None:
+    if not rewards.checkers:
+        return "got no checker among the rewards, expected one such as rule:math or FUNCTION,correct=SCORE"
+    if rewards.compares:
+        return "got a reward that ranks responses against each other, expected one that scores each alone"
+    return None
+
+
+def _objection_of_flags(config: AlignConfig) -> str | None:
+    if not config.needs.pool:
+        return f"got --algorithm {config.algorithm.algorithm}, expected raft"
+    if config.acting.acts:
+        return "got tools, an environment or replies, expected single responses"
+    if config.raft.collection_strategy != "local":
+        return f"got --collection_strategy {config.raft.collection_strategy}, expected local"
+    if config.rounds.sampling_strategy == "dynamic":
+        return "got --sampling_strategy dynamic, which drops unsolved prompts, expected another strategy"
+    return None
+
+
+@dataclass(frozen=True)
+class Helped:
+    """An unsolved prompt with worked examples, and the IDs of their prompts."""
+
+    prompt: Prompt
+    example_ids: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class _Record:
+    """The prompts since the run last judged the second try.
+
+    Attributes:
+        num_tried, num_solved: by the second try.
+        num_failed_early, num_solved_late: without examples. The first half of their k responses was wrong, and the
+            second half solved some of them. That shows what more plain responses would gain.
+        paused_until: the last iteration without a second try.
+    """
+
+    num_tried: int = 0
+    num_solved: int = 0
+    num_failed_early: int = 0
+    num_solved_late: int = 0
+    paused_until: int = 0
+
+    @property
+    def plain_rate(self) -> float:
+        return self.num_solved_late / max(1, self.num_failed_early)
+
+    @property
+    def pays(self) -> bool:
+        return self.num_solved / self.num_tried > max(self.plain_rate, _FEW)
+
+
+class SecondTry:
+    """The part of a run that chooses prompts and examples for the second try. All ranks reach the same choices.
+
+    Args:
+        guide: the user's own help while sampling, which stays.
+        room: the most tokens that the policy's context has for a prompt.
+    """
+
+    def __init__(
+        self,
+        config: AlignConfig,
+        progress: Progress,
+        template: ConversationTemplate,
+        guide: Guide,
+        prompts: Sequence[Prompt],
+        held_out: Sequence[Prompt],
+        room: int,
+    ) -> None:
+        self._config, self._progress, self._template, self._guide, self._room = config, progress, template, guide, room
+        self._ignored = boilerplate([words_in(prompt.messages) for prompt in spread(prompts, _NUM_FOR_BOILERPLATE)])
+        self._held_out = {*map(key_of, held_out)}
+        self._is_forced = config.pool.second_try == "true"
+        self._longest = max(len(prompt.tokens) for prompt in prompts)
+
+    def prompts(self, samples: Sequence[Sample]) -> dict[int, Helped]:
+        """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
+        unsolved = _unsolved(samples)
+        if not unsolved or self._progress.iteration <= self._record.paused_until:
+            return {}
+        solutions = (solution for solution in self._solutions(samples) if solution.key not in self._held_out)
+        index, chosen = SolutionIndex(solutions, self._ignored), {}
+        for number, prompt in unsolved.items():
+            examples = index.examples_for(prompt)
+            is_near = bool(examples) and examples[0][1] >= _NEAR
+            if (is_near or self._is_forced) and (helped := self._helped(prompt, [one for one, _ in examples])):
+                chosen[number] = helped
+        return chosen
+
+    def batch_size(self, prompts: Iterable[Prompt]) -> int:
+        """Count the responses to these prompts whose KV cache is no larger than the planned one of the first round."""
+        sampling, raft = self._config.sampling, self._config.raft
+        num_planned = min(sampling.rollout_batch_size, raft.num_prompts * raft.k)
+        num_tokens = num_planned * (self._longest + sampling.output_max_length)
+        width = max(len(prompt.context) for prompt in prompts) + sampling.output_max_length
+        return max(1, num_tokens // width)
+
+    def advance(self, samples: Sequence[Sample]) -> tuple[dict[str, int], str]:
+        """Keep the solutions of a finished iteration. Return its metrics, and a line to print or ""."""
+        self._progress.memory[_SOLUTIONS] = [vars(solution) for solution in self._solutions(samples)]
+        tried = {sample.prompt_index for sample in samples if sample.example_ids}
+        if not tried:
+            return {}, ""
+        solved = {sample.prompt_index for sample in samples if sample.example_ids and is_solution(sample)}
+        metrics = {"second_try/num_prompts": len(tried), "second_try/num_solved": len(solved)}
+        if self._is_forced:
+            return metrics, ""
+        num_failed_early, num_solved_late = _late_solutions(samples, self._config.raft.k)
+        before = self._record
+        record = _Record(
+            before.num_tried + len(tried),
+            before.num_solved + len(solved),
+            before.num_failed_early + num_failed_early,
+            before.num_solved_late + num_solved_late,
+        )
+        record, line = self._judged(record)
+        self._progress.memory[_RECORD] = vars(record)
+        return metrics, line
+
+    def _judged(self, record: _Record) -> tuple[_Record, str]:
+        """Start a new record once this one can tell. A pause doubles the run's age, so new trials cost little."""
+        if record.num_tried < _ENOUGH_TRIES:
+            return record, ""
+        if record.pays:
+            return _Record(), ""
+        until = 2 * self._progress.iteration + 1
+        found = f"it solved {record.num_solved} of {record.num_tried} prompts"
+        plain = f"more responses without examples solve about {record.plain_rate:.0%}"
+        return _Record(paused_until=until), f"second try: paused until iteration {until + 1}: {found}, and {plain}"
+
+    @property
+    def _record(self) -> _Record:
+        return _Record(**self._progress.memory.get(_RECORD, {}))
+
+    def _solutions(self, samples: Sequence[Sample]) -> list[Solution]:
+        short = [sample for sample in samples if self._is_short(sample)]
+        return with_new_solutions(self._progress.memory.get(_SOLUTIONS, ()), short)
+
+    def _is_short(self, sample: Sample) -> bool:
+        """Whether a sample might fit as an example, which bounds the store."""
+        turns = (turn["content"] for turn in sample.prompt.messages if turn["role"] != "system")
+        return sum(map(len, turns)) + len(sample.reading.answer or "") <= 8 * MAX_EXAMPLE_TOKENS
+
+    def _helped(self, prompt: Prompt, examples: Sequence[Solution]) -> Helped | None:
+        """Put as many examples before a prompt as fit, the nearest one last. None if not even one fits."""
+        limit = min(self._room, len(prompt.context) + MAX_EXAMPLE_TOKENS)
+        for count in range(len(examples), 0, -1):
+            shown = examples[:count][::-1]
+            guide = replace(self._guide, examples=(*self._guide.examples, *self._turns(shown)))
+            try:
+                helped = guide.applied(prompt, self._template)
+            except UserError:  # the chat template rejects this order of turns
+                continue
+            if len(helped.context) <= limit:
+                return Helped(helped, tuple(solution.prompt_id for solution in shown))
+        return None
+
+    def _turns(self, examples: Iterable[Solution]) -> list[Message]:
+        turns: list[Message] = []
+        for example in examples:
+            space = self._template.space_before(example.turns, example.answer)
+            turns += [*example.turns, assistant(space + example.answer)]
+        return turns
+
+
+def _unsolved(samples: Sequence[Sample]) -> dict[int, Prompt]:
+    """Find the prompts that have a wrong response, and no correct one from any source."""
+    solved = {sample.prompt_index for sample in samples if is_solution(sample)}
+    wrong = {sample.prompt_index: sample.prompt for sample in samples if sample.correct is False}
+    return {number: wrong[number] for number in sorted(wrong.keys() - solved)}
+
+
+def _late_solutions(samples: Sequence[Sample], k: int) -> tuple[int, int]:
+    """Count the prompts that the first half of their k plain responses left unsolved, and those that the rest won."""
+    outcomes: dict[int, list[bool]] = defaultdict(list)
+    for sample in samples:
+        if sample.source == POLICY and sample.correct is not None and not sample.example_ids:
+            outcomes[sample.prompt_index].append(is_solution(sample))
+    if k < 2:
+        return 0, 0
+    failed_early = [found[:k] for found in outcomes.values() if not any(found[: k // 2])]
+    return len(failed_early), sum(map(any, failed_early))

@@ -1,0 +1,65 @@
+"""The record of the prompts that an iteration has left without a correct response. Reports join these records."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+from raft.rollout.samples import POLICY, Sample
+
+FILE = "unsolved.json"  # in the folder of an iteration
+_MAX_COLUMN = 1000  # characters; a longer column, such as a database, stays in the data
+
+
+def record_of(iteration: int, samples: Sequence[Sample]) -> dict[str, Any] | None:
+    """List the IDs of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
+    groups: dict[str, list[Sample]] = defaultdict(list)
+    for sample in samples:
+        if sample.correct is not None:
+            groups[sample.prompt.prompt_id].append(sample)
+    if not groups:
+        return None
+    solved = {key: None for key, group in groups.items() if any(sample.correct for sample in group)}
+    unsolved = [_row(iteration, group) for key, group in groups.items() if key not in solved]
+    return {"solved": [*solved], "unsolved": unsolved}
+
+
+def _row(iteration: int, wrong: Sequence[Sample]) -> dict[str, Any]:
+    typical = _typical(wrong)
+    prompt = typical.prompt
+    columns = {name: value for name, value in prompt.extra.items() if value is not None and name != "prompt_id"}
+    return {
+        "prompt_id": prompt.prompt_id,
+        "iteration": iteration,
+        "num_wrong": len(wrong),
+        "prompt": [*prompt.messages],
+        "columns": {name: value for name, value in columns.items() if _is_short(value)},
+        "wrong_response": typical.text,
+        "reason": reason_of(typical),
+    }
+
+
+def _typical(wrong: Sequence[Sample]) -> Sample:
+    """Choose the policy's most frequent answer to the plain prompt, and a finished one if there is any."""
+    counts = Counter(sample.reading.answer for sample in wrong)
+
+    def rank(sample: Sample) -> tuple[bool, bool, int]:
+        is_plain = sample.source == POLICY and not sample.example_ids
+        return is_plain, sample.finish_reason != "length", counts[sample.reading.answer]
+
+    return max(wrong, key=rank)
+
+
+def reason_of(sample: Sample) -> str:
+    """Say why a response is wrong. The user's own function gives only a score."""
+    scores = (f"{name} gave {score:g}" for name, score in sample.scores.items() if name != "log_ratio")
+    reasons = [*(sample.failures.values() or scores)]
+    if sample.finish_reason == "length":
+        reasons.append("cut off")
+    return "; ".join(reasons)
+
+
+def _is_short(value: object) -> bool:
+    return len(json.dumps(value, ensure_ascii=False, default=str)) <= _MAX_COLUMN

@@ -1,0 +1,119 @@
+"""``--candidates FILE``: responses that the user has written for a few prompts, as in a run's unsolved.jsonl."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+from raft.core.errors import UserError, brief
+from raft.core.terminal import warn_once
+from raft.data.columns import plain_name
+from raft.data.dialogues import Message, parse_messages, user
+from raft.data.files.values import FORMATS, iter_values, suffix_of
+from raft.functional._unicode import composed
+from raft.onpolicy._unsolved import reason_of
+from raft.rollout.parameters import SamplingParams
+from raft.rollout.prompts import Prompt, draw_prompts
+from raft.rollout.samplers.interface import Draw, Sampler, text_samples
+from raft.rollout.samples import Sample
+from raft.runs.provenance import digest
+
+_COLUMNS = ("prompt", "response")
+_Key = tuple[str, ...]
+
+
+def names_file(text: str) -> bool:
+    """Whether a value of ``--candidates`` names a file of rows, and not a model or another kind of sampler."""
+    is_other_kind = ":" in text and not os.path.isfile(text)
+    return suffix_of(text) in FORMATS and not is_other_kind and not os.path.isdir(text)
+
+
+class WrittenResponses(Sampler):
+    """A file whose rows have a ``prompt``, as messages or as a text, and a ``response``. Blank responses are skipped.
+
+    Attributes:
+        responses: the place in the file and the text of each response, by its prompt.
+    """
+
+    is_recorded = True
+
+    def __init__(self, path: str, flag: str, encoding: str | None = None) -> None:
+        self.where = f"{flag} {path}"
+        self.responses: dict[_Key, list[tuple[str, str]]] = defaultdict(list)
+        if not os.path.isfile(path):
+            raise UserError(f"{self.where}: file not found.")
+        for source, row in iter_values(path, encoding=encoding, names=_COLUMNS):
+            prompt, response = _cells(row, source)
+            if response:
+                self.responses[_key_of(_messages(prompt, source))].append((source, response))
+        if not self.responses:
+            raise UserError(f'{self.where}: found no response, expected a text in the column "response" of some rows.')
+        self.identity = digest([[key, [text for _, text in found]] for key, found in self.responses.items()])
+
+    def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
+        """See :meth:`Sampler.sample`."""
+        written = [(index, text, "eos") for index, prompt in enumerate(prompts) for _, text in self._to(prompt)]
+        return text_samples(written, prompts, draw, self.identity)
+
+    def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
+        """Count the most responses to one prompt. Report the rows whose prompt the run does not train on."""
+        known = {_key_of(prompt.messages) for prompt in prompts}
+        unknown = [found[0][0] for key, found in self.responses.items() if key not in known]
+        expected = "a training prompt of --dataset_path, word for word, as unsolved.jsonl has it"
+        if len(unknown) == len(self.responses):
+            raise UserError(f"{self.where}: {unknown[0]}: found an unknown prompt, expected {expected}.")
+        if unknown:
+            warn_once(f"{self.where}: ignoring {', '.join(unknown[:10])} ({len(unknown)} in all): expected {expected}")
+        return max(map(len, self.responses.values()))
+
+    def answers(self, prompt: Prompt) -> bool:
+        """Whether the file has a response to a prompt."""
+        return bool(self._to(prompt))
+
+    def warn_of_rejected(self, samples: Iterable[Sample]) -> None:
+        """Name those of its scored responses that cannot be trained on. The row's reference may be wrong, too."""
+        for sample in samples:
+            if sample.discarded or sample.correct is False:
+                places = ", ".join(source for source, _ in self._to(sample.prompt))
+                reason = reason_of(sample) if sample.correct is False else sample.discarded
+                warn_once(
+                    f"{places}: your response {brief(sample.response)} is rejected ({reason}). Correct it, or the row "
+                    f"{sample.prompt.source}"
+                )
+
+    def _to(self, prompt: Prompt) -> list[tuple[str, str]]:
+        return self.responses.get(_key_of(prompt.messages), [])
+
+
+def answered_first(prompts: Sequence[Prompt], samplers: Iterable[Sampler], seed: int) -> list[Prompt]:
+    """Reorder prompts so that a run draws those with written responses first. A short run might never reach them."""
+    files = [sampler for sampler in samplers if isinstance(sampler, WrittenResponses)]
+    if not files:
+        return [*prompts]
+    places = draw_prompts(len(prompts), seed=seed, cursor=0, count=len(prompts))
+    drawn = sorted((prompts[place] for place in places), key=lambda one: not any(file.answers(one) for file in files))
+    by_place = dict(zip(places, drawn, strict=True))
+    return [by_place[place] for place in range(len(prompts))]
+
+
+def _cells(row: object, source: str) -> tuple[object, str]:
+    """Return the prompt and the response of a row."""
+    if isinstance(row, UserError):  # a line of a table that could not be read
+        raise row
+    cells = {plain_name(str(name)): cell for name, cell in row.items()} if isinstance(row, Mapping) else {}
+    if "prompt" not in cells:
+        raise UserError(f'{source}: found {brief(row)}, expected a row with the columns "prompt" and "response".')
+    response = cells.get("response")
+    if isinstance(response, dict | list):
+        raise UserError(f'{source}: field "response": got {brief(response)}, expected a text in quotation marks.')
+    return cells["prompt"], "" if response is None else str(response).replace("\r\n", "\n").strip()
+
+
+def _messages(prompt: object, source: str) -> Sequence[Message]:
+    return [user(prompt)] if isinstance(prompt, str) else parse_messages(prompt, source, "prompt")
+
+
+def _key_of(messages: Iterable[Message]) -> _Key:
+    """Identify a prompt without its system message and its white space, which a typed copy rarely keeps."""
+    return tuple(" ".join(composed(turn["content"]).split()) for turn in messages if turn["role"] != "system")

@@ -1,0 +1,73 @@
+"""The training prompts that got no correct response when a run last sampled them, for a file and for the page."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from raft.core import json_file
+from raft.core.errors import UserError
+from raft.core.folders import entries
+from raft.core.terminal import warn_once
+from raft.onpolicy._unsolved import FILE as OF_ITERATION
+from raft.runs.files import read_jsonl, write_jsonl
+
+Row = dict[str, Any]
+FILE = "unsolved.jsonl"
+_MAX_SHOWN, _MAX_ITERATIONS = 50, 20  # bound the page's size and the time to make it
+
+
+def write_unsolved(run: Path) -> int | None:
+    """Write all unsolved prompts, each with an empty ``response``, and count them. None if the run has no checker.
+
+    A resumed run keeps the rows into which the user has written a response.
+    """
+    records = _records(run)
+    if not records:
+        return None
+    rows = [row | {"response": ""} for row in _still_unsolved(records)]
+    try:
+        written = [row for row in read_jsonl(run / FILE) if row.get("response")] if (run / FILE).is_file() else []
+    except UserError as error:
+        warn_once(f"{FILE} was edited, and is left as it is: {error}")
+        return len(rows)
+    answered = {str(row.get("prompt_id")) for row in written}
+    write_jsonl(run / FILE, [*written, *(row for row in rows if row["prompt_id"] not in answered)])
+    return len(rows)
+
+
+def describe_unsolved(run: Path, count: int | None) -> str:
+    """Return the line for the screen; "" if there is nothing to list."""
+    if not count:
+        return ""
+    prompts = "1 training prompt" if count == 1 else f"{count} training prompts"
+    return f"unsolved: {prompts} got no correct response. See {run / FILE}"
+
+
+def latest_unsolved(run: Path) -> list[Row]:
+    """Return the rows that the page shows."""
+    return [*islice(_still_unsolved(_records(run)[:_MAX_ITERATIONS]), _MAX_SHOWN)]
+
+
+def column_text(value: object) -> str:
+    """Write a column of a prompt as the user would type it."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _records(run: Path) -> list[Path]:
+    """List the records of the iterations, the latest first."""
+    files = (file for file in entries(run, f"iterations/*/{OF_ITERATION}") if file.parent.name.isdecimal())
+    return sorted(files, key=lambda file: -int(file.parent.name))
+
+
+def _still_unsolved(records: list[Path]) -> Iterator[Row]:
+    """Yield the row of each prompt whose latest iteration left it unsolved."""
+    seen: set[str] = set()
+    for file in records:
+        record = json_file.read_object(file)
+        rows = record.get("unsolved", ())
+        yield from (row for row in rows if row["prompt_id"] not in seen)
+        seen.update(record.get("solved", ()), (row["prompt_id"] for row in rows))

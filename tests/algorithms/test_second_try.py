@@ -1,0 +1,269 @@
+"""Unsolved prompts get a second try after the run's own solutions, where that pays."""
+
+import json
+import signal
+import time
+from pathlib import Path
+from random import Random
+
+import pytest
+import torch
+from transformers import AutoTokenizer
+
+from benchmarks.same_run import differences
+from raft.cli import main as cli
+from raft.functional._resemblance import WordIndex, distinct_words, resemblance
+from raft.onpolicy._solutions import MAX_SOLUTIONS, SolutionIndex, with_new_solutions
+from raft.rollout.prompts import Prompt
+from raft.rollout.samplers import model_sampler
+from raft.rollout.samples import Sample
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.test_policy_gradient import rows_of, undrawn, weights  # noqa: F401
+from tests.conftest import run_raft
+from tests.interruptions import interrupted
+
+REWARDS = """
+def lucky(responses, kind):
+    return [name == "easy" or sum(text.encode()) % 9 == 0 for text, name in zip(responses, kind)]
+
+def never(responses, kind):
+    return [name == "easy" for name in kind]
+
+def with_help(responses, kind):
+    '''A call without easy prompts is a second try.'''
+    return [name == "easy" or "easy" not in kind for name in kind]
+
+async def paid(responses, kind):
+    return never(responses, kind)
+
+lucky.correct_score = never.correct_score = with_help.correct_score = paid.correct_score = 1
+
+def length(responses):
+    return [len(text) for text in responses]
+"""
+TOPICS = ("quick brown fox", "flour water salt", "fine thank you")
+
+
+@pytest.fixture
+def command(talkative_model, tmp_path, monkeypatch):
+    """Each of three topics has four easy and four hard prompts, which differ by a number."""
+    monkeypatch.chdir(tmp_path)
+    Path("rewards.py").write_text(REWARDS)
+    rows = [{"prompt": f"{TOPICS[i % 3]} {i}", "kind": ("easy", "hard")[i % 2], "prompt_id": i} for i in range(24)]
+    write_jsonl(Path("rows.jsonl"), rows)
+    write_jsonl(Path("held.jsonl"), [{"prompt": f"{topic} 99", "kind": "easy", "prompt_id": 99} for topic in TOPICS])
+
+    def make(name, flags="", reward="lucky"):
+        return (
+            f"align --model_name_or_path {talkative_model} --reward {tmp_path}/rewards.py:{reward} "
+            f"--dataset_path {tmp_path}/rows.jsonl --eval_dataset_path {tmp_path}/held.jsonl --raft_batch_size 24 "
+            "--num_raft_iteration 2 --output_max_length 10 --learning_rate 1e-4 --kl_num_responses 0 --dtype fp32 "
+            "--eval_every_n_iterations 0 --drift_false_alarms 0 --report_to none --reward_batch_size 256 "
+            f"--output_dir {tmp_path}/{name}/run {flags}"
+        ).split()
+
+    return make
+
+
+def samples(name, iteration=1):
+    return read_jsonl(Path(name, f"run/iterations/{iteration:04d}/samples.jsonl"))
+
+
+def tries(name, iteration=1):
+    return [row for row in samples(name, iteration) if "example_ids" in row]
+
+
+def counts(name):
+    return [row.get("second_try/num_prompts", 0) for row in rows_of(Path(name, "run"), "samples/num")]
+
+
+@pytest.fixture
+def rollouts(monkeypatch):
+    """The prompts and the batch size of each second try."""
+    calls, rollout = [], model_sampler.rollout
+
+    def watched(backend, prompts, **options):
+        if options["purpose"] == "second_try":
+            calls.append((prompts, options["rollout_batch_size"]))
+        return rollout(backend, prompts, **options)
+
+    monkeypatch.setattr(model_sampler, "rollout", watched)
+    return calls
+
+
+def test_unsolved_prompts_are_sampled_after_similar_solutions(command, rollouts, talkative_model, capsys):
+    assert cli.main(command("on", "--num_raft_iteration 1")) == 0
+    printed = capsys.readouterr().out
+    assert cli.main(command("off", "--num_raft_iteration 1 --second_try false")) == 0
+    first, again = samples("off"), tries("on")
+    assert [row["response"] for row in samples("on")[:96]] == [row["response"] for row in first]
+
+    solutions = {row["prompt_id"]: row for row in reversed(first) if row["reward"] == 1 and row["response"]}
+    unsolved = {row["prompt_id"] for row in first} - {row["prompt_id"] for row in first if row["reward"] == 1}
+    assert sorted(row["prompt_id"] for row in again) == sorted([*unsolved] * 4)
+    tokenizer = AutoTokenizer.from_pretrained(talkative_model)
+    for row, tokens in zip(again[::4], rollouts[0][0], strict=True):
+        assert int(row["example_ids"][-1]) % 3 == int(row["prompt_id"]) % 3, "the nearest example is the last"
+        shown = [solutions[key] for key in row["example_ids"]]
+        turns = [turn for one in shown for turn in (*one["prompt"], {"role": "assistant", "content": one["response"]})]
+        expected = tokenizer.apply_chat_template(turns + row["prompt"], add_generation_prompt=True, tokenize=False)
+        assert tokenizer.decode(tokens) == expected
+
+    won = {row["prompt_id"] for row in again if row["selected"]}
+    assert won == {row["prompt_id"] for row in again if row["reward"] == 1} != set()
+    (on,), (off,) = (rows_of(Path(name, "run"), "samples/num") for name in ("on", "off"))
+    assert on["samples/num_selected"] == off["samples/num_selected"] + len(won)
+    assert on["samples/accuracy"] == off["samples/accuracy"]
+    assert f"of 96 correct, second try solved {len(won)} of {len(unsolved)}," in printed
+
+
+def test_training_sees_only_the_plain_prompt(command, talkative_model):
+    one_step = "--per_device_train_batch_size 24 --lr_scheduler_type constant --loss_distribution model"
+    assert cli.main(command("raft", f"--num_raft_iteration 1 {one_step}")) == 0
+    assert any(row["selected"] for row in tries("raft"))
+    flags = f"--model_name_or_path {talkative_model} --dataset_path raft/run/iterations/0001/selected.jsonl {one_step}"
+    flags += " --learning_rate 1e-4 --num_train_epochs 1 --dtype fp32 --validation_split_percentage 0 --report_to none"
+    assert cli.main(["sft", *flags.split(), "--output_dir", "sft/run"]) == 0
+    torch.testing.assert_close(weights(Path("raft/run")), weights(Path("sft/run")), atol=3e-5, rtol=0)
+
+
+def test_it_pauses_where_it_does_not_pay_and_continues_where_it_does(command, capsys):
+    flags = "--num_raft_iteration 8 --learning_rate 0 --per_device_train_batch_size 24"
+    assert cli.main(command("useless", flags, "never")) == 0
+    assert counts("useless") == [12, 12, 12, 0, 0, 0, 0, 12]
+    assert "second try: paused until iteration 8: it solved 0 of 36 prompts" in capsys.readouterr().out
+    flags += " --num_raft_iteration 4"
+    assert cli.main(command("useful", flags, "with_help")) == 0
+    assert cli.main(command("forced", f"{flags} --second_try true", "never")) == 0
+    assert counts("useful") == counts("forced") == [12] * 4
+
+
+def test_prompts_that_resemble_no_solved_one_get_none_unless_it_is_forced(command):
+    names = [a + b for a in "abcdef" for b in "ghij"]
+    rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
+    write_jsonl(Path("rows.jsonl"), rows)
+    assert cli.main(command("auto", "--num_raft_iteration 1", "never")) == 0
+    assert cli.main(command("forced", "--num_raft_iteration 1 --second_try true", "never")) == 0
+    assert (counts("auto"), counts("forced")) == ([0], [12])
+
+
+def test_a_paid_checker_gets_none_unasked(command):
+    assert cli.main(command("paid", "--num_raft_iteration 1", "paid")) == 0
+    assert counts("paid") == [0]
+
+
+def test_a_copy_of_a_prompt_or_of_a_held_out_row_is_no_example(command):
+    rows = [{"prompt": "brown fox 1", "kind": kind} for kind in ("easy", "hard")]
+    write_jsonl(Path("rows.jsonl"), [*rows, {"prompt": f"{TOPICS[0]} 99", "kind": "easy"}])
+    assert cli.main(command("copies", "--raft_batch_size 3 --second_try true", "never")) == 0
+    assert counts("copies") == [0, 0]
+
+
+def test_examples_fit_the_context_and_the_planned_cache(command, rollouts):
+    rows = read_jsonl(Path("rows.jsonl"))
+    write_jsonl(Path("rows.jsonl"), [row | {"prompt": row["prompt"] + " zq" * 45} for row in rows])
+    assert cli.main(command("long", "--num_raft_iteration 1", "never")) == 0
+    ((prompts, batch_size),) = rollouts
+    assert {len(row["example_ids"]) for row in tries("long")} == {2}, "three would exceed 512 tokens"
+    longest = max(map(len, prompts))
+    assert 400 < longest <= 512 - 10
+    assert batch_size * (longest + 10) <= 96 * (longest / 3 + 10) < (batch_size + 4) * (longest + 10)
+
+
+@pytest.mark.parametrize(
+    ("flags", "reward", "message"),
+    [
+        ("", "length", "--second_try true: got no checker"),
+        ("--collection_strategy top", "never", "got --collection_strategy top, expected local"),
+        ("--algorithm grpo", "never", "--second_try: got true with --algorithm grpo"),
+    ],
+)
+def test_a_forced_second_try_that_cannot_work_is_refused(command, flags, reward, message, capsys):
+    assert cli.main(command("refused", f"--second_try true {flags}", reward)) == 2
+    assert message in capsys.readouterr().err
+    assert not Path("refused/run/config.yaml").exists()
+
+
+def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch):
+    flags = "--raft_batch_size 12 --num_raft_iteration 3 --save_steps 1"
+    assert cli.main(command("whole", flags)) == 0
+    of_second = {row["prompt_id"] for row in samples("whole", 2)}
+    assert any({*row["example_ids"]} - of_second for row in tries("whole", 2)), "an earlier iteration gave examples"
+
+    rollout = model_sampler.rollout
+
+    def stop_in_second_try(*arguments, **options):
+        responses = rollout(*arguments, **options)
+        if (options["purpose"], options["iteration"]) == ("second_try", 2):
+            raise KeyboardInterrupt
+        return responses
+
+    with monkeypatch.context() as patch:
+        patch.setattr(model_sampler, "rollout", stop_in_second_try)
+        assert cli.main(command("resumed", flags)) == 130
+    with interrupted("step", by=signal.SIGTERM):
+        assert cli.main(command("resumed", f"{flags} --resume")) == 128 + signal.SIGTERM
+    assert cli.main(command("resumed", f"{flags} --resume")) == 0
+    assert differences(Path("whole/run"), Path("resumed/run")) == []
+
+    flags += " --per_device_train_batch_size 2"
+    run_raft(*command("ranks", flags), num_processes=2)
+    for iteration in (1, 2):
+        assert tries("ranks", iteration) == tries("whole", iteration)
+    run_raft(*command("longer", f"{flags} --num_raft_iteration 1 --lr_scheduler_type constant"), num_processes=2)
+    run_raft(*command("longer", f"{flags} --resume --lr_scheduler_type constant"), num_processes=2)
+    run_raft(*command("constant", f"{flags} --lr_scheduler_type constant"), num_processes=2)
+    assert samples("longer", 3) == samples("constant", 3)
+    torch.testing.assert_close(weights(Path("longer/run")), weights(Path("constant/run")), atol=0, rtol=0)
+
+
+def test_a_run_from_before_the_flag_resumes_without_it(command):
+    assert cli.main(command("old", "--num_raft_iteration 1 --second_try false", "never")) == 0
+    config = Path("old/run/config.yaml")
+    config.write_text("".join(line for line in config.read_text().splitlines(True) if " second_try: " not in line))
+    assert cli.main(command("old", "--resume", "never")) == 0
+    assert counts("old") == [0, 0]
+
+
+def solved(text, answer, index=0):
+    prompt = Prompt(text, ({"role": "user", "content": text},), [], {})
+    return Sample(index, index, prompt, answer, reward=1.0, correct=True)
+
+
+@pytest.mark.parametrize(
+    ("asked", "near", "far"),
+    [
+        ("哪些产品的价格高于91元", "哪些产品的价格高于5元", "元高的产地在哪于品格价些"),
+        ("สินค้าใดราคาแพงที่สุด", "สินค้าใดราคาถูกที่สุด", "ร้านมีพนักงานกี่คน"),
+        ("Сколько стоит ЧАЙ?", "сколько стоит кофе", "Где находится магазин?"),
+        ("सबसे महंगा उत्पाद कौन सा है", "सबसे सस्ता उत्पाद कौन सा है", "दुकान कहाँ है"),
+    ],
+)
+def test_the_nearest_example_is_found_in_any_language(asked, near, far):
+    index = SolutionIndex(with_new_solutions([], [solved(near, "a"), solved(far, "b", 1)]), frozenset())
+    (first, high), (_, low) = index.examples_for(solved(asked, "").prompt)
+    assert first.prompt_id == near
+    assert high >= 0.4 > low
+
+
+def test_the_index_agrees_with_a_comparison_of_all_pairs():
+    random = Random(0)
+    texts = [distinct_words(" ".join(random.choices("abcdefghij", k=random.randrange(6)))) for _ in range(60)]
+    for words in texts:
+        expected = sorted((resemblance(words, other) for other in texts), reverse=True)[:5]
+        assert [value for _, value in WordIndex(texts).nearest(words, 5)] == pytest.approx(expected)
+    assert resemblance(distinct_words("Costs 12, or more?"), distinct_words("costs 7 or less")) == 3 / 5
+
+
+def test_the_store_is_bounded_and_keeps_the_latest():
+    random, stored = Random(0), []
+    words = [a + b + c for a in "abcdefgh" for b in "abcdefgh" for c in "abcdefgh"]
+    for _ in range(3):
+        batch = [solved(" ".join(random.choices(words, k=30)), random.choice(words), i) for i in range(1500)]
+        solutions = with_new_solutions(stored, batch)
+        stored = json.loads(json.dumps([*map(vars, solutions)]))
+    assert len(solutions) == MAX_SOLUTIONS
+    assert [one.prompt_id for one in solutions[-1500:]] == [sample.prompt.prompt_id for sample in batch]
+    index, start = SolutionIndex(solutions, frozenset()), time.process_time()
+    assert all(len(index.examples_for(sample.prompt)) == 4 for sample in batch[:200])
+    assert time.process_time() - start < 2, "10 ms for each lookup"

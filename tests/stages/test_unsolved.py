@@ -1,0 +1,117 @@
+"""A run lists the prompts that it could not solve, and trains on the responses that the user writes for them."""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from raft.cli import main as cli
+from raft.reports.page.page import describe
+from raft.reports.page.records import read_records
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.test_policy_gradient import undrawn  # noqa: F401
+
+REWARDS = """
+def check(responses, answer, trainer_state, **others):
+    is_late = trainer_state.global_step > 0
+    return [right in ("any", text, "late" if is_late else "early") for text, right in zip(responses, answer)]
+
+check.correct_score = 1
+"""
+ANSWERS = ["any"] * 8 + ["early", "late", "thank you", "much salt"]
+
+
+@pytest.fixture
+def align(talkative_model, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("rewards.py").write_text(REWARDS)
+    rows = [{"prompt": f"question {i}", "answer": answer} for i, answer in enumerate(ANSWERS)]
+    write_jsonl(Path("rows.jsonl"), rows)
+    write_jsonl(Path("held.jsonl"), [{"prompt": "cat", "answer": "never"}, {"prompt": "dog", "answer": "any"}])
+
+    def run(flags="", code=0):
+        usual = f"align --model_name_or_path {talkative_model} --dataset_path rows.jsonl --eval_dataset_path held.jsonl"
+        usual += " --reward rewards.py:check --raft_batch_size 12 --num_raft_iteration 2 --output_max_length 16"
+        usual += " --learning_rate 1e-6 --eval_every_n_iterations 0 --report_to none --dtype fp32 --kl_num_responses 0"
+        assert cli.main([*usual.split(), "--output_dir", "run", *flags.split()]) == code
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+def by_answer(path):
+    return {row["columns"]["answer"]: row for row in read_jsonl(Path(path))}
+
+
+def test_the_file_and_the_page_have_the_prompts_that_are_unsolved_by_now(align):
+    printed = align("--temperature 0.3")
+    assert "unsolved: 3 training prompts got no correct response. See run/unsolved.jsonl" in printed
+    rows = by_answer("run/unsolved.jsonl")
+    assert rows.keys() == {"early", "thank you", "much salt"}
+    row = rows["much salt"]
+    assert row["prompt"] == [{"role": "user", "content": "question 11"}]
+    assert (row["prompt_id"], row["iteration"], row["response"]) == ("rows.jsonl:12", 2, "")
+    assert row["reason"] == "check gave 0"
+    its = [one for one in read_jsonl(Path("run/iterations/0002/samples.jsonl")) if one["prompt"] == row["prompt"]]
+    counts = Counter(one["response"] for one in its)
+    assert row["num_wrong"] == len(its)
+    assert counts[row["wrong_response"]] == max(counts[one["response"]] for one in its if "retry" not in one)
+
+    shown = describe(read_records("run"))["unsolved"]
+    assert shown["total"] == 3
+    card = next(card for card in shown["rows"] if card["prompt"] == "question 11")
+    assert (card["columns"], card["reason"]) == ([("answer", "much salt")], "check gave 0")
+
+
+def test_written_responses_are_checked_trained_on_first_and_used_as_examples(align):
+    align()
+    rows = by_answer("run/unsolved.jsonl")
+    rows["thank you"]["response"], rows["much salt"]["response"] = "thank you", "no salt"
+    write_jsonl(Path("mine.jsonl"), [rows["early"], rows["thank you"], rows["much salt"]])
+    printed = align("--model_name_or_path run/final --candidates mine.jsonl --raft_batch_size 2 --output_dir taught")
+    (selected,) = read_jsonl(Path("taught/iterations/0001/selected.jsonl"))
+    assert (selected["source"], selected["response"]) == ("mine.jsonl", "thank you")
+    assert "mine.jsonl:3: your response 'no salt' is rejected (check gave 0). Correct it, or the row" in printed
+    assert "rows.jsonl:12" in printed
+    assert "thank you" not in by_answer("taught/unsolved.jsonl")
+
+    align("--candidates mine.jsonl --raft_batch_size 2 --second_try true --output_dir helped")
+    again = read_jsonl(Path("helped/iterations/0001/samples.jsonl"))[-1]
+    assert (again["prompt_id"], again["example_ids"]) == ("rows.jsonl:12", ["rows.jsonl:11"])
+
+
+def test_a_table_of_typed_prompts_works_too(align):
+    Path("mine.csv").write_bytes("\ufeffPrompt;Response\r\nquestion  10 ;thank you\r\nquestion 77;x\r\n".encode())
+    printed = align("--candidates mine.csv --num_raft_iteration 1")
+    assert "ignoring mine.csv:3 (1 in all)" in printed
+    assert "thank you" not in by_answer("run/unsolved.jsonl")
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ({"prompt": "question 1", "response": " "}, 'found no response, expected a text in the column "response"'),
+        ({"prompt": "cat", "response": "never"}, "mine.jsonl:1: found an unknown prompt, expected a training prompt"),
+        ({"question": "question 1", "response": "a"}, 'expected a row with the columns "prompt" and "response"'),
+        ({"prompt": "question 1", "response": {"a": 1}}, 'mine.jsonl:1: field "response": got'),
+        (None, "--candidates mine.jsonl: file not found"),
+    ],
+)
+def test_a_file_that_cannot_teach_is_refused(align, row, message):
+    if row:
+        write_jsonl(Path("mine.jsonl"), [row])
+    assert message in align("--candidates mine.jsonl", code=2)
+
+
+def test_a_resumed_run_keeps_what_the_user_has_written(align):
+    align("--num_raft_iteration 1")
+    rows = by_answer("run/unsolved.jsonl")
+    write_jsonl(Path("run/unsolved.jsonl"), [rows["late"] | {"response": "mine"}, rows["much salt"]])
+    align("--resume")
+    responses = {answer: row["response"] for answer, row in by_answer("run/unsolved.jsonl").items()}
+    assert responses == {"late": "mine", "early": "", "thank you": "", "much salt": ""}
+
+    Path("run/unsolved.jsonl").write_text(broken := json.dumps(rows["late"])[:-1])
+    assert "unsolved.jsonl was edited, and is left as it is" in align("--resume --num_raft_iteration 3")
+    assert Path("run/unsolved.jsonl").read_text() == broken
