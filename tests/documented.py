@@ -64,6 +64,8 @@ EXCLUDED = {
     "benchmarks/tasks/spoiled.py": "its tasks name real models and public data",
     "benchmarks/speed/reward_loading.py": "it writes a model of 2 GB",
     "benchmarks/tasks/anchor.py": "its tasks name real models and public data",
+    "benchmarks/tasks/raft_defaults.py": "its tasks name real models and public data",
+    "mine.jsonl": "the reader writes responses into that file; tests/stages/test_unsolved.py",
     "benchmarks/tasks/losses.py": "its tasks name real models and public data",
     "benchmarks/tasks/paper.py": "it trains for hours on public data",
     "benchmarks/tasks/variety.py": "its tasks name real models and public data",

@@ -7,10 +7,11 @@ b is ``--raft_batch_size``. ``--collection_strategy`` decides which responses co
     top     sample one response to each of b*k prompts, and keep the best b of them all
     random  sample as for local, but keep a random response; this is a control for experiments
 
-This code deviates from the paper in five ways. The optimizer and the learning-rate schedule continue from one
+This code deviates from the paper in six ways. The optimizer and the learning-rate schedule continue from one
 iteration to the next. Held-out responses have a temperature of their own. The loss can have that of the samples: see
-``raft.data.tokens._sampled``. Without ``--learning_rate``, the run finds its own rate: see ``raft.onpolicy.step_size``.
-With a reward model or a judge, an anchor holds the policy near its start: see ``raft.functional._anchor``.
+``raft.data.tokens._sampled``. Without ``--learning_rate``, the run chooses its rate: see ``raft.onpolicy.step_size``.
+With a learned reward or a checker of free text, an anchor holds the policy back: see ``raft.functional._anchor``.
+With a checker, unsolved prompts get a second try: see ``raft.onpolicy._second_try``.
 
     raft align --collection_strategy local --num_samples_per_prompt 8
 """

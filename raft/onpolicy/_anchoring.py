@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from raft.onpolicy._teachers import teacher_in
 from raft.rewards._learned import RATER, learned_in, specs_in
 
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
 BUDGET_TOKENS = 100
-TEACHERS = ("candidates", "sampling_system", "sampling_examples")
 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
@@ -27,7 +27,7 @@ def scaled_budget(budget: float, initial_length: float) -> float:
 
 def objection(flags: Mapping[str, Any]) -> str | None:
     """Give the reason why a run of RAFT with a learned reward gets no anchor unasked, if there is one."""
-    if teacher := next(filter(flags.get, TEACHERS), None):
+    if teacher := teacher_in(flags):
         return f"--{teacher} is meant to move the model far"
     if flags.get("kl_num_responses") == 0 and not any(map(flags.get, ("use_lora", "kl_coefficient"))):
         return "it needs the copy of the model that --kl_num_responses 0 saves"

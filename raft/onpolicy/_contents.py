@@ -30,7 +30,7 @@ from raft.models.adapter_settings import FINGERPRINT_FILE, adapter_base
 from raft.models.pretrained import check_model_path, is_adapter, model_in
 from raft.models.tokenizer_files import VOCABULARIES
 from raft.models.weights import INDEX
-from raft.onpolicy._written import names_file
+from raft.onpolicy._teachers import names_file
 from raft.onpolicy.candidates import _name_and_target
 from raft.onpolicy.skills import _is_task, _name_of
 from raft.rewards.functions.registered import load_module, registered, source_code

@@ -16,7 +16,8 @@ from typing import Any
 from raft.core.config import LoraConfig, TrainingConfig
 from raft.core.resources import GYM, held_out_of
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS
-from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, TEACHERS, has_learned_reward, objection
+from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, has_learned_reward, objection
+from raft.onpolicy._teachers import TEACHERS
 from raft.onpolicy.needs import ONLINE_DPO, needs_of
 from raft.rewards.references import has_only_checkers
 

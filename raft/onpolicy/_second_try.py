@@ -29,6 +29,7 @@ from raft.onpolicy._solutions import (
     SolutionIndex,
     is_solution,
     key_of,
+    shows_thoughts,
     with_new_solutions,
     words_in,
 )
@@ -54,7 +55,7 @@ def may_have_second_try(config: OnPolicyConfig) -> bool:
     return any(kind_of(spec).correct_score is not None for spec in specs_in(vars(config.reward), "reward"))
 
 
-def has_second_try(config: AlignConfig, rewards: Rewards) -> bool:
+def has_second_try(config: AlignConfig, rewards: Rewards, judges: Rewards) -> bool:
     """Whether a run may give prompts a second try. Raise UserError if it must and cannot."""
     if config.pool.second_try == "false":
         return False
@@ -62,7 +63,8 @@ def has_second_try(config: AlignConfig, rewards: Rewards) -> bool:
     if config.pool.second_try == "true":
         require(not objection, f"--second_try true: {objection}.")
         return True
-    return not objection and not any(named.source.is_paid for named in rewards.sources)
+    scorers = [*rewards.sources, *(judges.sources if config.held_out.judge_samples else ())]
+    return not objection and not any(named.source.is_paid for named in scorers)
 
 
 def _objection_of_rewards(rewards: Rewards) -> str | None:
@@ -74,7 +76,7 @@ def _objection_of_rewards(rewards: Rewards) -> str | None:
 
 
 def _objection_of_flags(config: AlignConfig) -> str | None:
-    if not config.needs.pool:
+    if config.algorithm.algorithm.split(",")[0] != "raft":
         return f"got --algorithm {config.algorithm.algorithm}, expected raft"
     if config.acting.acts:
         return "got tools, an environment or replies, expected single responses"
@@ -138,7 +140,9 @@ class SecondTry:
         room: int,
     ) -> None:
         self._config, self._progress, self._template, self._guide, self._room = config, progress, template, guide, room
-        self._ignored = boilerplate([words_in(prompt.messages) for prompt in spread(prompts, _NUM_FOR_BOILERPLATE)])
+        some = spread(prompts, _NUM_FOR_BOILERPLATE)
+        self._index = SolutionIndex(boilerplate([words_in(prompt.messages) for prompt in some]))
+        self._shows_thoughts = shows_thoughts(template)
         self._held_out = {*map(key_of, held_out)}
         self._is_forced = config.pool.second_try == "true"
         self._longest = max(len(prompt.tokens) for prompt in prompts)
@@ -148,10 +152,10 @@ class SecondTry:
         unsolved = _unsolved(samples)
         if not unsolved or self._progress.iteration <= self._record.paused_until:
             return {}
-        solutions = (solution for solution in self._solutions(samples) if solution.key not in self._held_out)
-        index, chosen = SolutionIndex(solutions, self._ignored), {}
+        self._index.hold([solution for solution in self._solutions(samples) if solution.key not in self._held_out])
+        chosen = {}
         for number, prompt in unsolved.items():
-            examples = index.examples_for(prompt)
+            examples = self._index.examples_for(prompt)
             is_near = bool(examples) and examples[0][1] >= _NEAR
             if (is_near or self._is_forced) and (helped := self._helped(prompt, [one for one, _ in examples])):
                 chosen[number] = helped
@@ -203,13 +207,8 @@ class SecondTry:
         return _Record(**self._progress.memory.get(_RECORD, {}))
 
     def _solutions(self, samples: Sequence[Sample]) -> list[Solution]:
-        short = [sample for sample in samples if self._is_short(sample)]
-        return with_new_solutions(self._progress.memory.get(_SOLUTIONS, ()), short)
-
-    def _is_short(self, sample: Sample) -> bool:
-        """Whether a sample might fit as an example, which bounds the store."""
-        turns = (turn["content"] for turn in sample.prompt.messages if turn["role"] != "system")
-        return sum(map(len, turns)) + len(sample.reading.answer or "") <= 8 * MAX_EXAMPLE_TOKENS
+        stored = self._progress.memory.get(_SOLUTIONS, ())
+        return with_new_solutions(stored, samples, keeps_thoughts=self._shows_thoughts)
 
     def _helped(self, prompt: Prompt, examples: Sequence[Solution]) -> Helped | None:
         """Put as many examples before a prompt as fit, the nearest one last. None if not even one fits."""

@@ -7,7 +7,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raft.data.dialogues import PREFILL, Message
+from raft.core.errors import UserError
+from raft.data.chat.probes import PROBE
+from raft.data.chat.template_settings import KEY
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.thoughts import with_thoughts
+from raft.data.chat.tool_calls import schemas_of
+from raft.data.dialogues import PREFILL, Message, assistant, user
 from raft.functional._resemblance import WordIndex, Words, distinct_words, resemblance
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
@@ -16,6 +22,7 @@ from raft.runs.provenance import digest
 MAX_SOLUTIONS = 2000
 MAX_EXAMPLE_TOKENS = 1024  # that all examples together add to a prompt
 NUM_EXAMPLES = 4
+_MAX_CHARACTERS = 8 * MAX_EXAMPLE_TOKENS  # of a solution; a longer one would not fit
 _NUM_NEAREST = 64  # among which examples with different answers are sought
 _SAME_ANSWER = 0.7  # the resemblance from which an answer shows nothing new
 
@@ -26,13 +33,13 @@ class Solution:
 
     Attributes:
         key: see :func:`key_of`.
-        system: a digest of the prompt's system message. An answer may be right only under that message.
+        setting: a digest of the prompt's system message, tools and template settings. Its examples must share them.
         turns: the other messages of the prompt.
     """
 
     prompt_id: str
     key: str
-    system: str
+    setting: str
     turns: Sequence[Message]
     answer: str
 
@@ -52,7 +59,17 @@ def is_solution(sample: Sample) -> bool:
     return bool(sample.correct) and not sample.discarded
 
 
-def with_new_solutions(stored: Sequence[Mapping[str, Any]], samples: Sequence[Sample]) -> list[Solution]:
+def shows_thoughts(template: ConversationTemplate) -> bool:
+    """Whether a template keeps the thoughts of earlier turns. Those of models that were trained to think drop them."""
+    try:
+        return PROBE in template.render_prompt([user("a"), assistant(with_thoughts(PROBE, "b")), user("c")])
+    except UserError:
+        return False
+
+
+def with_new_solutions(
+    stored: Sequence[Mapping[str, Any]], samples: Sequence[Sample], *, keeps_thoughts: bool
+) -> list[Solution]:
     """Add the best correct response to each prompt of an iteration, and keep the latest ``MAX_SOLUTIONS``."""
     solutions = {fields["key"]: Solution(**fields) for fields in stored}
     best: dict[int, Sample] = {}
@@ -60,9 +77,11 @@ def with_new_solutions(stored: Sequence[Mapping[str, Any]], samples: Sequence[Sa
         rival = best.setdefault(sample.prompt_index, sample)
         if (sample.reward or 0.0) > (rival.reward or 0.0):
             best[sample.prompt_index] = sample
-    for solution in map(_solution_of, best.values()):
-        solutions.pop(solution.key, None)
-        solutions[solution.key] = solution
+    for sample in best.values():
+        solution = _solution_of(sample, _whole_response(sample) if keeps_thoughts else sample.reading.answer or "")
+        if len(solution.answer) + sum(len(turn["content"]) for turn in solution.turns) <= _MAX_CHARACTERS:
+            solutions.pop(solution.key, None)
+            solutions[solution.key] = solution
     return [*solutions.values()][-MAX_SOLUTIONS:]
 
 
@@ -70,16 +89,23 @@ def _can_be_example(sample: Sample) -> bool:
     return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer)
 
 
-def _solution_of(sample: Sample) -> Solution:
-    """Keep the answer without its thoughts, as chat templates do for the earlier turns of a conversation."""
+def _whole_response(sample: Sample) -> str:
+    """Join a response with its beginning, if the prompt or the template has written that."""
+    candidate = sample.as_candidate()
+    if prefill := sample.prompt.messages[-1].get(PREFILL):
+        return prefill + candidate.continuation
+    return candidate.opening + sample.response
+
+
+def _solution_of(sample: Sample, answer: str) -> Solution:
     prompt = sample.prompt
-    turns = [{key: value for key, value in turn.items() if key != PREFILL} for turn in prompt.messages]
-    turns = [turn for turn in turns if turn["role"] != "system"]
-    return Solution(prompt.prompt_id, key_of(prompt), _system_of(prompt), turns, sample.reading.answer or "")
+    turns = [{"role": turn["role"], "content": turn["content"]} for turn in prompt.messages if turn["role"] != "system"]
+    return Solution(prompt.prompt_id, key_of(prompt), _setting_of(prompt), turns, answer)
 
 
-def _system_of(prompt: Prompt) -> str:
-    return digest([message for message in prompt.messages if message["role"] == "system"])
+def _setting_of(prompt: Prompt) -> str:
+    system = [turn["content"] for turn in prompt.messages if turn["role"] == "system"]
+    return digest([system, schemas_of(prompt.messages), [turn[KEY] for turn in prompt.messages if KEY in turn]])
 
 
 class SolutionIndex:
@@ -89,25 +115,33 @@ class SolutionIndex:
         ignored: words that do not make two prompts similar.
     """
 
-    def __init__(self, solutions: Iterable[Solution], ignored: Words) -> None:
+    def __init__(self, ignored: Words) -> None:
         self._ignored = ignored
-        self._by_system: dict[str, list[Solution]] = defaultdict(list)
+        self._words: dict[str, Words] = {}
+        self._by_setting: dict[str, list[Solution]] = {}
+        self._indexes: dict[str, WordIndex] = {}
+
+    def hold(self, solutions: Sequence[Solution]) -> None:
+        """Index these solutions in place of the earlier ones. Only new prompts are split into words."""
+        known = self._words
+        self._words = {one.key: known.get(one.key) or words_in(one.turns) - self._ignored for one in solutions}
+        self._by_setting = defaultdict(list)
         for solution in solutions:
-            self._by_system[solution.system].append(solution)
+            self._by_setting[solution.setting].append(solution)
         self._indexes = {
-            system: WordIndex([words_in(solution.turns) - ignored for solution in some])
-            for system, some in self._by_system.items()
+            setting: WordIndex([self._words[solution.key] for solution in some])
+            for setting, some in self._by_setting.items()
         }
 
     def examples_for(self, prompt: Prompt) -> list[tuple[Solution, float]]:
         """Return solutions of similar prompts with their resemblances, the nearest first. Their answers differ."""
-        system, key = _system_of(prompt), key_of(prompt)
-        if system not in self._indexes:
+        setting, key = _setting_of(prompt), key_of(prompt)
+        if setting not in self._indexes:
             return []
         examples: list[tuple[Solution, float]] = []
         answers: list[Words] = []
-        for place, closeness in self._indexes[system].nearest(words_in(prompt.messages) - self._ignored, _NUM_NEAREST):
-            solution = self._by_system[system][place]
+        for place, closeness in self._indexes[setting].nearest(words_in(prompt.messages) - self._ignored, _NUM_NEAREST):
+            solution = self._by_setting[setting][place]
             answer = distinct_words(solution.answer)
             if solution.key == key or any(resemblance(answer, shown) >= _SAME_ANSWER for shown in answers):
                 continue

@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raft.rollout.samples import POLICY, Sample
+from raft.runs.files import json_line
+from raft.runs.provenance import digest
 
 FILE = "unsolved.json"  # in the folder of an iteration
 _MAX_COLUMN = 1000  # characters; a longer column, such as a database, stays in the data
 
 
 def record_of(iteration: int, samples: Sequence[Sample]) -> dict[str, Any] | None:
-    """List the IDs of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
+    """List the keys of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
     groups: dict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
         if sample.correct is not None:
-            groups[sample.prompt.prompt_id].append(sample)
+            groups[key_of(sample.prompt.prompt_id, sample.prompt.messages)].append(sample)
     if not groups:
         return None
     solved = {key: None for key, group in groups.items() if any(sample.correct for sample in group)}
     unsolved = [_row(iteration, group) for key, group in groups.items() if key not in solved]
     return {"solved": [*solved], "unsolved": unsolved}
+
+
+def key_of(prompt_id: str, messages: Sequence[Mapping[str, str]]) -> str:
+    """Identify a prompt. Its ID does not suffice, because several files may number their rows alike."""
+    return digest([prompt_id, [turn["content"] for turn in messages]])
 
 
 def _row(iteration: int, wrong: Sequence[Sample]) -> dict[str, Any]:
@@ -62,4 +68,7 @@ def reason_of(sample: Sample) -> str:
 
 
 def _is_short(value: object) -> bool:
-    return len(json.dumps(value, ensure_ascii=False, default=str)) <= _MAX_COLUMN
+    try:
+        return len(json_line({"": value})) <= _MAX_COLUMN
+    except (TypeError, ValueError, RecursionError):  # rows in memory can hold any object
+        return False

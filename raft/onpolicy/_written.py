@@ -10,7 +10,7 @@ from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data.columns import plain_name
 from raft.data.dialogues import Message, parse_messages, user
-from raft.data.files.values import FORMATS, iter_values, suffix_of
+from raft.data.files.values import iter_values
 from raft.functional._unicode import composed
 from raft.onpolicy._unsolved import reason_of
 from raft.rollout.parameters import SamplingParams
@@ -20,13 +20,7 @@ from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
 
 _COLUMNS = ("prompt", "response")
-_Key = tuple[str, ...]
-
-
-def names_file(text: str) -> bool:
-    """Whether a value of ``--candidates`` names a file of rows, and not a model or another kind of sampler."""
-    is_other_kind = ":" in text and not os.path.isfile(text)
-    return suffix_of(text) in FORMATS and not is_other_kind and not os.path.isdir(text)
+_Key = tuple[str, tuple[str, ...]]  # the system message, and the other messages
 
 
 class WrittenResponses(Sampler):
@@ -58,14 +52,14 @@ class WrittenResponses(Sampler):
 
     def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
         """Count the most responses to one prompt. Report the rows whose prompt the run does not train on."""
-        known = {_key_of(prompt.messages) for prompt in prompts}
+        known = {key for prompt in prompts for key in _keys_of(prompt)}
         unknown = [found[0][0] for key, found in self.responses.items() if key not in known]
         expected = "a training prompt of --dataset_path, word for word, as unsolved.jsonl has it"
         if len(unknown) == len(self.responses):
             raise UserError(f"{self.where}: {unknown[0]}: found an unknown prompt, expected {expected}.")
         if unknown:
             warn_once(f"{self.where}: ignoring {', '.join(unknown[:10])} ({len(unknown)} in all): expected {expected}")
-        return max(map(len, self.responses.values()))
+        return max(len(self._to(prompt)) for prompt in prompts)
 
     def answers(self, prompt: Prompt) -> bool:
         """Whether the file has a response to a prompt."""
@@ -83,7 +77,7 @@ class WrittenResponses(Sampler):
                 )
 
     def _to(self, prompt: Prompt) -> list[tuple[str, str]]:
-        return self.responses.get(_key_of(prompt.messages), [])
+        return [found for key in _keys_of(prompt) for found in self.responses.get(key, ())]
 
 
 def answered_first(prompts: Sequence[Prompt], samplers: Iterable[Sampler], seed: int) -> list[Prompt]:
@@ -115,5 +109,13 @@ def _messages(prompt: object, source: str) -> Sequence[Message]:
 
 
 def _key_of(messages: Iterable[Message]) -> _Key:
-    """Identify a prompt without its system message and its white space, which a typed copy rarely keeps."""
-    return tuple(" ".join(composed(turn["content"]).split()) for turn in messages if turn["role"] != "system")
+    """Identify a prompt without its white space, which a typed copy rarely keeps."""
+    turns = [(turn["role"], " ".join(composed(turn["content"]).split())) for turn in messages]
+    system = " ".join(text for role, text in turns if role == "system")
+    return system, tuple(text for role, text in turns if role != "system")
+
+
+def _keys_of(prompt: Prompt) -> list[_Key]:
+    """List the keys under which the file may have a prompt. A row without a system message stands for any."""
+    system, turns = _key_of(prompt.messages)
+    return [*dict.fromkeys([(system, turns), ("", turns)])]

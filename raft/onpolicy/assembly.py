@@ -15,7 +15,7 @@ from raft.environments.episodes import acting
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy import earlier
-from raft.onpolicy._rate_search import RateSearch, has_stated_rate
+from raft.onpolicy._rate_search import RateSearch
 from raft.onpolicy._second_try import SecondTry, has_second_try
 from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.algorithm import Configured
@@ -111,7 +111,7 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
     collector = parts.collector(
         loaded.prompts, sampler, scorer, loaded.measures, engine, progress, check_rewards=parts.check_first_rewards
     )
-    control = RateSearch if parts.step_size is StepSize and has_stated_rate(config) else parts.step_size
+    control = _step_control(parts.step_size, directory)
     trainer = Trainer(directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints, control)
     return {
         "config": config,
@@ -128,6 +128,12 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
         "reporter": loaded.reporter,
         "made_from": loaded.made_from,
     }
+
+
+def _step_control(of_format: type[StepSize], directory: RunDirectory) -> type[StepSize]:
+    """A rate that the run has not fitted to the model may be far too low, so it gets the search."""
+    is_fitted = bool(directory.learning_rate_reason)
+    return RateSearch if of_format is StepSize and not is_fitted else of_format
 
 
 def _policy(loaded: Loaded, template: ConversationTemplate, *, may_stream: bool) -> ModelSampler:
@@ -152,7 +158,7 @@ def _phases(loaded: Loaded, kind: type[Phases], template: ConversationTemplate) 
 
 
 def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTemplate) -> SecondTry | None:
-    if not (isinstance(config, AlignConfig) and has_second_try(config, loaded.rewards)):
+    if not (isinstance(config, AlignConfig) and has_second_try(config, loaded.rewards, loaded.judges)):
         return None
     room = max_context_length(loaded.engines["policy"].module.config) - config.sampling.output_max_length
     return SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)

@@ -17,7 +17,8 @@ from raft.data.dialogues import PREFILL, Message
 from raft.endpoints.http_client import RemoteSettings
 from raft.environments.agent import Agent
 from raft.environments.episodes import acting
-from raft.onpolicy._written import WrittenResponses, names_file
+from raft.onpolicy._teachers import names_file
+from raft.onpolicy._written import WrittenResponses
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
 from raft.rewards.config import RewardConfig

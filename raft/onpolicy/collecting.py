@@ -111,8 +111,11 @@ class Collector:
 
     def _second_tries(self, phase: Phase, samples: Sequence[Sample]) -> list[Sample]:
         """Sample and score k responses with worked examples, for the unsolved prompts that the phase chooses."""
-        helped = phase.second_try.prompts(samples) if phase.second_try else {}
-        if not (phase.second_try and helped):
+        if phase.second_try is None:
+            return []
+        with self.progress.timed("sampling"):
+            helped = phase.second_try.prompts(samples)
+        if not helped:
             return []
         prompts = {number: one.prompt for number, one in helped.items()}
         first_id = 1 + max(sample.sample_id for sample in samples)

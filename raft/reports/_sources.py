@@ -9,7 +9,8 @@ from itertools import chain, repeat
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.onpolicy._anchoring import KL_BUDGET, TEACHERS
+from raft.onpolicy._anchoring import KL_BUDGET
+from raft.onpolicy._teachers import teacher_in
 from raft.reports._earlier import was_learned
 from raft.reports.metrics_log import number
 from raft.rewards._learned import CHECKER, learned_sources
@@ -126,7 +127,7 @@ def _described(spec: RewardSpec, flag: str, settings: Mapping[str, Any]) -> Sour
 
 
 def _allowed_kl(settings: Mapping[str, Any]) -> float:
-    if any(map(settings.get, TEACHERS)):
+    if teacher_in(settings):
         return math.inf
     budget = number(settings.get("kl_budget"))
     return _OVERSHOOT * budget if budget > KL_BUDGET and settings.get("kl_loss_coefficient") != 0 else 0.0

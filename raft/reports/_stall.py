@@ -13,7 +13,7 @@ from typing import Any
 from raft.onpolicy.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.rounds import NO_SIGNAL
-from raft.reports._unsolved import FILE
+from raft.reports._unsolved import FILE, advice_on_unsolved
 from raft.rollout.samples import POLICY, Sample
 
 _KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
@@ -84,8 +84,5 @@ def _remedy(config: OnPolicyConfig, unsolved_fraction: float) -> str:
     """More samples hardly ever solve a kind of prompt that the model never gets right, so they are not advised."""
     if unsolved_fraction < _FEW:
         return "Add harder prompts."
-    needs_raft = "" if config.needs.pool else " of --algorithm raft"
-    return (
-        f"The run's {FILE} will list the unsolved prompts. Check their references, write responses for a few, and "
-        f"pass them as --candidates to a new run{needs_raft}."
-    )
+    settings = vars(config.acting) | {"algorithm": "raft" if config.needs.pool else None}
+    return f"The run's {FILE} will list the unsolved prompts. {advice_on_unsolved(settings)}"

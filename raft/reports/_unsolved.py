@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import warn_once
 from raft.onpolicy._unsolved import FILE as OF_ITERATION
+from raft.onpolicy._unsolved import key_of
 from raft.runs.files import read_jsonl, write_jsonl
 
 Row = dict[str, Any]
@@ -34,8 +35,8 @@ def write_unsolved(run: Path) -> int | None:
     except UserError as error:
         warn_once(f"{FILE} was edited, and is left as it is: {error}")
         return len(rows)
-    answered = {str(row.get("prompt_id")) for row in written}
-    write_jsonl(run / FILE, [*written, *(row for row in rows if row["prompt_id"] not in answered)])
+    answered = {json.dumps(row.get("prompt")) for row in written}
+    write_jsonl(run / FILE, [*written, *(row for row in rows if json.dumps(row["prompt"]) not in answered)])
     return len(rows)
 
 
@@ -45,6 +46,14 @@ def describe_unsolved(run: Path, count: int | None) -> str:
         return ""
     prompts = "1 training prompt" if count == 1 else f"{count} training prompts"
     return f"unsolved: {prompts} got no correct response. See {run / FILE}"
+
+
+def advice_on_unsolved(settings: Mapping[str, Any]) -> str:
+    """Say what the user can do with the file. A written response cannot stand for an episode."""
+    if any(map(settings.get, ("tools", "environment", "reply"))):
+        return "Check that they can be solved."
+    run = "a new run" if settings.get("algorithm") == "raft" else "a new run of raft align --algorithm raft"
+    return f"Check their references, write responses for a few into a copy, and pass it as --candidates to {run}."
 
 
 def latest_unsolved(run: Path) -> list[Row]:
@@ -68,6 +77,6 @@ def _still_unsolved(records: list[Path]) -> Iterator[Row]:
     seen: set[str] = set()
     for file in records:
         record = json_file.read_object(file)
-        rows = record.get("unsolved", ())
-        yield from (row for row in rows if row["prompt_id"] not in seen)
-        seen.update(record.get("solved", ()), (row["prompt_id"] for row in rows))
+        rows = {key_of(row["prompt_id"], row["prompt"]): row for row in record.get("unsolved", ())}
+        yield from (row for key, row in rows.items() if key not in seen)
+        seen.update(record.get("solved", ()), rows)

@@ -168,6 +168,10 @@ def no_change(reward: Mapping[str, Any], metrics: Sequence[Mapping[str, Any]]) -
     return " ".join(["The held-out reward did not change measurably: its 95% interval includes zero.", *causes])
 
 
+def _has_plain_retries(metrics: Mapping[str, Any]) -> bool:
+    return bool(metrics.get("samples/num_retries")) and "samples/incomplete_fraction" in metrics
+
+
 def causes_of_no_change(metrics: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
     """Yield the likely causes of a run that changed nothing: each one's ``next_step`` for the verdict, and its text."""
 
@@ -186,7 +190,8 @@ def causes_of_no_change(metrics: Sequence[Mapping[str, Any]]) -> Iterator[tuple[
         return
     # With one response per prompt (`top`), only the std over all prompts shows equal rewards.
     differing = values("ranking/rewards_differ_share") or [std > 0 for std in values("reward/all_std")]
-    has_retries = any(values("samples/num_retries"))  # then the std is that of the first tries only
+    # With retries, the std is that of the first tries only. A second try that solves nothing adds no other reward.
+    has_retries = any(values("second_try/num_solved")) or any(map(_has_plain_retries, metrics))
     if differing and not has_retries and fmean(differing) < MIN_DIFFERING:
         if fmean(values("ranking/responses_differ_share") or [1]) < 0.5:
             cause = "Mostly, the responses were identical: raise --temperature, and remove any --top_k and --top_p."

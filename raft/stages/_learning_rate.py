@@ -29,7 +29,7 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_
     run.learning_rate_reason = reason
     if distributed.is_main():
         print(f"learning rate: {rate:g}, {reason}")
-        if isinstance(config, AlignConfig):
+        if isinstance(config, AlignConfig) and not run.resumes:
             print(f"--target_step {config.step.target_step:g}: the rate falls if an iteration moves the model too far")
     return with_derived(config, learning_rate=rate)
 

@@ -225,9 +225,36 @@ def test_a_run_from_before_the_flag_resumes_without_it(command):
     assert counts("old") == [0, 0]
 
 
-def solved(text, answer, index=0):
-    prompt = Prompt(text, ({"role": "user", "content": text},), [], {})
+def solved(text, answer, index=0, tail="", **keys):
+    prompt = Prompt(text, ({"role": "user", "content": text, **keys},), [], {}, tail)
     return Sample(index, index, prompt, answer, reward=1.0, correct=True)
+
+
+def index_of(samples):
+    index = SolutionIndex(frozenset())
+    index.hold(with_new_solutions([], samples, keeps_thoughts=True))
+    return index
+
+
+@pytest.mark.parametrize(
+    "sample",
+    [
+        solved("q", "<think>a</think>b"),
+        solved("q", "a</think>b", tail="<think>"),
+        solved("q", "</think>b", tail="<think>a", prefill="<think>a"),
+    ],
+    ids=["its own", "opened by the template", "opened by the prompt"],
+)
+def test_an_example_has_whole_thoughts_or_none(sample):
+    shown = [with_new_solutions([], [sample], keeps_thoughts=keeps)[0] for keeps in (True, False)]
+    assert [solution.answer for solution in shown] == ["<think>a</think>b", "b"]
+    assert shown[0].turns == [{"role": "user", "content": "q"}]
+
+
+@pytest.mark.parametrize("keys", [{"tools": '[{"name": "f"}]'}, {"chat_template_kwargs": '{"enable_thinking": true}'}])
+def test_examples_share_the_tools_and_the_settings_of_their_prompt(keys):
+    index = index_of([solved("red fox", "a"), solved("red dog", "b", 1, **keys)])
+    assert [one.answer for one, _ in index.examples_for(solved("red cat", "", **keys).prompt)] == ["b"]
 
 
 @pytest.mark.parametrize(
@@ -240,7 +267,7 @@ def solved(text, answer, index=0):
     ],
 )
 def test_the_nearest_example_is_found_in_any_language(asked, near, far):
-    index = SolutionIndex(with_new_solutions([], [solved(near, "a"), solved(far, "b", 1)]), frozenset())
+    index = index_of([solved(near, "a"), solved(far, "b", 1)])
     (first, high), (_, low) = index.examples_for(solved(asked, "").prompt)
     assert first.prompt_id == near
     assert high >= 0.4 > low
@@ -260,10 +287,11 @@ def test_the_store_is_bounded_and_keeps_the_latest():
     words = [a + b + c for a in "abcdefgh" for b in "abcdefgh" for c in "abcdefgh"]
     for _ in range(3):
         batch = [solved(" ".join(random.choices(words, k=30)), random.choice(words), i) for i in range(1500)]
-        solutions = with_new_solutions(stored, batch)
+        solutions = with_new_solutions(stored, batch, keeps_thoughts=True)
         stored = json.loads(json.dumps([*map(vars, solutions)]))
     assert len(solutions) == MAX_SOLUTIONS
     assert [one.prompt_id for one in solutions[-1500:]] == [sample.prompt.prompt_id for sample in batch]
-    index, start = SolutionIndex(solutions, frozenset()), time.process_time()
+    index, start = SolutionIndex(frozenset()), time.process_time()
+    index.hold(solutions)
     assert all(len(index.examples_for(sample.prompt)) == 4 for sample in batch[:200])
     assert time.process_time() - start < 2, "10 ms for each lookup"

@@ -76,6 +76,8 @@ def test_a_column_is_a_reference_unless_the_prompt_spells_it_out(function, rows)
         ("--reward rewards.py:by_answer", (0, 0), "the column gold_answer"),
         ("--reward rewards.py:short rule:sql", (0, 0), "rule:sql knows the right answer"),
         ("--reward rewards.py:short --sampling_system Help.", (0, 0), "--sampling_system is meant to move"),
+        ("--reward rewards.py:short --candidates mine=mine.jsonl", (0.1, 6), "anchor: the checker has no reference"),
+        ("--reward rewards.py:short --candidates teacher", (0, 0), "--candidates is meant to move"),
         ("--reward rewards.py:short --kl_num_responses 0", (0, 0), "needs the copy of the model"),
         ("--reward rewards.py:short --kl_loss_coefficient 0", (0, 0), None),
         ("--reward rewards.py:short --kl_budget 2", (0.1, 2), None),

@@ -7,8 +7,11 @@ from pathlib import Path
 import pytest
 
 from raft.cli import main as cli
+from raft.onpolicy._unsolved import record_of
 from raft.reports.page.page import describe
 from raft.reports.page.records import read_records
+from raft.rollout.prompts import Prompt
+from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import undrawn  # noqa: F401
 
@@ -79,6 +82,23 @@ def test_written_responses_are_checked_trained_on_first_and_used_as_examples(ali
     align("--candidates mine.jsonl --raft_batch_size 2 --second_try true --output_dir helped")
     again = read_jsonl(Path("helped/iterations/0001/samples.jsonl"))[-1]
     assert (again["prompt_id"], again["example_ids"]) == ("rows.jsonl:12", ["rows.jsonl:11"])
+
+
+def test_rows_with_one_id_or_one_question_stay_separate(align):
+    rows = [{"prompt_id": 7, "system": name, "prompt": "question", "answer": name} for name in ("any", "ab", "cd")]
+    write_jsonl(Path("rows.jsonl"), rows)
+    align("--raft_batch_size 3 --num_raft_iteration 1")
+    unsolved = by_answer("run/unsolved.jsonl")
+    assert unsolved.keys() == {"ab", "cd"}
+    write_jsonl(Path("mine.jsonl"), [unsolved["ab"] | {"response": "ab"}])
+    assert "rejected" not in align("--raft_batch_size 3 --num_raft_iteration 1 --candidates mine.jsonl --output_dir b")
+    assert by_answer("b/unsolved.jsonl").keys() == {"cd"}
+
+
+def test_a_column_that_is_not_json_is_omitted():
+    prompt = Prompt("1", ({"role": "user", "content": "q"},), [], {"allowed": {"a"}, "rows": [[1]], "db": "x" * 2000})
+    (row,) = record_of(1, [Sample(0, 0, prompt, "b", correct=False)])["unsolved"]
+    assert row["columns"] == {"rows": [[1]]}
 
 
 def test_a_table_of_typed_prompts_works_too(align):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft.reports._unsolved import FILE, Row, column_text, latest_unsolved
+from raft.reports._unsolved import FILE, Row, advice_on_unsolved, column_text, latest_unsolved
 from raft.reports.page.records import Records
 from raft.reports.page.texts import clipped
 
@@ -15,7 +15,7 @@ def unsolved_list(run: Records) -> dict[str, Any] | None:
     if not rows:
         return None
     total = run.summary.get("num_unsolved") if run.verdict else None
-    return {"rows": [*map(_shown, rows)], "total": total, "file": FILE}
+    return {"rows": [*map(_shown, rows)], "total": total, "file": FILE, "advice": advice_on_unsolved(run.config)}
 
 
 def _shown(row: Row) -> dict[str, Any]:

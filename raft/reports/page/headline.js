@@ -55,14 +55,13 @@ function examplesSection({ runs }) {
 const FIRST_UNSOLVED = 6;
 
 function unsolvedSection({ runs }) {
-  const parts = runs.filter((run) => run.unsolved).map(({ name, unsolved: { rows, total, file } }) => {
+  const parts = runs.filter((run) => run.unsolved).map(({ name, unsolved: { rows, total, file, advice } }) => {
     const cards = (some) => el("div", { class: "evidence" }, some.map(unsolvedCard));
     const rest = rows.slice(FIRST_UNSOLVED);
     const found = isNumber(total) ? count(total, "training prompt") : "These training prompts";
     return [runs.length > 1 ? el("h3", {}, visible(name)) : null,
       el("p", { class: "soft lead" }, `${found} got no correct response when last sampled. The latest are first, because the model may have learned the others since. `,
-        `Check whether their references are right. ${isNumber(total) ? "The" : "When the run ends, the"} file ${file} lists all. `,
-        "To teach the model some of them, write responses into a copy, and pass it as --candidates."),
+        `${isNumber(total) ? "The" : "When the run ends, the"} file ${file} lists all. `, advice),
       cards(rows.slice(0, FIRST_UNSOLVED)),
       rest.length ? el("details", {}, el("summary", {}, `${rest.length} more`), cards(rest)) : null];
   });

@@ -204,6 +204,8 @@ def prompt_of(sample: Sample) -> Prompt:
 def text_of(row: Sample | Row) -> str:
     """Return the response as the page shows it."""
     sample = as_sample(row)
+    if sample.example_ids:
+        return f"[second try] {sample.shown}"
     return sample.shown if sample.source == POLICY else f"[from {sample.source}] {sample.shown}"
 
 
