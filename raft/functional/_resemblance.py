@@ -36,6 +36,14 @@ def boilerplate(texts: Sequence[Words]) -> Words:
     return frozenset(word for word, count in counts.items() if count > _NEARLY_ALL * len(texts))
 
 
+def typical_resemblance(texts: Sequence[Words]) -> float:
+    """Return the median resemblance of a text to its nearest other one. Each text must occur only once."""
+    if len(texts) < 2:
+        return 0.0
+    index = WordIndex(texts)
+    return float(np.median([index.nearest(words, 2)[1][1] for words in texts]))  # the nearest is the text itself
+
+
 class WordIndex:
     """An inverted index of texts. A lookup reads only the lists of its own words."""
 

@@ -5,8 +5,8 @@ training on the plain prompt then teaches it to do so without them.
 
 Examples make prompts long, and help only where prompts resemble each other. So with ``--second_try auto``:
 
-* only prompts that are near a solved one get a second try;
-* the run pauses the second try while it solves no more prompts than further plain responses would.
+* a run has it only if most of its training prompts resemble another one;
+* the run pauses it while it solves no more prompts than further plain responses would.
 
 The state changes only after an iteration's training, so a run that resumes inside an iteration repeats its choices.
 """
@@ -22,7 +22,7 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message, assistant
 from raft.data.split import spread
-from raft.functional._resemblance import boilerplate
+from raft.functional._resemblance import boilerplate, typical_resemblance
 from raft.onpolicy._solutions import (
     MAX_EXAMPLE_TOKENS,
     Solution,
@@ -42,8 +42,8 @@ from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import POLICY, Sample
 
 _SOLUTIONS, _RECORD = "solutions", "second_try"  # the keys in the run's progress
-_NUM_FOR_BOILERPLATE = 256  # training prompts
-_NEAR = 0.4  # the resemblance that a prompt needs to its nearest example
+_NUM_COMPARED = 1000  # training prompts, which show how much the prompts of a task resemble each other
+_ALIKE = 0.5  # the resemblance that a typical prompt needs to its nearest other one
 _ENOUGH_TRIES = 32  # prompts, to judge whether it pays
 _FEW = 0.1  # a lower fraction of solved prompts never pays
 
@@ -140,12 +140,27 @@ class SecondTry:
         room: int,
     ) -> None:
         self._config, self._progress, self._template, self._guide, self._room = config, progress, template, guide, room
-        some = spread(prompts, _NUM_FOR_BOILERPLATE)
-        self._index = SolutionIndex(boilerplate([words_in(prompt.messages) for prompt in some]))
+        distinct = {key_of(prompt): prompt for prompt in spread(prompts, _NUM_COMPARED)}
+        texts = [words_in(prompt.messages) for prompt in distinct.values()]
+        ignored = boilerplate(texts)
+        self._resemblance = typical_resemblance([words - ignored for words in texts])
+        self._index = SolutionIndex(ignored)
         self._shows_thoughts = shows_thoughts(template)
         self._held_out = {*map(key_of, held_out)}
         self._is_forced = config.pool.second_try == "true"
         self._longest = max(len(prompt.tokens) for prompt in prompts)
+
+    @property
+    def is_promising(self) -> bool:
+        """Whether the run should have it. A prompt of a new kind is far from all solved ones, so the task decides."""
+        return self._is_forced or self._resemblance >= _ALIKE
+
+    def describe(self) -> str:
+        """Say whether the run has a second try, and why."""
+        if self.is_promising:
+            return "second try: unsolved prompts are sampled again, after the run's own solutions to similar ones"
+        shared = f"a typical one shares {self._resemblance:.0%} of its words with the nearest"
+        return f"no second try, because the prompts are unlike each other ({shared}). --second_try true forces it"
 
     def prompts(self, samples: Sequence[Sample]) -> dict[int, Helped]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
@@ -155,9 +170,7 @@ class SecondTry:
         self._index.hold([solution for solution in self._solutions(samples) if solution.key not in self._held_out])
         chosen = {}
         for number, prompt in unsolved.items():
-            examples = self._index.examples_for(prompt)
-            is_near = bool(examples) and examples[0][1] >= _NEAR
-            if (is_near or self._is_forced) and (helped := self._helped(prompt, [one for one, _ in examples])):
+            if helped := self._helped(prompt, self._index.examples_for(prompt)):
                 chosen[number] = helped
         return chosen
 

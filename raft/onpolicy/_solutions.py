@@ -133,19 +133,19 @@ class SolutionIndex:
             for setting, some in self._by_setting.items()
         }
 
-    def examples_for(self, prompt: Prompt) -> list[tuple[Solution, float]]:
-        """Return solutions of similar prompts with their resemblances, the nearest first. Their answers differ."""
+    def examples_for(self, prompt: Prompt) -> list[Solution]:
+        """Return solutions of similar prompts, the nearest first. Their answers differ."""
         setting, key = _setting_of(prompt), key_of(prompt)
         if setting not in self._indexes:
             return []
-        examples: list[tuple[Solution, float]] = []
+        examples: list[Solution] = []
         answers: list[Words] = []
-        for place, closeness in self._indexes[setting].nearest(words_in(prompt.messages) - self._ignored, _NUM_NEAREST):
+        for place, _ in self._indexes[setting].nearest(words_in(prompt.messages) - self._ignored, _NUM_NEAREST):
             solution = self._by_setting[setting][place]
             answer = distinct_words(solution.answer)
             if solution.key == key or any(resemblance(answer, shown) >= _SAME_ANSWER for shown in answers):
                 continue
-            examples.append((solution, closeness))
+            examples.append(solution)
             answers.append(answer)
             if len(examples) == NUM_EXAMPLES:
                 break

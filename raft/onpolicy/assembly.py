@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from raft.core import distributed
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.batching import Batching
 from raft.engine.engine import Engine
@@ -161,4 +162,7 @@ def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTe
     if not (isinstance(config, AlignConfig) and has_second_try(config, loaded.rewards, loaded.judges)):
         return None
     room = max_context_length(loaded.engines["policy"].module.config) - config.sampling.output_max_length
-    return SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)
+    second_try = SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)
+    if distributed.is_main():
+        print(second_try.describe())
+    return second_try if second_try.is_promising else None

@@ -138,13 +138,20 @@ def test_it_pauses_where_it_does_not_pay_and_continues_where_it_does(command, ca
     assert counts("useful") == counts("forced") == [12] * 4
 
 
-def test_prompts_that_resemble_no_solved_one_get_none_unless_it_is_forced(command):
+def test_prompts_that_are_unlike_each_other_get_none_unless_it_is_forced(command, capsys):
     names = [a + b for a in "abcdef" for b in "ghij"]
     rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
     write_jsonl(Path("rows.jsonl"), rows)
     assert cli.main(command("auto", "--num_raft_iteration 1", "never")) == 0
+    assert "no second try, because the prompts are unlike each other" in capsys.readouterr().out
     assert cli.main(command("forced", "--num_raft_iteration 1 --second_try true", "never")) == 0
     assert (counts("auto"), counts("forced")) == ([0], [12])
+
+
+def test_a_prompt_of_a_new_kind_gets_one_too(command):
+    write_jsonl(Path("rows.jsonl"), [*read_jsonl(Path("rows.jsonl"))[1:], {"prompt": "lazy dog", "kind": "hard"}])
+    assert cli.main(command("new", "--num_raft_iteration 1", "never")) == 0
+    assert counts("new") == [13]
 
 
 def test_a_paid_checker_gets_none_unasked(command):
@@ -254,7 +261,7 @@ def test_an_example_has_whole_thoughts_or_none(sample):
 @pytest.mark.parametrize("keys", [{"tools": '[{"name": "f"}]'}, {"chat_template_kwargs": '{"enable_thinking": true}'}])
 def test_examples_share_the_tools_and_the_settings_of_their_prompt(keys):
     index = index_of([solved("red fox", "a"), solved("red dog", "b", 1, **keys)])
-    assert [one.answer for one, _ in index.examples_for(solved("red cat", "", **keys).prompt)] == ["b"]
+    assert [one.answer for one in index.examples_for(solved("red cat", "", **keys).prompt)] == ["b"]
 
 
 @pytest.mark.parametrize(
@@ -268,9 +275,7 @@ def test_examples_share_the_tools_and_the_settings_of_their_prompt(keys):
 )
 def test_the_nearest_example_is_found_in_any_language(asked, near, far):
     index = index_of([solved(near, "a"), solved(far, "b", 1)])
-    (first, high), (_, low) = index.examples_for(solved(asked, "").prompt)
-    assert first.prompt_id == near
-    assert high >= 0.4 > low
+    assert [one.prompt_id for one in index.examples_for(solved(asked, "").prompt)] == [near, far]
 
 
 def test_the_index_agrees_with_a_comparison_of_all_pairs():
