@@ -22,8 +22,7 @@ from raft.onpolicy.needs import ONLINE_DPO, needs_of
 from raft.rewards.references import has_only_checkers
 
 TARGET_STEP = 4.0
-USUAL_RATE = {"lora": 1e-4, "full": 5e-6}  # of RAFT, for weights of the usual size
-FIRST_RATE, HIGHEST_RATE = {"lora": 1e-4, "full": 2e-6}, {"lora": 1e-3, "full": 1e-4}  # of the search up to format 9
+FIRST_RATE, HIGHEST_RATE = {"lora": 1e-4, "full": 2e-6}, {"lora": 1e-3, "full": 1e-4}  # of RAFT; only a search has both
 ANY_LENGTH = 1_000_000  # tokens of a prompt
 OF_A_TASK = ("dataset_path", "reward_model_or_path", "reward", "environment")  # without any, raft:default applies
 _ADAPTER = "use_lora lora_alpha lora_r use_rslora"
@@ -186,7 +185,7 @@ def rate_scale(flags: Mapping[str, Any]) -> float:
 
 def usual_raft_rate(flags: Mapping[str, Any]) -> float:
     """Return RAFT's first rate for weights of the usual size."""
-    rate = USUAL_RATE["lora" if flags.get("use_lora") else "full"]
+    rate = FIRST_RATE["lora" if flags.get("use_lora") else "full"]
     return float(flags["target_step"] / TARGET_STEP * rate_scale(flags) * rate)
 
 
@@ -200,7 +199,7 @@ def _evaluated_file(flags: Flags) -> Any:
 
 
 _HELD_OUT = Derived("the matching held-out prompts, or none", "", lambda flags: held_out_of(flags["dataset_path"]))
-_FIRST = Derived("5e-6, or 1e-4 with LoRA", "", usual_raft_rate)
+_FIRST = Derived("2e-6 at first, or 1e-4 with LoRA", "", usual_raft_rate)
 _OF_SECOND = Derived("the second algorithm's default", "use_lora", _second_rate)
 _OF_SFT = Derived(
     "2e-4, or down to 2e-5 if --lora_alpha or --use_rslora enlarge the steps",
@@ -286,7 +285,7 @@ ALIGN = (
     Default("num_train_epochs", (LEARNED, ANCHOR), 1, _ANCHORED),
     Default("per_device_train_batch_size", (LEARNED, ANCHOR, _without("gradient_accumulation_steps")), 4, _ANCHORED),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),
-    Default("target_step", (ADAPTING,), TARGET_STEP, "It lowers a rate that is too high: benchmarks/step_size.md"),
+    Default("target_step", (ADAPTING,), TARGET_STEP, "No fixed rate suits every model: benchmarks/step_size.md"),
     Default("learning_rate", (), 1e-5, "A fixed rate for full fine-tuning"),
     Default("learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
     Default("learning_rate", (DPO_FIRST,), 5e-7, "The rate of RLHFlow's recipe (arXiv 2405.07863)"),
@@ -294,7 +293,7 @@ ALIGN = (
     Default("learning_rate", (CHECKERS, FIXED), 2e-5, "A fixed rate for full fine-tuning"),
     Default("learning_rate", (CHECKERS, FIXED, LORA), 1e-4, "At 5e-4, some models got worse"),
     Default("learning_rate", (ADAPTING,), _FIRST, "Scaled by --target_step / 4, and by LoRA's effective scale"),
-    Default("learning_rate", (ADAPTING, LARGE_WEIGHTS), _SCALED, "benchmarks/step_size.md"),
+    Default("learning_rate", (ADAPTING, LORA, LARGE_WEIGHTS), _SCALED, "benchmarks/step_size.md"),
     Default("switch_learning_rate", (SWITCH, _without("learning_rate")), _OF_SECOND, "Each algorithm has its own"),
     *_TIME,
 )

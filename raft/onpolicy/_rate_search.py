@@ -1,6 +1,7 @@
-"""The search for a learning rate, which can also raise it. The runs of formats 7 to 9 have it.
+"""The search for a learning rate, which can also raise it.
 
-A new run has it only if it is given a first rate together with ``--target_step``, because those flags have promised it.
+Full fine-tuning has it, because no one rate for usual weights has proved as good: see benchmarks/step_size.md. With
+LoRA, only the runs of formats 7 to 9 have it, and those that are given a first rate together with ``--target_step``.
 
     above --target_step times the justified KL    the rate falls
     below a quarter of that                       the rate rises
@@ -20,7 +21,7 @@ import math
 from raft.core.origins import given_settings
 from raft.onpolicy._defaults import rate_scale
 from raft.onpolicy._step_state import LEAST_JUSTIFIED, MOST_EXTRAPOLATION, TEACHER_PER_TOKEN, sum_of_squares
-from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.step_size import StepSize
 from raft.onpolicy.step_size_config import highest_rate
 
@@ -32,9 +33,10 @@ _MOST_GROWTH = 10.0  # of the rate, by one measurement
 _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding differ, on 128 tokens of real models
 
 
-def has_stated_rate(config: OnPolicyConfig) -> bool:
-    """Whether the user or a file has chosen the learning rate."""
-    return given_settings(config).is_choice("learning_rate")
+def searches_its_rate(config: AlignConfig) -> bool:
+    """Whether a new run searches from its first rate, in place of fitting that rate to the model's weights."""
+    is_stated = given_settings(config).is_choice("learning_rate")
+    return config.step.target_step > 0 and (is_stated or not config.lora.use_lora)
 
 
 class RateSearch(StepSize):

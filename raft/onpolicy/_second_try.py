@@ -6,16 +6,17 @@ training on the plain prompt then teaches it to do so without them.
 Examples make prompts long, and help only where prompts resemble each other. So with ``--second_try auto``:
 
 * a run has it only if most of its training prompts resemble another one;
-* the run pauses it while it solves no more prompts than further plain responses would.
+* the run pauses it while the same work would find far more to learn from among new prompts.
 
 The state changes only after an iteration's training, so a run that resumes inside an iteration repeats its choices.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
+from itertools import takewhile
+from operator import add
 
 from raft.core.config import require
 from raft.core.errors import UserError
@@ -44,8 +45,10 @@ from raft.rollout.samples import POLICY, Sample
 _SOLUTIONS, _RECORD = "solutions", "second_try"  # the keys in the run's progress
 _NUM_COMPARED = 1000  # training prompts, which show how much the prompts of a task resemble each other
 _ALIKE = 0.5  # the resemblance that a typical prompt needs to its nearest other one
-_ENOUGH_TRIES = 32  # prompts, to judge whether it pays
-_FEW = 0.1  # a lower fraction of solved prompts never pays
+_ENOUGH_TRIES = 16  # prompts, to judge whether it pays
+_WORTH = 2  # a prompt that only the examples solve teaches more than one that the model solves now and then
+_TRAINING_COST = 3  # of a token, as a multiple of reading it
+_PAUSE = 4  # a pause lasts until the run has this many times its iterations
 
 
 def may_have_second_try(config: OnPolicyConfig) -> bool:
@@ -97,28 +100,33 @@ class Helped:
 
 @dataclass(frozen=True)
 class _Record:
-    """The prompts since the run last judged the second try.
+    """The gain and the cost of the second try and of the rest of the run, since the run last compared them.
 
     Attributes:
-        num_tried, num_solved: by the second try.
-        num_failed_early, num_solved_late: without examples. The first half of their k responses was wrong, and the
-            second half solved some of them. That shows what more plain responses would gain.
+        num_tried, num_solved, num_tokens: the prompts and the tokens of the second try.
+        num_mixed: prompts with a right and a wrong plain response, from which the run learns without a second try.
+        num_plain_tokens: of sampling and training without a second try.
         paused_until: the last iteration without a second try.
     """
 
     num_tried: int = 0
     num_solved: int = 0
-    num_failed_early: int = 0
-    num_solved_late: int = 0
+    num_tokens: int = 0
+    num_mixed: int = 0
+    num_plain_tokens: int = 0
     paused_until: int = 0
 
+    def plus(self, other: _Record) -> _Record:
+        return _Record(*map(add, astuple(self), astuple(other)))
+
     @property
-    def plain_rate(self) -> float:
-        return self.num_solved_late / max(1, self.num_failed_early)
+    def num_missed(self) -> float:
+        """The mixed prompts that the tokens of the second try would have found in ordinary iterations."""
+        return self.num_mixed * self.num_tokens / max(1, self.num_plain_tokens)
 
     @property
     def pays(self) -> bool:
-        return self.num_solved / self.num_tried > max(self.plain_rate, _FEW)
+        return _WORTH * self.num_solved > self.num_missed
 
 
 class SecondTry:
@@ -145,6 +153,7 @@ class SecondTry:
         ignored = boilerplate(texts)
         self._resemblance = typical_resemblance([words - ignored for words in texts])
         self._index = SolutionIndex(ignored)
+        self._num_shared = _common_length([prompt.tokens for prompt in distinct.values()])
         self._shows_thoughts = shows_thoughts(template)
         self._held_out = {*map(key_of, held_out)}
         self._is_forced = config.pool.second_try == "true"
@@ -185,35 +194,45 @@ class SecondTry:
     def advance(self, samples: Sequence[Sample]) -> tuple[dict[str, int], str]:
         """Keep the solutions of a finished iteration. Return its metrics, and a line to print or ""."""
         self._progress.memory[_SOLUTIONS] = [vars(solution) for solution in self._solutions(samples)]
-        tried = {sample.prompt_index for sample in samples if sample.example_ids}
-        if not tried:
+        latest = self._record_of(samples)
+        if not latest.num_tried:
             return {}, ""
-        solved = {sample.prompt_index for sample in samples if sample.example_ids and is_solution(sample)}
-        metrics = {"second_try/num_prompts": len(tried), "second_try/num_solved": len(solved)}
+        metrics = {"second_try/num_prompts": latest.num_tried, "second_try/num_solved": latest.num_solved}
         if self._is_forced:
             return metrics, ""
-        num_failed_early, num_solved_late = _late_solutions(samples, self._config.raft.k)
-        before = self._record
-        record = _Record(
-            before.num_tried + len(tried),
-            before.num_solved + len(solved),
-            before.num_failed_early + num_failed_early,
-            before.num_solved_late + num_solved_late,
-        )
-        record, line = self._judged(record)
+        record, line = self._judged(replace(self._record, paused_until=0).plus(latest))
         self._progress.memory[_RECORD] = vars(record)
         return metrics, line
 
     def _judged(self, record: _Record) -> tuple[_Record, str]:
-        """Start a new record once this one can tell. A pause doubles the run's age, so new trials cost little."""
+        """Start a new record once this one can tell. Pauses grow with the run, so new trials cost little."""
         if record.num_tried < _ENOUGH_TRIES:
             return record, ""
         if record.pays:
             return _Record(), ""
-        until = 2 * self._progress.iteration + 1
-        found = f"it solved {record.num_solved} of {record.num_tried} prompts"
-        plain = f"more responses without examples solve about {record.plain_rate:.0%}"
-        return _Record(paused_until=until), f"second try: paused until iteration {until + 1}: {found}, and {plain}"
+        until = _PAUSE * self._progress.iteration
+        return _Record(paused_until=until), (
+            f"second try: paused until iteration {until + 1}. It solved {record.num_solved} of {record.num_tried} "
+            f"prompts, and the same work finds about {record.num_missed:.0f} new prompts to learn from"
+        )
+
+    def _record_of(self, samples: Sequence[Sample]) -> _Record:
+        helped = [sample for sample in samples if sample.example_ids]
+        plain = [sample for sample in samples if sample.source == POLICY and not sample.example_ids]
+        wrong = {sample.prompt_index for sample in plain if sample.correct is False}
+        trained = sum(self._num_tokens([sample]) for sample in plain if sample.selected)
+        return _Record(
+            num_tried=len({sample.prompt_index for sample in helped}),
+            num_solved=len(_solved(helped)),
+            num_tokens=self._num_tokens(helped),
+            num_mixed=len(_solved(plain) & wrong),
+            num_plain_tokens=self._num_tokens(plain) + _TRAINING_COST * trained,
+        )
+
+    def _num_tokens(self, samples: Sequence[Sample]) -> int:
+        """Count the work in tokens, since a time would differ in a resumed run. Each prompt is read only once."""
+        prompts = {sample.prompt_index: len(sample.prompt.context) - self._num_shared for sample in samples}
+        return sum(prompts.values()) + sum(len(sample.response_tokens) for sample in samples)
 
     @property
     def _record(self) -> _Record:
@@ -245,20 +264,17 @@ class SecondTry:
         return turns
 
 
+def _solved(samples: Sequence[Sample]) -> set[int]:
+    return {sample.prompt_index for sample in samples if is_solution(sample)}
+
+
 def _unsolved(samples: Sequence[Sample]) -> dict[int, Prompt]:
     """Find the prompts that have a wrong response, and no correct one from any source."""
-    solved = {sample.prompt_index for sample in samples if is_solution(sample)}
     wrong = {sample.prompt_index: sample.prompt for sample in samples if sample.correct is False}
-    return {number: wrong[number] for number in sorted(wrong.keys() - solved)}
+    return {number: wrong[number] for number in sorted(wrong.keys() - _solved(samples))}
 
 
-def _late_solutions(samples: Sequence[Sample], k: int) -> tuple[int, int]:
-    """Count the prompts that the first half of their k plain responses left unsolved, and those that the rest won."""
-    outcomes: dict[int, list[bool]] = defaultdict(list)
-    for sample in samples:
-        if sample.source == POLICY and sample.correct is not None and not sample.example_ids:
-            outcomes[sample.prompt_index].append(is_solution(sample))
-    if k < 2:
-        return 0, 0
-    failed_early = [found[:k] for found in outcomes.values() if not any(found[: k // 2])]
-    return len(failed_early), sum(map(any, failed_early))
+def _common_length(contexts: Sequence[Sequence[int]]) -> int:
+    """Count the tokens with which all prompts begin, such as a system message. The sampler reads them once."""
+    columns = zip(*contexts, strict=False)
+    return sum(1 for _ in takewhile(lambda tokens: len({*tokens}) == 1, columns))

@@ -1,4 +1,4 @@
-"""The state and the constants that RAFT's step control shares with the search of earlier formats."""
+"""The state and the constants that RAFT's step control shares with the search for a rate."""
 
 from __future__ import annotations
 

@@ -436,8 +436,8 @@ class AlignTrainingConfig(OnPolicyTrainingConfig):
 
     learning_rate: float = argument(
         usual(ALIGN)["learning_rate"],
-        "Peak learning rate of AdamW. Leave it unset for RAFT, which then fits the rate to the model, and lowers it "
-        "if it must: see --target_step.",
+        "Peak learning rate of AdamW. Leave it unset for RAFT, which then fits the rate to the model: see "
+        "--target_step.",
     )
 
 

@@ -1,11 +1,11 @@
 """Measure how far an iteration of RAFT moves the policy, and lower a learning rate that is too high.
 
-A run starts at the rate that suits the size of the model's weights: see ``raft.stages._learning_rate``. It records the
-policy's predictions on a few rows before an iteration's training, and compares them afterwards. If the KL between them
-exceeds ``--target_step`` times what the selection justifies, the rate falls. The schedule applies to it as to any peak.
+A run with LoRA starts at the rate that suits the size of the model's weights: see ``raft.stages._learning_rate``.
+It records the policy's predictions on a few rows before an iteration's training, and compares them afterwards. If the
+KL between them exceeds ``--target_step`` times what the selection justifies, the rate falls.
 
 The rate never rises. The measurement is noisy, and the KL hardly depends on the rate until the rate does harm, so a
-small step does not show that the rate is too low.
+small step does not show that the rate is too low. Other runs use the subclass in ``raft.onpolicy._rate_search``.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ class StepSize:
             f"warning: --learning_rate {self._config.training.learning_rate:g} moved the model by {moved:.1f} nats per "
             f"response in this iteration, and the selected responses justify about {justified:.1f}. Such steps can "
             "make a model worse. Remove learning_rate from the command and from any --config file, and start again "
-            f"with --target_step {TARGET_STEP:g}. The run then chooses its own rate."
+            f"with --target_step {TARGET_STEP:g}. The run then finds its own rate."
         )
 
     def _compare(self, kl_of: Callable[[Record, Any, Sequence[TokenRow], Batching], float]) -> float:

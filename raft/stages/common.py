@@ -34,7 +34,7 @@ from raft.onpolicy._anchoring import KL_COEFFICIENT, describe_anchor
 from raft.onpolicy._defaults import rate_scale
 from raft.onpolicy._more_time import with_more_iterations
 from raft.onpolicy._processes import check_processes
-from raft.onpolicy._rate_search import has_stated_rate
+from raft.onpolicy._rate_search import searches_its_rate
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
 from raft.rewards.spec import RewardSpec, parse_specs
@@ -221,9 +221,10 @@ def unused_flags(config: Any) -> Iterator[str]:
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
-        if (target_step := config.step.target_step) and has_stated_rate(config):
+        if searches_its_rate(config):
             origins = origin_of(config, "learning_rate"), origin_of(config, "target_step")
-            yield describe_step_size(target_step, training.learning_rate, *origins, rate_scale(vars(config.lora)))
+            scale = rate_scale(vars(config.lora))
+            yield describe_step_size(config.step.target_step, training.learning_rate, *origins, scale)
         if config.algorithm.algorithm == "raft":
             flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
             if anchor := describe_anchor(flags, is_default=origin_of(config, "kl_loss_coefficient") == "default"):

@@ -33,6 +33,12 @@ def with_help(responses, kind):
     '''A call without easy prompts is a second try.'''
     return [name == "easy" or "easy" not in kind for name in kind]
 
+def rarely(responses, kind):
+    passes = {"easy": True, "hard": False, "won": "easy" not in kind}
+    return [passes.get(name, i % 2) for i, name in enumerate(kind)]
+
+rarely.correct_score = 1
+
 async def paid(responses, kind):
     return never(responses, kind)
 
@@ -128,14 +134,24 @@ def test_training_sees_only_the_plain_prompt(command, talkative_model):
 
 
 def test_it_pauses_where_it_does_not_pay_and_continues_where_it_does(command, capsys):
-    flags = "--num_raft_iteration 8 --learning_rate 0 --per_device_train_batch_size 24"
+    flags = "--num_raft_iteration 9 --learning_rate 0 --per_device_train_batch_size 24"
     assert cli.main(command("useless", flags, "never")) == 0
-    assert counts("useless") == [12, 12, 12, 0, 0, 0, 0, 12]
-    assert "second try: paused until iteration 8: it solved 0 of 36 prompts" in capsys.readouterr().out
-    flags += " --num_raft_iteration 4"
+    assert counts("useless") == [12, 12, 0, 0, 0, 0, 0, 0, 12]
+    assert "second try: paused until iteration 9. It solved 0 of 24 prompts" in capsys.readouterr().out
+    flags += " --num_raft_iteration 3"
     assert cli.main(command("useful", flags, "with_help")) == 0
     assert cli.main(command("forced", f"{flags} --second_try true", "never")) == 0
-    assert counts("useful") == counts("forced") == [12] * 4
+    assert counts("useful") == counts("forced") == [12] * 3
+
+
+@pytest.mark.parametrize(("num_mixed", "expected"), [(0, [12, 12, 12]), (10, [12, 12, 0])])
+def test_a_few_solved_prompts_pay_only_if_little_else_teaches(command, num_mixed, expected):
+    rows = read_jsonl(Path("rows.jsonl"))
+    kinds = ["mixed"] * num_mixed + ["easy"] * (12 - num_mixed) + ["won"] + ["hard"] * 11
+    write_jsonl(Path("rows.jsonl"), [row | {"kind": kind} for row, kind in zip(rows, kinds, strict=True)])
+    flags = "--num_raft_iteration 3 --learning_rate 0 --per_device_train_batch_size 24"
+    assert cli.main(command("few", flags, "rarely")) == 0
+    assert counts("few") == expected
 
 
 def test_prompts_that_are_unlike_each_other_get_none_unless_it_is_forced(command, capsys):

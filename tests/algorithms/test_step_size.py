@@ -1,4 +1,4 @@
-"""RAFT measures how far an iteration moves the policy, and lowers a learning rate that is too high."""
+"""RAFT measures how far an iteration moves the policy, and finds its own learning rate."""
 
 import json
 import signal
@@ -28,8 +28,6 @@ def noise(responses):
     return [crc32(text.encode()) / 2**32 + place / 1e6 for place, text in enumerate(responses)]
 """
 WARNING = "moved the model by"
-RULE = 6 * 5e-6  # the weights of the tiny model are large
-SEARCH = "--learning_rate 2e-6 --target_step 4"
 
 
 @pytest.fixture
@@ -74,13 +72,12 @@ def sensitive_model(talkative_model, tmp_path):
 def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensitive_model, capsys):
     sensitive = f"--model_name_or_path {sensitive_model}"
     assert cli.main(command("sluggish")) == cli.main(command("sensitive", sensitive)) == 0
-    printed = capsys.readouterr().out
-    assert WARNING not in printed
-    assert "learning rate: 3e-05, 6 times the usual rate without LoRA, because the model's weights are large" in printed
-    assert rates("sluggish") == pytest.approx([RULE] * 16)
+    assert WARNING not in capsys.readouterr().out
+    assert rates("sluggish")[:3] == pytest.approx([2e-6, 2e-5, 2e-5]), "it rises tenfold after the first step"
+    assert rates("sluggish")[-1] == pytest.approx(1e-4), "and ends at the highest rate"
     assert logged("sensitive", "step_size/target") == pytest.approx([4 * log(4)] * 2)
-    assert logged("sensitive", "step_size/kl")[-1] < 4 * log(4) * 2
-    assert rates("sensitive")[-1] <= rates("sensitive")[0]
+    assert 4 * log(4) / 4 < logged("sensitive", "step_size/kl")[-1] < 4 * log(4) * 2
+    assert rates("sensitive")[-1] < 5e-5
 
     settings, flags = Path("fixed.yaml"), "--config fixed.yaml --output_min_length 10 --num_samples_per_prompt 2"
     settings.write_text("learning_rate: 0.3\ntarget_step: 0\n")
@@ -94,8 +91,9 @@ def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensit
     assert "start again with --target_step 4" in printed
     settings.write_text(settings.read_text().replace("learning_rate: 0.3\n", ""))
     assert cli.main(command("advised", f"{flags} --target_step 4")) == 0
-    assert rates("advised")[0] == pytest.approx(RULE)
+    assert rates("advised")[0] == pytest.approx(2e-6)
     assert WARNING not in capsys.readouterr().out
+    assert len({*rates("advised")}) > 1
 
 
 def measuring(monkeypatch, steps):
@@ -116,14 +114,26 @@ def measuring(monkeypatch, steps):
         ([4, 1, 1, 1], [9 / 16, *[1 / 2] * 5]),
     ],
 )
-def test_a_measurement_only_lowers_the_rate(steps, expected, command, monkeypatch):
-    assert cli.main(command("run", measuring(monkeypatch, steps))) == 0
-    assert logged("run", "step_size/learning_rate") == pytest.approx([RULE * factor for factor in expected])
+def test_with_lora_a_measurement_only_lowers_the_rate_of_the_rule(steps, expected, command, monkeypatch, capsys):
+    assert cli.main(command("run", f"{measuring(monkeypatch, steps)} --use_lora")) == 0
+    assert logged("run", "step_size/learning_rate") == pytest.approx([6e-4 * factor for factor in expected])
+    assert "0.0006, 6 times the usual rate with LoRA, because the model's weights are large" in capsys.readouterr().out
 
 
 def test_a_falling_schedule_does_not_magnify_a_step(command, monkeypatch):
-    assert cli.main(command("run", f"{measuring(monkeypatch, [0.9] * 4)} --lr_scheduler_type linear")) == 0
-    assert rates("run") == pytest.approx([RULE * (1 - step / 48) for step in range(48)])
+    assert cli.main(command("run", f"{measuring(monkeypatch, [0.9] * 4)} --use_lora --lr_scheduler_type linear")) == 0
+    assert rates("run") == pytest.approx([6e-4 * (1 - step / 48) for step in range(48)])
+
+
+def test_a_resumed_run_keeps_its_control(command, monkeypatch):
+    monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *arguments: 1e-9)
+    once = "--use_lora --num_raft_iteration 1"
+    assert cli.main(command("rule", once)) == 0
+    assert cli.main(command("given", f"{once} --learning_rate 1e-6 --target_step 4")) == 0
+    for name in ("rule", "given"):
+        assert cli.main(["align", "--output_dir", f"{name}/run", "--resume", "--num_raft_iteration", "2"]) == 0
+    assert rates("rule") == pytest.approx([6e-4] * 16)
+    assert rates("given")[0] < rates("given")[7] < rates("given")[-1]
 
 
 @pytest.mark.parametrize(
@@ -136,8 +146,8 @@ def test_a_falling_schedule_does_not_magnify_a_step(command, monkeypatch):
         ([1e-6, 16 * 87.625 / 100, 1e-6, 1e-6], [8.875, *[2.5] * 5]),  # it never returns to a raised rate that overshot
     ],
 )
-def test_a_given_first_rate_changes_only_outside_the_range(steps, expected, command, monkeypatch):
-    assert cli.main(command("run", f"{measuring(monkeypatch, steps)} {SEARCH}")) == 0
+def test_the_rate_changes_only_outside_the_range(steps, expected, command, monkeypatch):
+    assert cli.main(command("run", measuring(monkeypatch, steps))) == 0
     assert logged("run", "step_size/learning_rate") == pytest.approx([2e-6 * factor for factor in expected])
 
 
@@ -147,9 +157,9 @@ def test_the_schedule_reaches_its_end_if_samples_are_discarded(command, monkeypa
     first, second = (ceil(count / 4) for count in logged("few", "samples/num_selected"))
     assert first < 8, "of the planned steps"
     fractions = [step / first / 2 for step in range(first)] + [(1 + step / second) / 2 for step in range(second)]
-    expected = [RULE * (1 - max(step / 16, fraction**2)) for step, fraction in enumerate(fractions)]
+    expected = [2e-6 * (1 - max(step / 16, fraction**2)) for step, fraction in enumerate(fractions)]
     assert rates("few") == pytest.approx(expected)
-    assert rates("few")[-1] < RULE * (1 - len(fractions) / 16)
+    assert rates("few")[-1] < 2e-6 * (1 - len(fractions) / 16)
 
 
 def test_the_measured_step_is_the_kl_between_the_models(command, talkative_model):
@@ -217,17 +227,17 @@ def settings(flags):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--reward rule:math", (4, 5e-6)),
+        ("--reward rule:math", (4, 2e-6)),
         ("", (0, 3e-6)),
-        ("--model_name_or_path other", (4, 5e-6)),
+        ("--model_name_or_path other", (4, 2e-6)),
         ("--use_lora --reward rule:math", (4, 1e-4)),
-        ("--reward rule:math --algorithm raft,grpo --switch_when 2", (4, 5e-6)),
+        ("--reward rule:math --algorithm raft,grpo --switch_when 2", (4, 2e-6)),
         ("--use_lora --learning_rate 2e-5", (0, 2e-5)),
         ("--learning_rate 1e-4 --target_step 1", (1, 1e-4)),
         ("--use_lora --reward rule:math --target_step 2", (2, 5e-5)),
         ("--use_lora --reward rule:math --target_step 0", (0, 1e-4)),
         ("--use_lora --algorithm grpo", (0, 5e-5)),
-        ("--config stored.yaml", (4, 5e-6)),
+        ("--config stored.yaml", (4, 2e-6)),
         ("--config stored.yaml --learning_rate 1e-4", (0, 1e-4)),
         ("--config stored.yaml --algorithm grpo", (0, 1e-5)),
     ],
@@ -265,7 +275,7 @@ def test_an_iteration_of_ties_does_not_end_the_search(command):
         + "    is_first = trainer_state.global_step == 0 and len(responses) > 8\n"
         + "    return [1.0] * len(responses) if is_first else varied(responses)\n"
     )
-    assert cli.main(command("tied", f"--num_raft_iteration 3 --num_eval_prompts 3 {SEARCH}")) == 0
+    assert cli.main(command("tied", "--num_raft_iteration 3 --num_eval_prompts 3")) == 0
     assert logged("tied", "step_size/learning_rate") == pytest.approx([2e-6, 2e-6, 2e-5])
 
 

@@ -173,6 +173,7 @@ NOT_RUN = {
     "step_size.py": "each of its cases names a real model and public data",
     "exploration.py": "its tasks name real models and public data",
     "variety.py": "its tasks name real models and public data",
+    "raft_defaults.py": "its tasks name real models and public data",
     "anchor.py": "its tasks name real models and public data",
     "rates.py": "its tasks name real models and public data",
     "update_rates.py": "its tasks name real models and public data",

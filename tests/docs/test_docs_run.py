@@ -173,6 +173,8 @@ def test_every_documented_file_of_the_run_directory_exists(session: Session, nam
     run = session.root / "output_models/first_run"
     if "drift" in name:  # the first run has no drift watch
         run, name = session.root / "output_models/reviews_raft", name.replace("0006", "0001")
+    if name == "unsolved.jsonl":  # only a run with a checker has it
+        run = session.root / "output_models/sql"
     if name == "metrics.json":
         name = "iterations/0006/metrics.json"
     paths = [path for path in run.glob(name.rstrip("/")) if path.is_file() or any(path.iterdir())]
@@ -184,6 +186,7 @@ def test_samples_have_the_documented_fields(session: Session) -> None:
     section = text.partition("## Samples")[2].partition("\n## ")[0]
     listed = {name for cell in re.findall(r"^\| (`.+?) \|", section, re.M) for name in re.findall(r"\w+", cell)}
     listed -= {"retry", "sampled_with"}  # only where it is true, and not at this run's temperature of 1
+    listed -= {"example_ids"}  # only in a second try
     listed -= {"whole_floats"}  # only with such cells of a table
     path = session.root / "output_models/first_run/iterations/0006/samples.jsonl"
     rows = [json.loads(row) for row in path.read_text().splitlines()]
