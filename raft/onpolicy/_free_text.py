@@ -24,10 +24,8 @@ C = TypeVar("C", bound=OnPolicyConfig)
 _NUM_PROMPTS = 256  # that are read to tell conditions from references
 _MOST = 0.9
 _RULES_OF_FREE_TEXT = ("instructions",)
-_NAMES_OF_ANSWERS = {
-    *("answer", "label", "solution", "reference", "gold", "truth", "expected", "correct", "output", "result"),
-    *("response", "completion", "target"),
-}
+_NAMES_OF_ANSWERS = {"answer", "label", "solution", "reference", "gold", "truth", "correct"}
+_ENDINGS_OF_ANSWERS = {"expected", "output", "result", "response", "completion", "target"}  # but not output_format
 
 
 def with_anchor_for_free_text(config: C, prompts: Sequence[Prompt]) -> tuple[C, str | None]:
@@ -71,7 +69,8 @@ def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
 
 def _is_named_as_answer(column: str) -> bool:
     """A prompt can contain its own answer, as in extraction from a passage. Then only the name can tell."""
-    return not _NAMES_OF_ANSWERS.isdisjoint(word.removesuffix("s") for word in _words(column))
+    words = [word.removesuffix("s") for word in words_of(folded(column))]
+    return not (_NAMES_OF_ANSWERS.isdisjoint(words) and _ENDINGS_OF_ANSWERS.isdisjoint(words[-1:]))
 
 
 def _is_condition(column: str, prompts: Sequence[Prompt]) -> bool:

@@ -14,6 +14,7 @@ The state changes only after an iteration's training, so a run that resumes insi
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import astuple, dataclass, replace
 from itertools import takewhile
 from operator import add
@@ -23,13 +24,14 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message, assistant
 from raft.data.split import spread
-from raft.functional._resemblance import boilerplate, typical_resemblance
+from raft.functional._resemblance import Words, boilerplate, typical_resemblance
 from raft.onpolicy._solutions import (
     MAX_EXAMPLE_TOKENS,
     Solution,
     SolutionIndex,
     is_solution,
     key_of,
+    setting_of,
     shows_thoughts,
     with_new_solutions,
     words_in,
@@ -58,16 +60,13 @@ def may_have_second_try(config: OnPolicyConfig) -> bool:
     return any(kind_of(spec).correct_score is not None for spec in specs_in(vars(config.reward), "reward"))
 
 
-def has_second_try(config: AlignConfig, rewards: Rewards, judges: Rewards) -> bool:
-    """Whether a run may give prompts a second try. Raise UserError if it must and cannot."""
+def has_second_try(config: AlignConfig, rewards: Rewards) -> bool:
+    """Whether the flags and the rewards allow a second try. Raise UserError if a run must have it, and cannot."""
     if config.pool.second_try == "false":
         return False
     objection = _objection_of_flags(config) or _objection_of_rewards(rewards)
-    if config.pool.second_try == "true":
-        require(not objection, f"--second_try true: {objection}.")
-        return True
-    scorers = [*rewards.sources, *(judges.sources if config.held_out.judge_samples else ())]
-    return not objection and not any(named.source.is_paid for named in scorers)
+    require(not objection or config.pool.second_try == "auto", f"--second_try true: {objection}.")
+    return not objection
 
 
 def _objection_of_rewards(rewards: Rewards) -> str | None:
@@ -150,8 +149,9 @@ class SecondTry:
         self._config, self._progress, self._template, self._guide, self._room = config, progress, template, guide, room
         distinct = {key_of(prompt): prompt for prompt in spread(prompts, _NUM_COMPARED)}
         texts = [words_in(prompt.messages) for prompt in distinct.values()]
-        ignored = boilerplate(texts)
-        self._resemblance = typical_resemblance([words - ignored for words in texts])
+        ignored, settings = boilerplate(texts), map(setting_of, distinct.values())
+        in_their_settings = zip(settings, (words - ignored for words in texts), strict=True)
+        self._resemblance = typical_resemblance([_marked(words, setting) for setting, words in in_their_settings])
         self._index = SolutionIndex(ignored)
         self._num_shared = _common_length([prompt.tokens for prompt in distinct.values()])
         self._shows_thoughts = shows_thoughts(template)
@@ -159,17 +159,15 @@ class SecondTry:
         self._is_forced = config.pool.second_try == "true"
         self._longest = max(len(prompt.tokens) for prompt in prompts)
 
-    @property
-    def is_promising(self) -> bool:
-        """Whether the run should have it. A prompt of a new kind is far from all solved ones, so the task decides."""
-        return self._is_forced or self._resemblance >= _ALIKE
-
-    def describe(self) -> str:
-        """Say whether the run has a second try, and why."""
-        if self.is_promising:
-            return "second try: unsolved prompts are sampled again, after the run's own solutions to similar ones"
-        shared = f"a typical one shares {self._resemblance:.0%} of its words with the nearest"
-        return f"no second try, because the prompts are unlike each other ({shared}). --second_try true forces it"
+    def reason_against(self, rewards: Rewards) -> str | None:
+        """Say why the run should do without it. The whole task decides, as a new kind is far from solved ones."""
+        if self._is_forced:
+            return None
+        if paid := next((named.name for named in rewards.sources if named.source.is_paid), None):
+            return f"the scores of {paid} may cost money"
+        if self._resemblance < _ALIKE:
+            return "few prompts have most of their words in common with another, apart from the words that all have"
+        return None
 
     def prompts(self, samples: Sequence[Sample]) -> dict[int, Helped]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
@@ -211,10 +209,12 @@ class SecondTry:
         if record.pays:
             return _Record(), ""
         until = _PAUSE * self._progress.iteration
-        return _Record(paused_until=until), (
-            f"second try: paused until iteration {until + 1}. It solved {record.num_solved} of {record.num_tried} "
-            f"prompts, and the same work finds about {record.num_missed:.0f} new prompts to learn from"
-        )
+        is_for_good = until >= self._config.raft.num_raft_iteration
+        line = "second try: " + ("stopped" if is_for_good else f"paused until iteration {until + 1}")
+        line += f". It solved {record.num_solved} of {record.num_tried} prompts"
+        if record.num_missed >= 1:
+            line += f", and the same work finds about {record.num_missed:.0f} new prompts to learn from"
+        return _Record(paused_until=until), line
 
     def _record_of(self, samples: Sequence[Sample]) -> _Record:
         helped = [sample for sample in samples if sample.example_ids]
@@ -243,18 +243,16 @@ class SecondTry:
         return with_new_solutions(stored, samples, keeps_thoughts=self._shows_thoughts)
 
     def _helped(self, prompt: Prompt, examples: Sequence[Solution]) -> Helped | None:
-        """Put as many examples before a prompt as fit, the nearest one last. None if not even one fits."""
+        """Put the examples that fit before a prompt, the nearest one last. None if not even one fits."""
         limit = min(self._room, len(prompt.context) + MAX_EXAMPLE_TOKENS)
-        for count in range(len(examples), 0, -1):
-            shown = examples[:count][::-1]
-            guide = replace(self._guide, examples=(*self._guide.examples, *self._turns(shown)))
-            try:
-                helped = guide.applied(prompt, self._template)
-            except UserError:  # the chat template rejects this order of turns
-                continue
-            if len(helped.context) <= limit:
-                return Helped(helped, tuple(solution.prompt_id for solution in shown))
-        return None
+        shown, helped = list[Solution](), prompt
+        for example in examples:
+            guide = replace(self._guide, examples=(*self._guide.examples, *self._turns([example, *shown])))
+            with suppress(UserError):  # the chat template may reject an example's order of turns
+                longer = guide.applied(prompt, self._template)
+                if len(longer.context) <= limit:
+                    shown, helped = [example, *shown], longer
+        return Helped(helped, tuple(solution.prompt_id for solution in shown)) if shown else None
 
     def _turns(self, examples: Iterable[Solution]) -> list[Message]:
         turns: list[Message] = []
@@ -272,6 +270,11 @@ def _unsolved(samples: Sequence[Sample]) -> dict[int, Prompt]:
     """Find the prompts that have a wrong response, and no correct one from any source."""
     wrong = {sample.prompt_index: sample.prompt for sample in samples if sample.correct is False}
     return {number: wrong[number] for number in sorted(wrong.keys() - _solved(samples))}
+
+
+def _marked(words: Words, setting: str) -> Words:
+    """Make the words of a prompt differ from those of all prompts that cannot be its examples."""
+    return frozenset(f"{setting} {word}" for word in words)
 
 
 def _common_length(contexts: Sequence[Sequence[int]]) -> int:

@@ -33,7 +33,7 @@ class Solution:
 
     Attributes:
         key: see :func:`key_of`.
-        setting: a digest of the prompt's system message, tools and template settings. Its examples must share them.
+        setting: see :func:`setting_of`.
         turns: the other messages of the prompt.
     """
 
@@ -100,10 +100,11 @@ def _whole_response(sample: Sample) -> str:
 def _solution_of(sample: Sample, answer: str) -> Solution:
     prompt = sample.prompt
     turns = [{"role": turn["role"], "content": turn["content"]} for turn in prompt.messages if turn["role"] != "system"]
-    return Solution(prompt.prompt_id, key_of(prompt), _setting_of(prompt), turns, answer)
+    return Solution(prompt.prompt_id, key_of(prompt), setting_of(prompt), turns, answer)
 
 
-def _setting_of(prompt: Prompt) -> str:
+def setting_of(prompt: Prompt) -> str:
+    """Digest what a prompt and its examples must share: the system message, the tools and the template's settings."""
     system = [turn["content"] for turn in prompt.messages if turn["role"] == "system"]
     return digest([system, schemas_of(prompt.messages), [turn[KEY] for turn in prompt.messages if KEY in turn]])
 
@@ -134,19 +135,20 @@ class SolutionIndex:
         }
 
     def examples_for(self, prompt: Prompt) -> list[Solution]:
-        """Return solutions of similar prompts, the nearest first. Their answers differ."""
-        setting, key = _setting_of(prompt), key_of(prompt)
+        """Return solutions of similar prompts, the nearest first. Those whose answers show nothing new come last."""
+        setting, key = setting_of(prompt), key_of(prompt)
         if setting not in self._indexes:
             return []
-        examples: list[Solution] = []
-        answers: list[Words] = []
-        for place, _ in self._indexes[setting].nearest(words_in(prompt.messages) - self._ignored, _NUM_NEAREST):
-            solution = self._by_setting[setting][place]
+        found = self._indexes[setting].nearest(words_in(prompt.messages) - self._ignored, _NUM_NEAREST)
+        nearest = (self._by_setting[setting][place] for place, _ in found)
+        different, repeating, answers = list[Solution](), list[Solution](), list[Words]()
+        for solution in (solution for solution in nearest if solution.key != key):
             answer = distinct_words(solution.answer)
-            if solution.key == key or any(resemblance(answer, shown) >= _SAME_ANSWER for shown in answers):
+            if any(resemblance(answer, shown) >= _SAME_ANSWER for shown in answers):
+                repeating.append(solution)
                 continue
-            examples.append(solution)
+            different.append(solution)
             answers.append(answer)
-            if len(examples) == NUM_EXAMPLES:
+            if len(different) == NUM_EXAMPLES:
                 break
-        return examples
+        return [*different, *repeating][:NUM_EXAMPLES]

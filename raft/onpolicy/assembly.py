@@ -159,10 +159,13 @@ def _phases(loaded: Loaded, kind: type[Phases], template: ConversationTemplate) 
 
 
 def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTemplate) -> SecondTry | None:
-    if not (isinstance(config, AlignConfig) and has_second_try(config, loaded.rewards, loaded.judges)):
+    if not (isinstance(config, AlignConfig) and has_second_try(config, loaded.rewards)):
         return None
     room = max_context_length(loaded.engines["policy"].module.config) - config.sampling.output_max_length
     second_try = SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)
+    line = "second try: unsolved prompts are sampled again, after the run's own solutions to similar ones"
+    if reason := second_try.reason_against(loaded.rewards):
+        line = f"no second try, because {reason}. --second_try true forces it"
     if distributed.is_main():
-        print(second_try.describe())
-    return second_try if second_try.is_promising else None
+        print(line)
+    return None if reason else second_try

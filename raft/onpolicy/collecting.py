@@ -250,7 +250,7 @@ class Collector:
         penalties = None if phase.algorithm.penalizes else config.raft
 
         with self.progress.timed("scoring"):
-            with_judges = config.held_out.judge_samples
+            with_judges = config.held_out.judge_samples and not samples[0].example_ids  # means are of first tries
             scored = self.scorer.score(samples, "scoring", name, scales=scales, with_judges=with_judges)
             log_ratios = None
             if penalties is not None:

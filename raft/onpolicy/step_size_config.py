@@ -19,9 +19,9 @@ class StepSizeConfig:
 
     target_step: float = argument(
         0.0,
-        "How far an iteration may move the model. RAFT's first learning rate is proportional to it, and falls if a "
-        "step goes further (docs/rejection_sampling.md). Try 2 if the model gets worse, and 8 if it learns too slowly. "
-        "0: a fixed rate. --learning_rate alone also fixes the rate, and with this flag it sets the first rate.",
+        "How far an iteration may move the model. RAFT adapts its learning rate to this (docs/rejection_sampling.md). "
+        "Start again with 2 if the model gets worse, and with 8 if it learns too slowly. 0: a fixed rate. "
+        "--learning_rate alone also fixes the rate, and with this flag it sets the first rate.",
         on_resume="next_iteration",
     )
 

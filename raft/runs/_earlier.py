@@ -12,7 +12,7 @@ from raft.core.versions import Since, rules
 _RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.1.0", "1.2.0", "1.3.0")  # by format
 _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
-    ("the step size", "align", "RATE_BY_RULE BOUNDED_STEPS"),
+    ("the rate of RAFT with LoRA", "align", "RATE_BY_RULE"),
     ("the KL budget of long responses", "align", "FIXED_BUDGET"),
     ("declared learned rewards", _SAMPLING, "DECLARED_REWARDS"),
     ("answers such as 4.0 in tables", _SAMPLING, "WHOLE_FLOATS"),
@@ -27,6 +27,7 @@ CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("tool calls", _ALL, "MALFORMED_CALLS CALL_TOKENS LOGGED_MESSAGES ENVIRONMENTS_OF_TRL"),
     ("thoughts", _ALL, "COMPLETE_THOUGHTS OWN_THOUGHTS ONE_READING"),
     ("the input of reward models", "reward align ppo", "BOS_OF_TOKENIZER CONTINUED_REWARD_MODELS SCORES_OF_CARDS"),
+    ("the step size", "align", "BOUNDED_STEPS"),
     ("LongRoPE", _ALL, "ROPE_BATCHES"),
     ("the roles of columns", _SAMPLING, "HIDDEN_REFERENCES CONVERSATIONS_IN_COLUMNS"),
     ("checkers and schedules", _SAMPLING, "CHECKERS TODAYS_LOOP"),

@@ -14,6 +14,7 @@ from raft.core.config import StageConfig
 from raft.core.origins import given_settings, with_derived
 from raft.models._weight_size import weight_size
 from raft.onpolicy._defaults import derive, usual, usual_raft_rate
+from raft.onpolicy._rate_search import searches_its_rate
 from raft.onpolicy.config import AlignConfig
 from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory
@@ -29,9 +30,27 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_
     run.learning_rate_reason = reason
     if distributed.is_main():
         print(f"learning rate: {rate:g}, {reason}")
-        if isinstance(config, AlignConfig) and not run.resumes:
-            print(f"--target_step {config.step.target_step:g}: the rate falls if an iteration moves the model too far")
     return with_derived(config, learning_rate=rate)
+
+
+def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
+    """Fit RAFT's rate to the model, unless it is fixed or searched for. A resumed run does as at its start."""
+    if not distributed.broadcast(bool(_stored_reason(run)) if run.resumes else _can_fit(config)):
+        return config
+    config = with_learning_rate(config, run)
+    if config.step.target_step and distributed.is_main():
+        print(f"--target_step {config.step.target_step:g}: the rate falls if an iteration moves the model too far")
+    return config
+
+
+def _can_fit(config: AlignConfig) -> bool:
+    is_open = config.step.target_step > 0 and not searches_its_rate(config)
+    return is_open and weight_size(config.model.model_name_or_path) is not None
+
+
+def _stored_reason(run: RunDirectory) -> str:
+    stored = json_file.read_object(run.path / ENVIRONMENT) if (run.path / ENVIRONMENT).exists() else {}
+    return str(stored.get("learning_rate_reason") or "")
 
 
 def usual_rate(config: Any) -> float:
@@ -54,8 +73,7 @@ def _highest_factor(command: str, *, use_lora: bool, num_pairs: int, num_steps: 
 def _choose(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> tuple[float, str]:
     rate = config.training.learning_rate
     if run.resumes:
-        stored = json_file.read_object(run.path / ENVIRONMENT) if (run.path / ENVIRONMENT).exists() else {}
-        return rate, stored.get("learning_rate_reason") or "as at the run's first start"
+        return rate, _stored_reason(run) or "as at the run's first start"
     if rate is not None and "learning_rate" in given_settings(config):
         return rate, "as given"
     rate = usual_rate(config)

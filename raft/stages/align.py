@@ -8,11 +8,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from raft.algorithms.registry import algorithm_of
-from raft.onpolicy._rate_search import searches_its_rate
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.progress import OnIteration
 from raft.runs.formats import its_rules
-from raft.stages._learning_rate import with_learning_rate
+from raft.stages._learning_rate import with_raft_rate
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
 
@@ -28,8 +27,7 @@ def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
     """
     with its_rules(config):
         config, directory = open_run(config, "align")
-        if config.step.target_step and not searches_its_rate(config):
-            config = with_learning_rate(config, directory)
+        config = with_raft_rate(config, directory)
         with loaded(config, directory, algorithm_of) as run:
             run.on_iteration = on_iteration
             run.run()

@@ -159,9 +159,15 @@ def test_prompts_that_are_unlike_each_other_get_none_unless_it_is_forced(command
     rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
     write_jsonl(Path("rows.jsonl"), rows)
     assert cli.main(command("auto", "--num_raft_iteration 1", "never")) == 0
-    assert "no second try, because the prompts are unlike each other" in capsys.readouterr().out
+    assert "no second try, because few prompts have most of their words in common" in capsys.readouterr().out
     assert cli.main(command("forced", "--num_raft_iteration 1 --second_try true", "never")) == 0
     assert (counts("auto"), counts("forced")) == ([0], [12])
+
+
+def test_prompts_with_a_system_message_each_are_unlike_each_other(command, capsys):
+    write_jsonl(Path("rows.jsonl"), [row | {"system": row["prompt"]} for row in read_jsonl(Path("rows.jsonl"))])
+    assert cli.main(command("own", "--num_raft_iteration 1", "never")) == 0
+    assert "no second try, because few prompts" in capsys.readouterr().out
 
 
 def test_a_prompt_of_a_new_kind_gets_one_too(command):
@@ -170,9 +176,10 @@ def test_a_prompt_of_a_new_kind_gets_one_too(command):
     assert counts("new") == [13]
 
 
-def test_a_paid_checker_gets_none_unasked(command):
+def test_a_paid_checker_gets_none_unasked(command, capsys):
     assert cli.main(command("paid", "--num_raft_iteration 1", "paid")) == 0
     assert counts("paid") == [0]
+    assert "no second try, because the scores of paid may cost money" in capsys.readouterr().out
 
 
 def test_a_copy_of_a_prompt_or_of_a_held_out_row_is_no_example(command):
@@ -292,6 +299,11 @@ def test_examples_share_the_tools_and_the_settings_of_their_prompt(keys):
 def test_the_nearest_example_is_found_in_any_language(asked, near, far):
     index = index_of([solved(near, "a"), solved(far, "b", 1)])
     assert [one.prompt_id for one in index.examples_for(solved(asked, "").prompt)] == [near, far]
+
+
+def test_answers_that_differ_only_in_numbers_come_last():
+    index = index_of([solved("a b", "x"), solved("a b c d", "1 + 2", 1), solved("a b c", "3 + 4", 2)])
+    assert [one.answer for one in index.examples_for(solved("a b c d e", "").prompt)] == ["1 + 2", "x", "3 + 4"]
 
 
 def test_the_index_agrees_with_a_comparison_of_all_pairs():

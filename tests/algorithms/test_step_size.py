@@ -130,8 +130,8 @@ def test_a_resumed_run_keeps_its_control(command, monkeypatch):
     once = "--use_lora --num_raft_iteration 1"
     assert cli.main(command("rule", once)) == 0
     assert cli.main(command("given", f"{once} --learning_rate 1e-6 --target_step 4")) == 0
-    for name in ("rule", "given"):
-        assert cli.main(["align", "--output_dir", f"{name}/run", "--resume", "--num_raft_iteration", "2"]) == 0
+    for name, flags in {"rule": "--learning_rate 6e-4 --target_step 4", "given": ""}.items():
+        assert cli.main(f"align --output_dir {name}/run --resume --num_raft_iteration 2 {flags}".split()) == 0
     assert rates("rule") == pytest.approx([6e-4] * 16)
     assert rates("given")[0] < rates("given")[7] < rates("given")[-1]
 

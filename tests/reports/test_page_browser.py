@@ -101,6 +101,21 @@ def test_texts_are_not_executed(screen: Screen, page: Callable[..., Path]) -> No
     assert screen.driver.title == "hostile · RAFT report"
 
 
+def test_unsolved_prompts_are_text(screen: Screen, tmp_path: Path) -> None:
+    write_align_run(tmp_path / "run", num_iterations=1)
+    texts = [f"<b>bold {i}</b>" for i in range(8)]
+    rows = [
+        {"prompt_id": text, "iteration": 1, "num_wrong": 4, "prompt": [{"role": "user", "content": text}],
+         "columns": {text: text}, "wrong_response": text, "reason": text}
+        for text in texts
+    ]  # fmt: skip
+    write_json(tmp_path / "run/iterations/0001/unsolved.json", {"solved": [], "unsolved": rows})
+    screen.open(write_page([tmp_path / "run"]))
+    assert screen.texts("#unsolved .example")[0].count(texts[0]) == 6
+    assert screen.texts("#unsolved summary") == ["2 more"]
+    assert screen.complaints() == []
+
+
 def test_the_examples_of_sft_and_reward_modelling_are_text(screen: Screen, tmp_path: Path) -> None:
     text, runs = "<b>bold</b>", [write_sft_run(tmp_path / name) for name in ("sft", "reward")]
     before, after = {"text": "old", "stops": False}, {"text": text, "stops": True}
