@@ -61,6 +61,7 @@ nav:
       - docs/checkers.md
       - docs/judges.md
   - Methods:
+      - docs/unsolved.md
       - docs/variants.md
       - docs/endpoints.md
       - docs/tools.md
@@ -91,6 +92,7 @@ nav:
       - benchmarks/examples.md
       - benchmarks/algorithms.md
       - benchmarks/rates.md
+      - benchmarks/second_try.md
       - benchmarks/step_size.md
       - benchmarks/paper.md
       - benchmarks/anchor.md

@@ -38,7 +38,7 @@ FLAGS = {
     "sql": ["--config=raft:sql_from_rows"],
     "sums": ["--reward=rule:math", "--output_max_length=24"],
     "geoquery": [f"--config={CONFIGS}/geoquery.yaml", "--output_max_length=48"],
-    "sentiment": ["--reward=rule:exact", "--template=raw", "--output_max_length=4", "--stop=\n"],
+    "sentiment": ["--reward=rule:exact", "--template=raw", "--output_max_length=1"],
     "reviews": [f"--reward={CLASSIFIER}", "--template=raw", "--output_max_length=24"],
     "json": ["--reward=benchmarks.tasks.rewards:json_object,correct=1", "--output_max_length=32"],
     **{name: [f"--config={CONFIGS}/{name}.yaml"] for name in ("wikisql", "svamp", "banking77", "commongen")},
@@ -76,8 +76,8 @@ def _rows_of_one_file(task: str, data: Path) -> Rows:
     reviews = [(row["text"].replace("<br />", " ").split(), row["sentiment"]) for row in rows_of(data, "imdb/train")]
     if task == "reviews":
         return [{"prompt": text} for text in dict.fromkeys(" ".join(words[:6]) for words, _ in reviews)]
-    question = 'Review: "{}"\nIs this review positive or negative?\nAnswer:'
-    return [{"prompt": question.format(" ".join(words[-30:])), "answer": label.lower()} for words, label in reviews]
+    question, answers = "{} Good or bad? This film is really", {"positive": "good", "negative": "bad"}
+    return [{"prompt": question.format(" ".join(words[-30:])), "answer": answers[label]} for words, label in reviews]
 
 
 def _finds_something(database: sqlite3.Connection, query: str) -> bool:
