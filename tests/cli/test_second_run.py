@@ -81,8 +81,7 @@ def test_a_change_gives_the_run_that_it_would_have_given_at_first(first, change)
 def test_lora_gets_its_rate_unless_one_was_chosen(command, rate, capsys):
     stored("--dataset_path rows.jsonl", command)
     assert parsed("--config run/config.yaml --use_lora", command).training.learning_rate == rate
-    is_noted = f"your changes give other defaults: learning_rate {rate} (was " in capsys.readouterr().err
-    assert is_noted == (command == "align")  # the others print their rate once they have measured the weights
+    assert "learning_rate" not in capsys.readouterr().err, "a run prints its rate once it has measured the weights"
     stored("--dataset_path rows.jsonl --learning_rate 2e-6", command)
     assert parsed("--config run/config.yaml --use_lora", command).training.learning_rate == 2e-6
 

@@ -41,7 +41,7 @@ TASK = {
     **{"num_raft_iteration": 1, "raft_batch_size": 4, "learning_rate": 0.02, "kl_num_responses": 0},
 }
 LABELLED = "--dataset_path tickets.jsonl --reward rule:exact,column=category"
-ONLY_IN_RUNS = ("weights_changed_share", "perplexity", "best_iteration")
+ONLY_IN_RUNS = ("weights_changed_share", "perplexity", "best_iteration", "kl_budget")
 
 
 @pytest.fixture(autouse=True)
