@@ -13,5 +13,5 @@ raft_batch_size: 64
 num_samples_per_prompt: 8
 output_max_length: 96
 learning_rate: 5.0e-4
-kl_loss_coefficient: 0.0 # no anchor: capitals or JSON are far from what the model writes
+kl_loss_coefficient: 0.0 # this example has not been measured with the anchor
 eval_temperature: 0.0 # greedy
