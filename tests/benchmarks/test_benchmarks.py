@@ -163,6 +163,7 @@ RUN_ELSEWHERE = {
     "published.py": "test_published.py",
     "equal_time.py": "test_published.py",
     "wikisql_data.py": "test_wikisql_data.py",
+    "families.py": "test_families_speed.py",
     "verdicts.py": "../reports/test_costs.py",
 }
 NOT_RUN = {
@@ -242,11 +243,14 @@ def test_every_flag_of_a_printed_command_exists() -> None:
     pages = [*documented.printed(), *documented.printed_in(README)]
     lines = {one.text: name for one in pages if (name := benchmark_of(one.text)) and name.endswith(".py")}
     assert len(lines) > 15
+    of_raft = (BENCHMARKS.parent / "raft/api/keywords.py").read_text(encoding="utf-8")
     for line, name in lines.items():
         source = FILES[name].read_text(encoding="utf-8")
         source += "".join(FILES[other].read_text(encoding="utf-8") for other in imports(FILES[name]))
-        for flag in re.findall(r"--(?:no_)?(\w+)", " ".join(shlex.split(line))):
-            assert flag == "help" or re.search(rf"^    {flag}: |\"--{flag}\"", source, re.M), f"{line}: --{flag}"
+        for word in shlex.split(line):
+            known = source + of_raft if " " in word else source  # the name of a run has flags for raft
+            for flag in re.findall(r"--(?:no_)?(\w+)", word):
+                assert flag == "help" or re.search(rf"^    {flag}: |\"--{flag}\"", known, re.M), f"{line}: --{flag}"
 
 
 def test_the_released_commands_that_measure_a_gpu_still_work(tmp_path: Path) -> None:
