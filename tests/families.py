@@ -92,6 +92,25 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
     "Mistral Small 3": ("Mistral3Config", {"text_config": HEADS, "vision_config": VISION}),
 }  # fmt: skip
 """Configuration class and sizes by family."""
+ROUTING = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+MORE_MIXTURES: dict[str, tuple[str, dict[str, Any]]] = {
+    "Granite MoE": ("GraniteMoeConfig", GROUPED | {"num_local_experts": 4}),
+    "Qwen3.5 MoE": (
+        "Qwen3_5MoeConfig",
+        {"text_config": LINEAR | ROUTING | {"shared_expert_intermediate_size": 16}, "vision_config": QWEN_VISION},
+    ),
+    "Gemma 4 MoE": (
+        "Gemma4TextConfig",
+        GEMMA_4 | {"enable_moe_block": True, "num_experts": 4, "top_k_experts": 2, "moe_intermediate_size": 16},
+    ),
+    "LFM2 MoE": ("Lfm2MoeConfig", FAMILIES["LFM2"][1] | ROUTING | {"num_dense_layers": 1}),
+    "Nemotron-H MoE": (
+        "NemotronHConfig",
+        FAMILIES["Nemotron-H"][1] | {"hybrid_override_pattern": "M*E", "n_routed_experts": 4,
+                                     "moe_intermediate_size": 16, "moe_shared_expert_intermediate_size": 16},
+    ),
+}  # fmt: skip
+"""Only the tests of experts use these."""
 
 
 def write_data(directory: Path) -> None:
@@ -103,17 +122,17 @@ def write_data(directory: Path) -> None:
         (directory / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in data))
 
 
-def build(family: str, directory: Path) -> None:
-    """Save a random model of a family with the tokenizer of the tests."""
+def build(family: str, directory: Path, **changes: Any) -> None:
+    """Save a random model of a family with the tokenizer of the tests, and with changes to its text part."""
     import torch
     import transformers
 
-    name, sizes = FAMILIES[family]
+    name, sizes = (FAMILIES | MORE_MIXTURES)[family]
     tokenizer = build_tokenizer(directory)
     ids = {f"{token}_token_id": getattr(tokenizer, f"{token}_token_id") for token in ("pad", "bos", "eos")}
     torch.manual_seed(0)
     sizes = copy.deepcopy(sizes)
-    sizes.get("text_config", sizes).update(vocab_size=len(tokenizer), **ids)
+    sizes.get("text_config", sizes).update(vocab_size=len(tokenizer), **ids, **changes)
     auto_class(sizes).from_config(getattr(transformers, name)(**sizes)).save_pretrained(directory)
 
 
@@ -153,6 +172,15 @@ def outcome(command: str, work: Path) -> str:
     return run(
         [command, *first, *(str(text) for name, value in flags[command].items() for text in (f"--{name}", value))], work
     )
+
+
+def raft(*words: object, **flags: object) -> None:
+    """Run a command in this process, and expect it to succeed."""
+    from raft.cli import main as cli
+
+    with pytest.MonkeyPatch.context() as patch:
+        skip_reports(patch)
+        assert not cli.main([*map(str, words), *(f"--{name}={value}" for name, value in flags.items())])
 
 
 def run(arguments: list[str], work: Path) -> str:

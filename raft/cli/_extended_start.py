@@ -24,6 +24,7 @@ from raft.internals.of_deepspeed import import_silently
 from raft.internals.of_transformers import forget_conversions
 from raft.models import _on_disk
 from raft.models._merged_update import read_update, write_update
+from raft.models._unloaded import add_unloaded
 from raft.models.auto import load_causal_lm
 from raft.models.portable import complete_config
 from raft.models.pretrained import is_adapter, load_tokenizer
@@ -67,6 +68,7 @@ def _write(source: ModelConfig, tokenizer: Any, missing: Sequence[str], director
         forget_conversions(model)
         model.save_pretrained(directory)
     complete_config(model, directory)
+    add_unloaded(model, directory)
     export_tokenizer(tokenizer, directory)
     write_update(read_update(model), directory)
     _seen.save(_seen.seen_by(name), directory)

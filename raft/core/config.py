@@ -91,7 +91,8 @@ class LoraConfig:
     lora_dropout: float = argument(0.0, "Dropout on the input of the adapters during training.")
     lora_target_modules: list[str] = argument(
         ["all-linear"],
-        "Names of the modules to adapt; all-linear: every linear layer except the output head.",
+        "Names of the modules to adapt; all-linear: every linear layer except the output head; experts: those of a "
+        "mixture.",
         metavar="NAME",
     )
     load_in_4bit: bool = argument(

@@ -46,6 +46,9 @@ class Since(Enum):
     TRAINED_INPUT_ROWS = 9, "LoRA trains both embeddings of a new token, if they are not tied"
     QUANTISED_HANDOVER = 9, "an adapter is put on the quantised values of its base"
     SMALL_CPU_BATCHES = 9, "on CPUs, stages with fixed rows limit the tokens of a micro-batch"
+    NAMED_WEIGHTS = 10, "a name in --lora_target_modules reaches every weight of the experts that has it"
+    WHOLE_MERGE = 10, "an adapter of the text part is merged into the whole vision-language model"
+    SAMPLED_WINDOWS = 10, "sampling ignores a window that no text reaches, and always reads a common beginning once"
     FUSED_ADAPTERS = 9, "in fp32, training adds an adapter's output within one product"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"

@@ -32,6 +32,7 @@ from raft.internals.of_deepspeed import import_silently
 from raft.models._base import record_base
 from raft.models._quantised_record import record_quantisation
 from raft.models._task import ModelTask, shared_by
+from raft.models._unloaded import add_unloaded
 from raft.models.lora import write_base_record
 from raft.models.modelfile import write_modelfile
 from raft.models.portable import complete_config
@@ -247,6 +248,7 @@ def _write(
     _check_weights_written(directory)
     if (directory / "config.json").is_file():
         complete_config(model, directory)
+        add_unloaded(model, directory)
     export_tokenizer(tokenizer, directory)
     if (directory / "config.json").is_file() and model.can_generate():
         write_modelfile(model, tokenizer, directory)

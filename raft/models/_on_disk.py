@@ -143,7 +143,7 @@ def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
         shards = [list(weights)]
     for number, names in enumerate(shards, 1):
         file = SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
-        layers = [{name: weights[name] for name in group} for _, group in groupby(names, _layer_of)]
+        layers = [{name: weights[name] for name in group} for _, group in groupby(names, layer_of)]
         sizes = _write(model, layers, dtype, directory / file)
         files |= dict.fromkeys(sizes, file)
         num_bytes += sum(sizes.values())
@@ -194,7 +194,7 @@ def _stored(weight: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     return narrow(source_of(weight)(), dtype) if _is_rounded(weight) else weight.detach()
 
 
-def _layer_of(name: str) -> str:
+def layer_of(name: str) -> str:
     """Name the numbered layer of a weight, or else its module. transformers may join the weights of one in a file."""
     layer = re.match(r".*?\.\d+\.", name)
     return layer[0] if layer else name.rpartition(".")[0]
@@ -203,7 +203,7 @@ def _layer_of(name: str) -> str:
 def _shards(weights: dict[str, torch.Tensor], dtype: torch.dtype) -> Iterator[Sequence[str]]:
     """Divide the names of weights among files, without dividing a layer."""
     shard: list[str] = []
-    for _, group in groupby(weights, _layer_of):
+    for _, group in groupby(weights, layer_of):
         names = list(group)
         if shard and sum(weights[name].numel() for name in shard + names) * dtype.itemsize > SHARD_BYTES:
             yield shard

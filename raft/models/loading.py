@@ -27,6 +27,7 @@ from raft.internals.of_transformers import (
     is_stateful,
     keep_grouped_experts,
 )
+from raft.models import earlier
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models._quantized_layer import keep_4bit_layout
 from raft.models.classes import model_class, text_trainable
@@ -119,6 +120,7 @@ def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
         text.output_router_logits = False  # only training needs them: see raft.engine.router_loss
         model.raft_has_router_loss = True
     unused = {key for key in report["unexpected_keys"] if not key.endswith(CONSTANTS)}
+    model.raft_unused = sorted(unused)  # an export copies them
     if not isinstance(model, GenerationMixin):
         unused = {key for key in unused if not re.search(OTHER_TASKS, key)}
     if unused:
@@ -213,12 +215,20 @@ def num_token_ids(config: Any) -> int:
     return getattr(config.get_text_config(), "vocab_size", None) or 10**9
 
 
-def has_full_attention(config: Any) -> bool:
-    """Whether every layer attends to all previous tokens, as far as the transformers configuration shows."""
+def has_full_attention(config: Any, length: int | None = None) -> bool:
+    """Whether every layer attends to all previous tokens, as far as the transformers configuration shows.
+
+    Args:
+        length: the most tokens that a text can have. A sliding window that covers them is full attention.
+    """
     if is_stateful(config):
         return False
     text = config.get_text_config()
     named = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
+    window = getattr(text, "sliding_window", None)
+    if length and isinstance(window, int) and length <= window and earlier._samples_windows_fast():
+        has_others = any(getattr(text, other, None) for other in WINDOWS if other != "sliding_window")
+        return not has_others and set(named or ()) <= {"full_attention", "sliding_attention"}
     if named:  # other window settings may belong to other layers, but sliding_window has applied to all of them
         return set(named) <= {"full_attention", "global"} and not getattr(text, "sliding_window", None)
     return not any(getattr(text, window, None) for window in WINDOWS)

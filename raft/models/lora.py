@@ -19,14 +19,24 @@ from raft.core import json_file
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError, brief
 from raft.core.memory import is_out_of_memory
-from raft.core.terminal import warn_once
+from raft.core.terminal import note, warn_once
 from raft.functional.rounding import narrow
 from raft.internals._on_demand import postpone
 from raft.internals.of_deepspeed import full_shape
-from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied
+from raft.internals.of_peft import (
+    QUANTIZED_LAYERS,
+    adapted_layers,
+    adapted_weights,
+    matrix_of,
+    prepare_peft,
+    set_dropout,
+    spell_out_all_linear,
+    splits_tied,
+)
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
 from raft.models._on_disk import is_on_demand
+from raft.models._targets import ALL_LINEAR, Targets, describe, is_named, refuse_variants_on_experts, targets_of
 from raft.models._trained_base import quantisation_of, round_base
 from raft.models._untrained_tokens import is_frozen
 from raft.models.adapter_settings import (
@@ -93,6 +103,7 @@ def attach(
     quantisation = quantisation_of(model, config.bits)
     with shown_in_fp32(model):
         adapted = adapt(model, config, task=task, modules_to_save=modules_to_save, tokens=tokens)
+    note(describe(adapted, config.lora_target_modules))
     adapted.raft_original_fingerprint, adapted.raft_quantisation = original, quantisation
     if config.bits and not original:
         quantize(adapted, config.bits)
@@ -113,24 +124,10 @@ def adapt(
 
     prepare_peft()
     names = config.lora_target_modules
-    targets: str | list[str] = "all-linear" if names == ["all-linear"] else names
-    layers = {
-        "target_modules": targets,
-        "target_parameters": fused_targets(model, names),
-        "exclude_modules": _unfit_modules(model, all_linear=targets == "all-linear"),
-        "trainable_token_indices": _trained_rows(model, config, tokens),
-    }
-    settings = peft.LoraConfig(
-        task_type=task,
-        r=config.lora_r,
-        lora_alpha=config.lora_alpha,  # type: ignore[arg-type]  # peft accepts any number
-        use_rslora=config.use_rslora,
-        use_dora=config.use_dora,
-        init_lora_weights=True if config.init_lora_weights == "default" else config.init_lora_weights,
-        modules_to_save=modules_to_save,
-        bias="none",
-        **earlier.lora_options(layers),
-    )
+    targets = {name: _targets_of(model, name) for name in names if name != ALL_LINEAR}
+    spelled = {name: [*modules, *weights, FUSED.get(name, name)] for name, (modules, weights) in targets.items()}
+    settings = _settings(model, config, task, modules_to_save, tokens)
+    _set_targets(settings, model, config, [*targets.values()])
     embedding = model.get_input_embeddings().weight
     tied = [name for name, module in model.named_modules() if getattr(module, "weight", None) is embedding]
     try:
@@ -138,16 +135,12 @@ def adapt(
             warnings.filterwarnings("ignore", message="Model has `tie_word_embeddings=True`")  # checked below
             adapted: Any = peft.get_peft_model(model, settings)
     except ValueError as error:
-        if "use_dora" in str(error):
-            raise UserError(
-                "--use_dora: peft has none for experts. Set --lora_target_modules q_proj,v_proj."
-            ) from error
-        raise UserError(f"--lora_target_modules: {targets}: {error}") from error
+        raise UserError(f"--lora_target_modules: {names}: {error}") from error
     if config.lora_dropout and not set_dropout(adapted, config.lora_dropout):
         warn_once("--lora_dropout applies to linear layers; peft has no dropout for the fused weights of experts")
     targeted = [*adapted.base_model.targeted_module_names, *adapted.base_model.targeted_parameter_names]
-    for name in names if targets != "all-linear" else ():
-        if not any(f".{target}".endswith((f".{name}", f".{FUSED.get(name, name)}")) for target in targeted):
+    for name, spellings in spelled.items():
+        if not any(is_named(target, one) for target in targeted for one in spellings):
             raise UserError(f"--lora_target_modules: got {name}, but the model has no module of that name.")
     skipped = [name for name, layer in model.named_modules() if type(layer) is nn.Linear and ".layers." in name]
     if settings.target_parameters and (skipped := [name for name in skipped if name.rpartition(".")[2] in names]):
@@ -160,6 +153,49 @@ def adapt(
             "would change both. Remove it from the list."
         )
     return adapted
+
+
+def _settings(
+    model: Any, config: LoraConfig, task: str, modules_to_save: list[str] | None, tokens: Sequence[int]
+) -> Any:
+    """Make peft's settings for an adapter on all linear layers."""
+    import peft
+
+    layers = {
+        "exclude_modules": _unfit_modules(model, all_linear=ALL_LINEAR in config.lora_target_modules),
+        "trainable_token_indices": _trained_rows(model, config, tokens),
+    }
+    return peft.LoraConfig(
+        task_type=task,
+        target_modules=ALL_LINEAR,
+        r=config.lora_r,
+        lora_alpha=config.lora_alpha,  # type: ignore[arg-type]  # peft accepts any number
+        use_rslora=config.use_rslora,
+        use_dora=config.use_dora,
+        init_lora_weights=True if config.init_lora_weights == "default" else config.init_lora_weights,
+        modules_to_save=modules_to_save,
+        bias="none",
+        **earlier.lora_options(layers),
+    )
+
+
+def _targets_of(model: Any, name: str) -> Targets:
+    if earlier._reaches_named_weights():
+        return targets_of(model, name)
+    weights = earlier.lora_options({"target_parameters": fused_targets(model, [name])})["target_parameters"]
+    return [name], weights or []
+
+
+def _set_targets(settings: Any, model: Any, config: LoraConfig, named: Sequence[Targets]) -> None:
+    """Add the named modules and weights to those of ``all-linear``, or put them in their place."""
+    if ALL_LINEAR in config.lora_target_modules:
+        spell_out_all_linear(settings, model)
+    else:
+        settings.target_modules = set()
+    settings.target_modules = {*settings.target_modules, *(name for modules, _ in named for name in modules)}
+    weights = {*(settings.target_parameters or ()), *(name for _, weights in named for name in weights)}
+    settings.target_parameters = sorted(weights) or None
+    refuse_variants_on_experts(model, config, weights)
 
 
 def _trained_rows(model: Any, config: LoraConfig, tokens: Sequence[int]) -> list[int] | dict[str, list[int]] | None:
@@ -474,27 +510,28 @@ def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str
         base_only: do not add the adapter.
 
     Raises:
-        UserError: if the adapter is not plain LoRA, as for the experts of a mixture (``target_parameters``).
+        UserError: if the adapter is not plain LoRA. One on experts is supported, except with ``base_only``.
     """
     adapter = getattr(model, "active_adapter", None) if hasattr(model, "peft_config") else None
-    if adapter and (reason := _not_plain(model, adapter)):
+    if adapter and (reason := _not_plain(model, adapter, merges_experts=not base_only)):
         raise UserError(
             f"the policy's adapter: {reason}; only plain LoRA can be merged for the rollout backend. Use "
             "--rollout_backend native."
         )
     plain = model.get_base_model() if adapter else model
     layers = adapted_layers(plain) if adapter else {}
+    wrappers = adapted_weights(plain) if adapter else {}
     for name, weight in _base_weights(plain):
         owner, _, leaf = name.rpartition(".")
-        layer = layers.get(owner.removesuffix(".base_layer"))
-        if layer is not None and leaf == "weight" and adapter in layer.scaling and not base_only:
+        owner = owner.replace(".base_layer", "")  # the wrappers of two weights of one module are nested
+        is_matrix = leaf == "weight"  # a quantised layer's is a new tensor
+        layer = wrappers.get(weight) or (layers.get(owner) if is_matrix else None)
+        if layer is not None and adapter in layer.scaling and not base_only:
             with full_weights(layer.parameters()):
                 tensor = narrow(weight.float() + layer.get_delta_weight(adapter).float(), weight.dtype)
         else:
             with full_weights([weight]):
                 tensor = weight.detach()
-        if layer is not None:
-            owner = owner.removesuffix(".base_layer")
         yield (f"{owner}.{leaf}" if owner else leaf), tensor
 
 
@@ -508,8 +545,10 @@ def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
     yield from ((f"{name}weight", matrix_of(layer)) for name, layer in quantized.items() if layer not in parts)
 
 
-def _not_plain(model: Any, adapter: str) -> str | None:
+def _not_plain(model: Any, adapter: str, *, merges_experts: bool) -> str | None:
     settings = model.peft_config[adapter].to_dict()
+    if merges_experts:
+        settings["target_parameters"] = None
     if settings.get("modules_to_save"):
         return f"modules_to_save is {', '.join(settings['modules_to_save'])}"
     return beyond_plain(settings) or ("it changes one of two tied embeddings" if splits_tied(model) else None)

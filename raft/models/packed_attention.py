@@ -121,30 +121,35 @@ def enable_checkpointing(model: Any) -> None:
     model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=options)
 
 
-def packs(model: Any) -> bool:
+def packs(model: Any, length: int | None = None) -> bool:
     """Return :func:`supports_packed_attention`, tested once per model and device."""
+    if not may_pack(model.config, length):
+        return False
     known, device = _PACKS.setdefault(model, {}), model.get_input_embeddings().weight.device
     if device not in known:
-        known[device] = supports_packed_attention(model)
+        known[device] = supports_packed_attention(model, length)
     return known[device]
 
 
 _PACKS: WeakKeyDictionary[Any, dict[torch.device, bool]] = WeakKeyDictionary()
 
 
-def may_pack(config: Any) -> bool:
+def may_pack(config: Any, length: int | None = None) -> bool:
     """Whether every layer attends to all previous tokens with sdpa or FlashAttention, by a configuration."""
-    return attention_name(config).startswith(("sdpa", "flash")) and has_full_attention(config)
+    return attention_name(config).startswith(("sdpa", "flash")) and has_full_attention(config, length)
 
 
 @torch.no_grad()
-def supports_packed_attention(model: Any) -> bool:
+def supports_packed_attention(model: Any, length: int | None = None) -> bool:
     """Test whether a language model or a decoder with a score head, in eval mode, reads a tree like separate rows.
 
     A forward pass finds what the configuration does not show, such as positions that the model counts itself. A
     model that fails gets a warning.
+
+    Args:
+        length: the most tokens of a row, if the caller knows that; a longer window then does no harm.
     """
-    return may_pack(model.config) and passes(model, "packed rows", partial(_tree_difference, model))
+    return may_pack(model.config, length) and passes(model, "packed rows", partial(_tree_difference, model))
 
 
 def _tree_difference(model: Any) -> str:

@@ -22,6 +22,7 @@ from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.functional.engine_memory import gathers_whole
 from raft.internals.of_deepspeed import full_shape
+from raft.internals.of_peft import merged_expert_bytes
 from raft.internals.of_torch import to_pack
 from raft.models.loading import DTYPES, check_context_length, max_context_length
 from raft.models.pretrained import MODEL_FLAG
@@ -39,6 +40,7 @@ from raft.rollout.decoding.capacity import (
     MAX_SLOTS,
     VLLM_OWN,
     Room,
+    experts_fit_on_cpu,
     num_slots,
     slot_bytes,
     vllm_weights,
@@ -195,19 +197,36 @@ def resolve_merging(config: C, engine: Engine, num_guiding: int = 0, room: Room 
     """Decide whether the built-in sampler reads a merged copy of a LoRA policy. By default, the slots come first."""
     backend = config.backend
     can_merge = config.lora.use_lora and engine.zero_stage < 3 and backend.rollout_backend != "vllm"
-    if backend.merge_for_sampling == "true" and not can_merge:
+    if backend.merge_for_sampling in ("true", "experts") and not can_merge:
         warn_once("--merge_for_sampling has no effect: it needs --use_lora and the built-in sampler, without ZeRO-3")
     elif backend.merge_for_sampling != "auto":
         return config
-    merges = False
-    may_merge = can_merge and not (config.uses_ratios or config.lora.bits)
-    if may_merge and not room:  # the merged copy takes the place of the packed one
-        memory = device_memory(distributed.device(), distributed.world_size())
-        merges = distributed.broadcast(bool(to_pack(engine.module, memory)))
-    elif may_merge and room:
+    merging = _merging_that_fits(config, engine, num_guiding, room) if can_merge else "false"
+    return with_derived(config, merge_for_sampling=distributed.broadcast(merging))
+
+
+def _merging_that_fits(config: OnPolicyConfig, engine: Engine, num_guiding: int, room: Room | None) -> str:
+    """Merged experts are exactly those of training, so they also suit quantised layers and probability ratios."""
+    experts = merged_expert_bytes(engine.module)
+    may_merge_all = not (config.uses_ratios or config.lora.bits)
+    if not (experts or may_merge_all):
+        return "false"
+    if room:
         num_rows = min(config.sampling.rollout_batch_size, _own_samples(config))
-        merges = _weight_bytes(engine) + num_rows * _slot_bytes(config, engine, num_guiding) <= room.spare
-    return with_derived(config, merge_for_sampling=str(merges).lower())
+        spare = room.spare - num_rows * _slot_bytes(config, engine, num_guiding)
+        experts_fit, all_fit = experts <= spare, _weight_bytes(engine) <= spare
+    else:  # the merged copy of a linear layer takes the place of the packed one
+        memory = device_memory(distributed.device(), distributed.world_size())
+        experts_fit, all_fit = experts_fit_on_cpu(experts, memory), bool(to_pack(engine.module, memory))
+    if experts and not experts_fit:
+        warn_once(
+            f"sampling is several times slower, because there is no room for a merged copy of the experts "
+            f"({experts / 2**30:.1f} GiB). --merge_for_sampling experts makes one anyway."
+        )
+        return "false"
+    if may_merge_all and all_fit:
+        return "true"
+    return "experts" if experts else "false"
 
 
 def check_policy_supported(config: OnPolicyConfig, engine: Engine, tokenizer: Any, prompts: Sequence[Prompt]) -> None:
@@ -265,6 +284,8 @@ def _slots_on_gpu(config: OnPolicyConfig, engine: Engine, num_guiding: int, room
     gathers = engine.zero_stage == 3 and not backend.reads_by_layer
     if gathers or (config.lora.use_lora and backend.merge_for_sampling == "true"):
         room = room.holding(_weight_bytes(engine))
+    elif backend.merge_for_sampling != "false" and room.spare > (experts := merged_expert_bytes(engine.module)):
+        room = room.holding(experts)  # they gain more than further slots would
     slot = _slot_bytes(config, engine, num_guiding)
     rows = num_slots(engine.module, room, slot, num_samples=num_samples, num_processes=num_processes)
     if rows < _own_samples(config) and backend.rollout_backend != "vllm" and distributed.is_main():

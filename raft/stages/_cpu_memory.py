@@ -18,6 +18,7 @@ from raft.data.tokens.preferences import PreferencePair
 from raft.engine.settings import deepspeed_config
 from raft.models.lora import load_merged_config
 from raft.onpolicy.config import OnPolicyConfig
+from raft.planning._unquantised import gains_from_quantising
 from raft.planning.estimate import estimate
 from raft.planning.machine import Machine, format_bytes
 from raft.planning.memo import remembering
@@ -101,7 +102,7 @@ def remedies_on_cpus(config: Any) -> list[str]:
     is_open = {
         "--use_lora": not lora.use_lora,
         "--gradient_checkpointing": not config.model.gradient_checkpointing,
-        "--load_in_4bit": lora.use_lora and not lora.bits and not is_sharded,
+        "--load_in_4bit": lora.use_lora and not lora.bits and not is_sharded and gains_from_quantising(config),
         "--deepspeed raft:zero3 on several GPUs": not lora.bits and not is_sharded,
     }
     return [*(flag for flag in is_open if is_open[flag]), "a smaller --micro_batch_tokens"]

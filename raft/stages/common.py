@@ -37,6 +37,7 @@ from raft.onpolicy._processes import check_processes
 from raft.onpolicy._rate_search import searches_its_rate
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
+from raft.planning._unquantised import warn_of_unquantised_experts
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import _moved, formats, provenance, resume_policy
 from raft.runs._earlier import missing_corrections
@@ -169,6 +170,7 @@ def check_lora(config: StageConfig, command: str) -> None:
         )
     if lora.bits == 4 and find_spec("bitsandbytes") is None:
         raise UserError(f"{flag} requires bitsandbytes: {install_command('quant')}.")
+    warn_of_unquantised_experts(config)
 
 
 def resolve_time(run: RunDirectory) -> None:

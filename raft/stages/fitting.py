@@ -24,6 +24,7 @@ from raft.core.terminal import note, warn_once
 from raft.engine.settings import deepspeed_config
 from raft.models.pretrained import is_encoder
 from raft.onpolicy.config import OnPolicyConfig
+from raft.planning._unquantised import gains_from_quantising
 from raft.planning.estimate import TIGHT, estimate
 from raft.planning.machine import Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
@@ -301,6 +302,6 @@ def remedies(config: StageConfig) -> list[str]:
     if not lora.use_lora:
         advice.append("--use_lora")
     elif not lora.bits and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") != 3:
-        advice.append("--load_in_4bit")
+        advice += ["--load_in_4bit"] if gains_from_quantising(config) else []
     length_flag = "--output_max_length" if isinstance(config, OnPolicyConfig) else "--max_length"
     return [*advice, f"a smaller {length_flag}", "a larger GPU" if lora.bits else "more GPUs"]

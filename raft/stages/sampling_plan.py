@@ -11,6 +11,7 @@ import torch
 from raft.data.tokens.batching import Batch, collate
 from raft.data.tokens.encoding import TokenRow
 from raft.functional.engine_memory import gathers_whole
+from raft.internals.of_peft import merged_expert_bytes
 from raft.internals.of_torch import to_pack
 from raft.models.kv_cache import cache_bytes, measured_cache_bytes
 from raft.onpolicy._filling import filling_advice
@@ -25,6 +26,7 @@ from raft.rollout.decoding.capacity import (
     MAX_SLOTS,
     VLLM_OWN,
     Room,
+    experts_fit_on_cpu,
     num_slots,
     slot_bytes,
     vllm_weights,
@@ -89,6 +91,23 @@ def _gathers(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine
 
 def _copies(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
     """Count the bytes of the packed or merged weights that the built-in sampler reads."""
+    merges_all = machine.on_gpu and config.backend.merge_for_sampling == "true"
+    return _linear_copies(config, policy, machine) + (0 if merges_all else _expert_copies(config, policy, machine))
+
+
+def _expert_copies(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
+    """Count the merged copy of an adapter's experts, unless the run would do without it."""
+    merging, experts = config.backend.merge_for_sampling, merged_expert_bytes(policy.module)
+    if not experts or merging == "false" or config.backend.rollout_backend == "vllm" or policy.zero_stage == 3:
+        return 0
+    if merging != "auto":
+        return experts
+    if machine.on_gpu:
+        return experts if policy.memory(machine).weights + experts < machine.memory - machine.taken else 0
+    return experts if experts_fit_on_cpu(experts, machine.memory) else 0
+
+
+def _linear_copies(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
     must_merge = config.lora.use_lora and config.backend.merge_for_sampling == "true"
     if not machine.on_gpu:
         return sum(one.weight.nbytes for one in to_pack(policy.module, sys.maxsize if must_merge else machine.memory))
@@ -100,7 +119,7 @@ def _kept_copy(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
     merging = config.backend.merge_for_sampling
     merges = config.lora.use_lora and (merging == "true" or (merging == "auto" and not config.uses_ratios))
     is_built_in = not machine.on_gpu and config.backend.rollout_backend != "vllm"
-    return _copies(config, policy, machine) // 2 if merges and is_built_in else 0
+    return _linear_copies(config, policy, machine) // 2 if merges and is_built_in else 0
 
 
 def _batch_size(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> int:

@@ -12,9 +12,10 @@ import torch
 from raft.core.config import ModelConfig
 from raft.core.memory import half_after_oom, is_out_of_memory
 from raft.internals._half_weights import KeptCopies
-from raft.internals.of_peft import merged_copies
+from raft.internals.of_peft import merged_copies, merged_experts
 from raft.internals.of_torch import packed_weights
 from raft.models.kv_cache import crosses_rope_switch
+from raft.models.loading import has_full_attention
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.backend_interface import Backend as Backend
 from raft.rollout.decoding.generate import generate, uniforms_of
@@ -30,15 +31,18 @@ class NativeBackend(Backend):
     Args:
         tokenizer: defines EOS, and decodes responses to find stop strings.
         merges: whether LoRA layers are merged into copies of their weights.
+        merges_experts: whether an adapter's experts are, even without ``merges``.
     """
 
-    def __init__(self, tokenizer: Any, *, merges: bool = False) -> None:
+    def __init__(self, tokenizer: Any, *, merges: bool = False, merges_experts: bool = False) -> None:
         self.identity = []  # empty, as in journals written before there were other backends
         self._tokenizer, self._merges = tokenizer, merges
+        self._merges_experts = merges or merges_experts
         self._kept = KeptCopies() if merges else None
         self._model: Any = None
         self._graphs: CudaGraphs | None = None
         self._streams: bool | None = None
+        self._streams_in_window: bool | None = None
 
     @property
     def model(self) -> Any:
@@ -51,6 +55,7 @@ class NativeBackend(Backend):
         with (
             policy as model,
             merged_copies(model, kept=self._kept) if self._merges else nullcontext(),
+            merged_experts(model) if self._merges_experts else nullcontext(),
             packed_weights(model, kept=self._kept),
         ):
             self._model, self._graphs = model, CudaGraphs(model)
@@ -100,6 +105,15 @@ class NativeBackend(Backend):
         if self._streams is None:
             self._streams = takes_slots(self._model)
         return self._streams
+
+    def streams_up_to(self, length: int) -> bool:
+        """See :class:`Backend`."""
+        config = self._model.config
+        if has_full_attention(config) or not has_full_attention(config, length):
+            return self.streams()
+        if self._streams_in_window is None:
+            self._streams_in_window = takes_slots(self._model, length)
+        return self._streams_in_window
 
     def has_slots_for_episodes(self) -> bool:
         """See :class:`Backend`."""
@@ -178,7 +192,8 @@ def load_backend(
         UserError: if vLLM is requested but is not installed or does not start.
     """
     if config.rollout_backend != "vllm":
-        return NativeBackend(tokenizer, merges=config.merge_for_sampling == "true")
+        merging = config.merge_for_sampling
+        return NativeBackend(tokenizer, merges=merging == "true", merges_experts=merging == "experts")
     from raft.rollout.decoding.vllm_backend import VllmBackend
 
     with_logprobs = with_logprobs and sampler_features().reports_logprobs

@@ -62,10 +62,11 @@ class BackendConfig:
         "PPO and policy gradients weight each token by its probability in training over that in vLLM, up to this "
         "value; 0: no correction.",
     )
-    merge_for_sampling: Literal["auto", "true", "false"] = argument(
+    merge_for_sampling: Literal["auto", "true", "false", "experts"] = argument(
         "auto",
         "The built-in sampler reads a merged copy of a LoRA policy, with fewer kernels. auto: if there is room, "
-        "for algorithms without probability ratios; on a CPU only in fp32.",
+        "for algorithms without probability ratios; on a CPU only in fp32. experts: only those of a mixture, which "
+        "auto merges whenever there is room.",
         resolved_at_start=True,
         legacy_value="false",
         on_resume="free",

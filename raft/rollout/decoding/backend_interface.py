@@ -65,6 +65,10 @@ class Backend:
         """Whether :meth:`stream` works for the current policy."""
         return False
 
+    def streams_up_to(self, length: int) -> bool:
+        """Whether :meth:`stream` works if no prompt with its response has more tokens than this."""
+        return self.streams()
+
     def stream(
         self,
         prompts: Sequence[Sequence[int]],

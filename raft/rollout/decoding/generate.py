@@ -138,14 +138,14 @@ def _start(
     if not has_kv_cache(model):
         decoder = decoder_kind(model)(model, prompts, rows)
         return decoder.logits, decoder
-    switch = rope_switch(model.config)
-    if switch and max(map(len, prompts)) + sampling.max_tokens > switch:
+    switch, length = rope_switch(model.config), max(map(len, prompts)) + sampling.max_tokens
+    if switch and length > switch:
         across = LongRopeDecoder(model, prompts, rows, switch, sampling.max_tokens)
         return across.logits, across
-    logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id)
+    logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id, length)
     if can_graph(model, cache):
         return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
-    kind = SharedPromptDecoder if len(rows) > 1 and can_share_prompts(model) else EagerDecoder
+    kind = SharedPromptDecoder if len(rows) > 1 and can_share_prompts(model, length) else EagerDecoder
     stepping = kind(model, cache, rows, mask, sampling.max_tokens)
     return logits[rows], BranchingDecoder(stepping, rows) if len(rows) > len(prompts) and rows.is_cpu else stepping
 

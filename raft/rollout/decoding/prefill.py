@@ -11,14 +11,15 @@ from operator import eq
 from typing import Any
 
 import torch
-from transformers import Cache, DynamicLayer
+from transformers import Cache, DynamicCache, DynamicLayer
 
 from raft.core import distributed
 from raft.core.progress import tqdm
 from raft.data.tokens.batching import pad_left
 from raft.data.tokens.prefix_tree import paths_of, prefix_tree
-from raft.internals.of_transformers import cache_of
+from raft.internals.of_transformers import cache_argument, cache_of
 from raft.models.packed_attention import attention_along, packs
+from raft.rollout.decoding._beginning import num_to_share, read_by_length
 
 Encoded = tuple[torch.Tensor, Cache, torch.Tensor]
 """The logits (P, V) of the prompts' last tokens, the KV cache, and its left-padded attention mask (P, L)."""
@@ -26,12 +27,18 @@ _TOKENS_PER_PART = 2048  # with more, the activations no longer stay in a CPU's 
 _TOKENS_PER_REPEATED = 32  # for each token that a part must encode again, because the part before has it too
 
 
-def prefill(model: Any, prompts: Sequence[Sequence[int]], pad_token_id: int) -> Encoded:
-    """Encode prompts."""
+def prefill(model: Any, prompts: Sequence[Sequence[int]], pad_token_id: int, length: int | None = None) -> Encoded:
+    """Encode prompts.
+
+    Args:
+        length: the most tokens of a prompt with its response. The cache has no window if that would cover them.
+    """
     device = model.get_input_embeddings().weight.device
-    if packs(model):
+    if packs(model, length):
         parts = _parts(prompts) if device.type == "cpu" else []
         return _in_parts(model, prompts, parts) if len(parts) > 1 else _packed(model, prompts)
+    if num_shared := num_to_share(model, prompts):
+        return read_by_length(model, prompts, num_shared)
     input_ids, mask = (tensor.to(device) for tensor in pad_left(prompts, pad_token_id))
     positions = (mask.cumsum(-1) - 1).clamp(min=0)
     output = model(input_ids=input_ids, attention_mask=mask, position_ids=positions, use_cache=True, logits_to_keep=1)
@@ -100,6 +107,7 @@ def _packed(model: Any, prompts: Sequence[Sequence[int]]) -> Encoded:
         output = model(
             input_ids=torch.tensor([tokens], device=device),
             position_ids=torch.tensor([positions], device=device),
+            **cache_argument(model, DynamicCache()),  # the model's own would cut the packed row to its window
             use_cache=True,
             logits_to_keep=columns[:, -1],
         )

@@ -17,8 +17,8 @@ import torch
 
 from raft.core import distributed
 from raft.core.memory import is_out_of_memory
-from raft.data.tokens.batching import pad_left
-from raft.internals.of_transformers import accepted, cache_argument, cache_of, join_caches
+from raft.internals.of_transformers import accepted, cache_argument, cache_of
+from raft.rollout.decoding._beginning import num_to_share, read_by_length
 
 Prompts = Sequence[Sequence[int]]
 
@@ -63,14 +63,10 @@ class JoinedDecoder:
     compacts_below = 7 / 8
 
     def __init__(self, model: Any, prompts: Prompts, rows: torch.Tensor) -> None:
-        groups = _by_length(model, prompts, use_cache=True)
-        order = [i for members, _ in groups for i in members]
-        places = torch.tensor(order, device=rows.device).argsort()[rows]
-        self._model, self._cache = model, join_caches([group.cache for _, group in groups])
-        self._mask = pad_left([prompts[i] for i in order], 0)[1].to(rows.device)
+        logits, self._cache, self._mask = read_by_length(model, prompts, num_to_share(model, prompts))
+        self._model, self.logits = model, logits[rows]
         self._attends = any(hasattr(layer, "keys") for layer in self._cache.layers)
-        self.logits = torch.cat([group.logits for _, group in groups])[places]
-        self.keep(places)
+        self.keep(rows)
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`Decoder`."""

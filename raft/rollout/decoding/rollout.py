@@ -128,7 +128,8 @@ def rollout(
         On every rank, all responses, ordered by sample ID.
     """
     total, draw = len(prompts) * num_samples, Draw(seed, purpose, iteration, first_id, attempt, numbers=numbers)
-    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams()))
+    length = max(map(len, prompts), default=0) + sampling.max_tokens
+    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams_up_to(length)))
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streams else rollout_batch_size)
     sharing = shared_chunks(chunks, prompts, sampling, draw, backend.identity)
     with sharing as (units, on_tokens), _reporting(backend, draw, total, on_ended) as report:

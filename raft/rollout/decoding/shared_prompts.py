@@ -52,12 +52,16 @@ class SharedPromptDecoder:
         self._prompts.keep({*self._owner.tolist()})
 
 
-def can_share_prompts(model: Any) -> bool:
-    """Whether :class:`SharedPromptDecoder` gives a model in eval mode the logits of a plain pass; tested once."""
-    if model.get_input_embeddings().weight.device.type != "cpu":
+def can_share_prompts(model: Any, length: int | None = None) -> bool:
+    """Whether :class:`SharedPromptDecoder` gives a model in eval mode the logits of a plain pass; tested once.
+
+    Args:
+        length: the most tokens of a prompt with its response.
+    """
+    if model.get_input_embeddings().weight.device.type != "cpu" or not packs(model, length):
         return False
     if model not in _CAN_SHARE:
-        _CAN_SHARE[model] = packs(model) and _matches_plain_pass(model)
+        _CAN_SHARE[model] = _matches_plain_pass(model, length)
     return _CAN_SHARE[model]
 
 
@@ -65,9 +69,9 @@ _CAN_SHARE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 
 
 @torch.no_grad()
-def _matches_plain_pass(model: Any) -> bool:
+def _matches_plain_pass(model: Any, length: int | None) -> bool:
     text, other = ordinary(model, [[4, 5, 6, 7, 8], [9, 10, 11, 12]])
-    _, cache, mask = prefill(model, [text[:3], other], 0)
+    _, cache, mask = prefill(model, [text[:3], other], 0, length)
     if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
         return False
     decoder = SharedPromptDecoder(model, cache, torch.tensor([1, 0, 0]), mask, 2)

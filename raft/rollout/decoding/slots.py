@@ -128,12 +128,16 @@ class Slots(CudaGraphs):
 
 
 @torch.no_grad()
-def takes_slots(model: Any) -> bool:
-    """Test whether a language model in eval mode gives rows of different ages the logits of a plain pass."""
-    if not (may_pack(model.config) and has_kv_cache(model)):
+def takes_slots(model: Any, length: int | None = None) -> bool:
+    """Test whether a language model in eval mode gives rows of different ages the logits of a plain pass.
+
+    Args:
+        length: the most tokens of a prompt with its response.
+    """
+    if not (may_pack(model.config, length) and has_kv_cache(model)):
         return False
     rows = ordinary(model, [[4, 5, 6, 7, 8], [9, 10]])
-    logits, cache, _ = prefill(model, [row[:-1] for row in rows], 0)
+    logits, cache, _ = prefill(model, [row[:-1] for row in rows], 0, length)
     if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
         return False
     slots = Slots(model)
@@ -160,7 +164,7 @@ class _Group:
 
     @cached_property
     def encoded(self) -> Encoded:
-        return prefill(self.model, self.prompts, 0)
+        return prefill(self.model, self.prompts, 0, max(map(len, self.prompts)))
 
 
 class _SharingSlots(Slots):
@@ -244,7 +248,8 @@ class Stream:
         self.stops = StopStrings(tokenizer, sampling.stop, self.ends)
         self.running: list[_Response | None] = [None] * min(num_slots, len(prompts))
         self.waiting = self._queue([tuple(prompt) for prompt in prompts], random_keys, known)
-        self.logits, shares = torch.empty(0), _gains_from_sharing(prompts) and can_share_prompts(model)
+        length = max(map(len, prompts)) + sampling.max_tokens
+        self.logits, shares = torch.empty(0), _gains_from_sharing(prompts) and can_share_prompts(model, length)
         self.slots = _SharingSlots(model, len(self.running)) if shares else Slots(model)
         width = sampling.max_tokens + (0 if shares else max(map(len, prompts)))
         self.slots.allocate(len(self.running), width + -width % WIDTH_STEP)

@@ -29,8 +29,10 @@ from raft.core.errors import UserError
 from raft.core.requirements import install_command
 from raft.data.chat.tokenizing import vocabulary_size
 from raft.data.chat.turns import end_tokens
+from raft.internals.of_transformers import as_in_files, unwrapped
 from raft.models.adapter_settings import adapter_base
 from raft.models.adapter_vocabulary import outside_layers
+from raft.models.experts import routed_experts
 from raft.models.loading import num_token_ids
 from raft.models.lora import merged_weights
 from raft.models.pretrained import is_adapter, load_config
@@ -232,6 +234,8 @@ class VllmBackend(Backend):
         self._wake("weights")
         if not self._keeps_base:
             weights = merged_weights(module, base_only=bool(self._adapter_folder))
+            if routed_experts(module):  # vLLM reads them as they are published, which is often one by one
+                weights = as_in_files(unwrapped(module), weights)
             self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
         self._num_syncs += 1
         if self._adapter_folder:

@@ -1,0 +1,116 @@
+"""Find the weights that ``--lora_target_modules`` names, and say what an adapter reaches."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from torch import nn
+from transformers.pytorch_utils import Conv1D
+
+from raft.core.config import LoraConfig
+from raft.core.errors import UserError
+from raft.internals.of_deepspeed import full_shape
+from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_weights
+from raft.models.classes import other_modalities
+from raft.models.experts import FUSED, routed_experts
+
+ALL_LINEAR, EXPERTS = "all-linear", "experts"
+_IN_OLDER_FILES = {"input_linear": "experts.gate_up_proj", "output_linear": "experts.down_proj"}
+_READ_THE_WEIGHTS = ("pissa", "olora", "orthogonal")  # initialisations that peft has only for linear layers
+_LARGE = 0.1  # the share of a model's matrices that is worth naming
+Targets = tuple[list[str], list[str]]
+"""peft's ``target_modules`` and ``target_parameters``."""
+
+
+def is_named(path: str, name: str) -> bool:
+    """Whether a path of modules ends with a name."""
+    return f".{path}".endswith(f".{name}")
+
+
+def _is_linear(module: nn.Module) -> bool:
+    return isinstance(module, nn.Linear | Conv1D) or type(module).__name__ in QUANTIZED_LAYERS
+
+
+def targets_of(model: Any, name: str) -> Targets:
+    """Find the modules and the bare weights of a name."""
+    modules = {path: module for path, module in model.named_modules() if is_named(path, name)}
+    has_layers = any(_is_linear(module) or isinstance(module, nn.Embedding) for module in modules.values())
+    if name == EXPERTS:  # a model with its own code may have a module for each expert
+        layers = [path for path, module in model.named_modules() if _is_linear(module) and f".{EXPERTS}." in path]
+        return layers, _endings(routed_experts(model))
+    spellings = [name, f"{name}.weight", FUSED.get(name, name)]
+    if name in _IN_OLDER_FILES and not has_layers:
+        spellings.append(_IN_OLDER_FILES[name])
+    routers = [f"{path}.weight" for path, module in modules.items() if not has_layers and _has_matrix(module)]
+    experts = [path for path in routed_experts(model) if any(is_named(path, one) for one in spellings)]
+    weights = _endings([*experts, *routers], at_least=name)
+    is_only_weights = bool(weights) and not has_layers
+    # peft doubles the rank of a fused weight if it sees the names of both parts.
+    is_part = FUSED.get(name) == FUSED["up_proj"] and any(is_named(path, FUSED[name]) for path in experts)
+    return [] if is_only_weights and not is_part else [name], weights
+
+
+def _has_matrix(module: Any) -> bool:
+    weight = getattr(module, "weight", None)
+    return isinstance(weight, nn.Parameter) and len(full_shape(weight)) == 2
+
+
+def _endings(paths: Iterable[str], at_least: str = "") -> list[str]:
+    """Shorten the paths of weights to their last two parts, or to more if the user's name has more."""
+    endings = set[str]()
+    for path in paths:
+        name = at_least if is_named(path, at_least) else f"{at_least}.weight"
+        endings.add(".".join(path.split(".")[-max(2, len(name.split("."))) :]))
+    return sorted(endings)
+
+
+def refuse_variants_on_experts(model: Any, config: LoraConfig, weights: Iterable[str]) -> None:
+    """Raise UserError if peft lacks the requested kind of LoRA for these ``target_parameters``."""
+    if not any(is_named(path, name) for path in routed_experts(model) for name in weights):
+        return
+    if config.use_dora:
+        flag = "--use_dora"
+    elif config.init_lora_weights in _READ_THE_WEIGHTS:
+        flag = f"--init_lora_weights {config.init_lora_weights}"
+    else:
+        return
+    in_attention = (path for path, module in model.get_decoder().named_modules() if _is_linear(module))
+    names = _last_parts(path for path in in_attention if "attn." in path or "attention." in path) or ["q_proj"]
+    raise UserError(f"{flag}: peft has none for experts. Set --lora_target_modules {','.join(names)}.")
+
+
+def _last_parts(paths: Iterable[str]) -> list[str]:
+    return [*dict.fromkeys(path.removesuffix(".weight").rpartition(".")[2] for path in paths)]
+
+
+def describe(adapted: Any, names: Sequence[str]) -> str:
+    """Say what a new adapter reaches, and which large parts of the model it does not."""
+    model, reached = adapted.get_base_model(), adapted_weights(adapted)
+    experts, by_part = {*routed_experts(model).values()}, {True: Counter[str](), False: Counter[str]()}
+    for path, weight in _matrices(model).items():
+        part = "the experts" if weight in experts or f".{EXPERTS}." in path else _last_parts([path])[0]
+        by_part[weight in reached][part] += full_shape(weight).numel()
+    total, left = by_part[True].total() + by_part[False].total(), by_part[False]
+    line = f"LoRA adapts {', '.join(by_part[True] or names)}"
+    if large := [part for part, size in left.items() if size >= _LARGE * total]:
+        shown = ["a part of " * (part in by_part[True]) + part for part in large]
+        line += f", but not {', '.join(shown)} ({sum(left[part] for part in large) / total:.0%} of the layers' weights)"
+    if "the experts" in large:
+        line += f". To adapt the experts too, set --lora_target_modules {','.join([*names, EXPERTS])}"
+    return line
+
+
+def _matrices(model: Any) -> dict[str, Any]:
+    """List the base's matrices that text passes through, without embeddings and output layer."""
+    others = tuple(f"{name}." for name in other_modalities(model))
+    tables = {module.weight for module in model.modules() if isinstance(module, nn.Embedding)}
+    tables.add(getattr(model.get_output_embeddings(), "weight", None))
+    weights = {path.replace(".base_layer", ""): weight for path, weight in model.named_parameters()}
+    return {
+        path: weight
+        for path, weight in weights.items()
+        if len(full_shape(weight)) > 1 and not weight.requires_grad and weight not in tables
+        if not path.startswith(others)
+    }

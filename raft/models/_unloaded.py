@@ -1,0 +1,144 @@
+"""Copy the tensors that transformers does not load into a saved model, such as layers for multi-token prediction.
+
+A server builds every layer that config.json declares, and fails if the files lack one.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from raft.core import hub, json_file
+from raft.core.errors import UserError, reason_of
+from raft.core.terminal import warn_once
+from raft.internals.of_transformers import ignored_in_files
+from raft.models._on_disk import layer_of
+from raft.models._weight_files import INDEX, read_header, weight_files
+from raft.models.loading import CONSTANTS
+
+_HEADS = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."  # stale once the body has changed
+_NUM_DRAFT_LAYERS = ("mtp_num_hidden_layers", "num_nextn_predict_layers", "num_mtp_layers")
+_PIECE_BYTES = 1 << 26
+
+
+@dataclass(frozen=True)
+class _Stored:
+    """A tensor in a safetensors file."""
+
+    file: Path
+    start: int
+    num_bytes: int
+    dtype: str
+    shape: list[int]
+
+    @property
+    def alignment(self) -> int:
+        """The largest power of two, up to 8, that divides its size. Its values are at most that wide."""
+        return min(8, self.num_bytes & -self.num_bytes or 8)
+
+
+def add_unloaded(model: Any, directory: Path) -> None:
+    """Complete the files of a language model. If that is impossible, warn, and declare no layer that is missing."""
+    source = str(model.name_or_path)
+    base_config = hub.folder_of(source) / "config.json"
+    if not (source and model.can_generate() and base_config.is_file()):
+        return
+    original, saved = json_file.read_object(base_config), json_file.read_object(directory / "config.json")
+    if original.get("model_type") != saved.get("model_type"):
+        return
+    try:
+        lacking = _lacking(model, _tensors_of(source), _tensors_of(str(directory)))
+    except (OSError, UserError) as error:
+        warn_once(f"{source} cannot be read again, so the saved model has only the loaded tensors: {reason_of(error)}")
+        return
+    if not lacking:
+        return
+    reason = _reason_not_to_copy(lacking, original, saved) or _append(lacking, directory)
+    if reason:
+        _declare_no_draft_layers(saved, directory)
+        warn_once(
+            f"the saved model lacks {len(lacking)} tensors of {source} that training does not use, such as "
+            f"{min(lacking)}, because {reason}"
+        )
+
+
+def _tensors_of(model: str) -> dict[str, _Stored]:
+    return {name: tensor for file in weight_files(model) for name, tensor in _tensors_in(file).items()}
+
+
+def _tensors_in(file: Path) -> dict[str, _Stored]:
+    header, num_bytes = read_header(file, str(file))
+    header.pop("__metadata__", None)
+    first, tensors = file.stat().st_size - num_bytes, {}
+    for name, entry in header.items():
+        start, end = entry["data_offsets"]
+        tensors[name] = _Stored(file, first + start, end - start, entry["dtype"], entry["shape"])
+    return tensors
+
+
+def _lacking(model: Any, base: Mapping[str, _Stored], saved: Mapping[str, _Stored]) -> dict[str, _Stored]:
+    """Find the tensors that loading skipped. Others may be missing by name only, as saving can rename and join them."""
+    unused = {*getattr(model, "raft_unused", ())}  # under the names that loading gave them
+    unused_layers = {*map(layer_of, unused)} - {*map(layer_of, saved)}
+
+    def was_skipped(name: str) -> bool:
+        return name in unused or layer_of(name) in unused_layers or ignored_in_files(model, name)
+
+    is_wanted = (name for name in base if not name.endswith(CONSTANTS) and not re.search(_HEADS, name))
+    return {name: base[name] for name in is_wanted if name not in saved and was_skipped(name)}
+
+
+def _reason_not_to_copy(tensors: Mapping[str, _Stored], original: dict[str, Any], saved: dict[str, Any]) -> str | None:
+    if original.get("quantization_config") and not saved.get("quantization_config"):
+        return "they are quantised, and the saved model is not"
+    before, after = (config.get("text_config", config).get("vocab_size") for config in (original, saved))
+    if before != after and any(before in tensor.shape for tensor in tensors.values()):
+        return "they have the vocabulary from before tokens were added"
+    return None
+
+
+def _append(tensors: Mapping[str, _Stored], directory: Path) -> str | None:
+    """Add tensors to the last file of a model, since not all programs read further files. Return why that failed."""
+    file = weight_files(str(directory))[-1]
+    longer = file.with_suffix(".part")
+    try:
+        _write(_tensors_in(file) | dict(tensors), longer)
+    except OSError as error:
+        longer.unlink(missing_ok=True)
+        return f"copying them failed: {error.strerror}"
+    longer.replace(file)
+    if (directory / INDEX).is_file():
+        index = json_file.read_object(directory / INDEX)
+        index["weight_map"] |= dict.fromkeys(tensors, file.name)
+        index["metadata"]["total_size"] += sum(tensor.num_bytes for tensor in tensors.values())
+        (directory / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+    return None
+
+
+def _write(tensors: Mapping[str, _Stored], path: Path) -> None:
+    """Write a safetensors file from the bytes of others, with only one piece in memory."""
+    names = sorted(tensors, key=lambda name: (-tensors[name].alignment, name))
+    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    end = 0
+    for name in names:
+        start, end = end, end + tensors[name].num_bytes
+        header[name] = {"dtype": tensors[name].dtype, "shape": tensors[name].shape, "data_offsets": [start, end]}
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    with path.open("wb") as target:
+        target.write(len(text).to_bytes(8, "little") + text)
+        for tensor in map(tensors.__getitem__, names):
+            with tensor.file.open("rb") as source:
+                source.seek(tensor.start)
+                for done in range(0, tensor.num_bytes, _PIECE_BYTES):
+                    target.write(source.read(min(_PIECE_BYTES, tensor.num_bytes - done)))
+
+
+def _declare_no_draft_layers(config: dict[str, Any], directory: Path) -> None:
+    for part in (config, config.get("text_config") or {}):
+        part |= {name: 0 for name in _NUM_DRAFT_LAYERS if part.get(name)}
+    (directory / "config.json").write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
