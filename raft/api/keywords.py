@@ -58,9 +58,7 @@ class _SftTraining(TypedDict, total=False):
     num_train_epochs: int
     max_steps: int
     learning_rate: float
-    lr_scheduler_type: Literal[
-        "linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"
-    ]
+    lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"]
     warmup_ratio: float
     weight_decay: float
     adam_beta1: float
@@ -389,12 +387,7 @@ class _PpoCritic(TypedDict, total=False):
     critic_init_path: Text | None
     critic_learning_rate: float | None
     critic_weight_decay: float | None
-    critic_lr_scheduler_type: (
-        Literal[
-            "linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"
-        ]
-        | None
-    )
+    critic_lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"] | None
     critic_warmup_ratio: float | None
     critic_deepspeed: Text | None
     critic_gradient_checkpointing: bool | None
@@ -409,9 +402,7 @@ class _PpoTraining(TypedDict, total=False):
     num_train_epochs: int
     max_steps: int
     learning_rate: float | None
-    lr_scheduler_type: Literal[
-        "linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"
-    ]
+    lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"]
     warmup_ratio: float
     weight_decay: float
     adam_beta1: float
@@ -468,165 +459,62 @@ class _ScoreCode(TypedDict, total=False):
 
 
 class SftKeywords(
-    _SftModel,
-    _SftData,
-    _SftReading,
-    _SftTraining,
-    _SftLora,
-    _SftRun,
-    _SftStopping,
+    _SftModel, _SftData, _SftReading, _SftTraining, _SftLora, _SftRun, _SftStopping,
 ):
     """The flags of ``raft sft``."""
 
 
 class RewardKeywords(
-    _SftModel,
-    _RewardData,
-    _SftReading,
-    _SftLora,
-    _SftTraining,
-    _SftRun,
-    _SftStopping,
+    _SftModel, _RewardData, _SftReading, _SftLora, _SftTraining, _SftRun, _SftStopping,
 ):
     """The flags of ``raft reward``."""
 
 
 class DpoKeywords(
-    _SftModel,
-    _DpoData,
-    _SftReading,
-    _DpoLoss,
-    _SftLora,
-    _SftTraining,
-    _DpoKl,
-    _SftRun,
-    _SftStopping,
+    _SftModel, _DpoData, _SftReading, _DpoLoss, _SftLora, _SftTraining, _DpoKl, _SftRun, _SftStopping,
 ):
     """The flags of ``raft dpo``."""
 
 
 class AlignKeywords(
-    _SftModel,
-    _AlignRaft,
-    _AlignAlgorithm,
-    _AlignDpo,
-    _AlignReading,
-    _AlignSampling,
-    _AlignRounds,
-    _AlignBackend,
-    _AlignReward,
-    _AlignDiscard,
-    _AlignHeldOut,
-    _AlignMeasuring,
-    _AlignStopping,
-    _SftLora,
-    _SftTraining,
-    _AlignReplay,
-    _AlignSharing,
-    _AlignDrift,
-    _SftRun,
-    _AlignActing,
-    _AlignGuidance,
-    _AlignPool,
-    _AlignStep,
+    _SftModel, _AlignRaft, _AlignAlgorithm, _AlignDpo, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend,
+    _AlignReward, _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay,
+    _AlignSharing, _AlignDrift, _SftRun, _AlignActing, _AlignGuidance, _AlignPool, _AlignStep,
 ):
     """The flags of ``raft align``."""
 
 
 class PpoKeywords(
-    _SftModel,
-    _PpoRaft,
-    _PpoPpo,
-    _PpoCritic,
-    _AlignReading,
-    _AlignSampling,
-    _AlignRounds,
-    _AlignBackend,
-    _AlignReward,
-    _AlignDiscard,
-    _AlignHeldOut,
-    _AlignMeasuring,
-    _AlignStopping,
-    _SftLora,
-    _PpoTraining,
-    _AlignReplay,
-    _AlignSharing,
-    _AlignDrift,
-    _SftRun,
-    _AlignActing,
+    _SftModel, _PpoRaft, _PpoPpo, _PpoCritic, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend, _AlignReward,
+    _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _PpoTraining, _AlignReplay, _AlignSharing,
+    _AlignDrift, _SftRun, _AlignActing,
 ):
     """The flags of ``raft ppo``."""
 
 
 class ProbeKeywords(
-    _ProbeProbe,
-    _SftModel,
-    _AlignRaft,
-    _AlignReading,
-    _AlignSampling,
-    _AlignRounds,
-    _AlignBackend,
-    _AlignReward,
-    _AlignDiscard,
-    _AlignHeldOut,
-    _AlignMeasuring,
-    _AlignStopping,
-    _SftLora,
-    _SftTraining,
-    _AlignReplay,
-    _AlignSharing,
-    _AlignDrift,
-    _SftRun,
-    _AlignActing,
-    _AlignAlgorithm,
-    _AlignDpo,
-    _AlignGuidance,
-    _AlignPool,
-    _AlignStep,
+    _ProbeProbe, _SftModel, _AlignRaft, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend, _AlignReward,
+    _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
+    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool, _AlignStep,
 ):
     """The flags of ``raft probe``."""
 
 
 class EvaluateKeywords(
-    _EvaluateEvaluate,
-    _AlignRaft,
-    _AlignHeldOut,
-    _AlignReward,
-    _SftModel,
-    _AlignReading,
-    _AlignSampling,
-    _AlignRounds,
-    _AlignBackend,
-    _AlignDiscard,
-    _AlignMeasuring,
-    _AlignStopping,
-    _SftLora,
-    _SftTraining,
-    _AlignReplay,
-    _AlignSharing,
-    _AlignDrift,
-    _SftRun,
-    _AlignActing,
-    _AlignAlgorithm,
-    _AlignDpo,
-    _AlignGuidance,
-    _AlignPool,
-    _AlignStep,
+    _EvaluateEvaluate, _AlignRaft, _AlignHeldOut, _AlignReward, _SftModel, _AlignReading, _AlignSampling, _AlignRounds,
+    _AlignBackend, _AlignDiscard, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
+    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool, _AlignStep,
 ):
     """The flags of ``raft evaluate``."""
 
 
 class MergeKeywords(
-    _MergeAdapter,
-    _MergeMerged,
+    _MergeAdapter, _MergeMerged,
 ):
     """The flags of ``raft merge``."""
 
 
 class ScoreKeywords(
-    _ScoreFiles,
-    _SftReading,
-    _AlignReward,
-    _ScoreCode,
+    _ScoreFiles, _SftReading, _AlignReward, _ScoreCode,
 ):
     """The flags of ``raft score``."""
