@@ -147,7 +147,7 @@ LEARNED = Derived(
     " ".join(["algorithm use_lora kl_num_responses kl_coefficient", *OF_A_TASK, *TEACHERS]),
     _is_anchored,
 )
-FREE_TEXT = Derived("RAFT on checkers that have no reference", f"algorithm reward {_ROWS}")
+FREE_TEXT = Derived("RAFT on checkers of conditions", f"algorithm reward {_ROWS}")
 ANCHOR = Derived("the anchor", "kl_loss_coefficient", lambda flags: flags.get("kl_loss_coefficient"))
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)

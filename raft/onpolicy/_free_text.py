@@ -1,8 +1,9 @@
 """Anchor RAFT if its checkers accept free text, and say why a run with checkers has an anchor or has none.
 
 A checker with a *reference*, such as an answer or tests, pins down what a correct response says, and the model may have
-to move far to say it. A checker without one accepts any text that meets its conditions. Nothing then keeps the model
-from a pattern that meets them and makes no sense, except the anchor.
+to move far to say it. So it may for a checker that asks the same of all responses, such as a form. A checker of each
+prompt's own *conditions* accepts any text that meets them. Nothing then keeps the model from a pattern that meets them
+and makes no sense, except the anchor.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ def with_anchor_for_free_text(config: C, prompts: Sequence[Prompt]) -> tuple[C, 
     if reason := next(filter(None, reasons), None) or objection(flags):
         return config, f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
     line = (
-        "anchor: the checker has no reference and may accept nonsense, so the loss holds the model near its start "
-        f"(--kl_budget {KL_BUDGET:g}). If the model must move far, set --kl_loss_coefficient 0"
+        "anchor: the checker only tests conditions and may accept nonsense, so the loss holds the model near its "
+        f"start (--kl_budget {KL_BUDGET:g}). If the model must move far, set --kl_loss_coefficient 0"
     )
     return with_derived(config, kl_loss_coefficient=KL_COEFFICIENT, kl_budget=KL_BUDGET), line
 
@@ -61,10 +62,16 @@ def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
     if spec.kind != "function":
         return f"{spec.name} may know the right answers"
     columns = dict.fromkeys(column for prompt in prompts for column in prompt.extra)
-    for column in filter(checker.names, columns):
+    read = [column for column in columns if checker.names(column) and _varies(column, prompts)]
+    for column in read:
         if _is_named_as_answer(column) or not _is_condition(column, prompts):
             return f"the checker has a reference, the column {column}"
-    return None
+    return None if read else "the checker reads no conditions from the rows, so it may ask for a new form of answer"
+
+
+def _varies(column: str, prompts: Sequence[Prompt]) -> bool:
+    """A column that is the same in all rows, such as the name of the task, is neither reference nor condition."""
+    return len({repr(prompt.extra.get(column)) for prompt in prompts}) > 1
 
 
 def _is_named_as_answer(column: str) -> bool:

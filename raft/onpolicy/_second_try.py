@@ -166,7 +166,7 @@ class SecondTry:
         if paid := next((named.name for named in rewards.sources if named.source.is_paid), None):
             return f"the scores of {paid} may cost money"
         if self._resemblance < _ALIKE:
-            return "few prompts have most of their words in common with another, apart from the words that all have"
+            return "few prompts have most of their words in common with another, apart from numbers and their template"
         return None
 
     def prompts(self, samples: Sequence[Sample]) -> dict[int, Helped]:

@@ -18,7 +18,8 @@ def record_of(iteration: int, samples: Sequence[Sample]) -> dict[str, Any] | Non
     """List the keys of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
     groups: dict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
-        if sample.correct is not None:
+        is_unusable_help = sample.correct and sample.discarded and sample.source != POLICY  # such as a long one
+        if sample.correct is not None and not is_unusable_help:
             groups[key_of(sample.prompt.prompt_id, sample.prompt.messages)].append(sample)
     if not groups:
         return None
@@ -49,13 +50,9 @@ def _row(iteration: int, wrong: Sequence[Sample]) -> dict[str, Any]:
 
 def _typical(wrong: Sequence[Sample]) -> Sample:
     """Choose the policy's most frequent answer to the plain prompt, and a finished one if there is any."""
-    counts = Counter(sample.reading.answer for sample in wrong)
-
-    def rank(sample: Sample) -> tuple[bool, bool, int]:
-        is_plain = sample.source == POLICY and not sample.example_ids
-        return is_plain, sample.finish_reason != "length", counts[sample.reading.answer]
-
-    return max(wrong, key=rank)
+    plain = [sample for sample in wrong if sample.source == POLICY and not sample.example_ids] or wrong
+    counts = Counter(sample.reading.answer for sample in plain)
+    return max(plain, key=lambda sample: (sample.finish_reason != "length", counts[sample.reading.answer]))
 
 
 def reason_of(sample: Sample) -> str:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
+from raft.data._printed import structured
 from raft.data.columns import plain_name
 from raft.data.dialogues import Message, parse_messages, user
 from raft.data.files.values import iter_values
@@ -20,6 +23,7 @@ from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
 
 _COLUMNS = ("prompt", "response")
+_LOST_BACKSLASH = re.compile(r"[\b\f\r][a-z]+|\t(imes|ext|heta)\b")  # LaTeX that was typed into JSON
 _Key = tuple[str, tuple[str, ...]]  # the system message, and the other messages
 
 
@@ -68,13 +72,13 @@ class WrittenResponses(Sampler):
     def warn_of_rejected(self, samples: Iterable[Sample]) -> None:
         """Name those of its scored responses that cannot be trained on. The row's reference may be wrong, too."""
         for sample in samples:
-            if sample.discarded or sample.correct is False:
-                places = ", ".join(source for source, _ in self._to(sample.prompt))
-                reason = reason_of(sample) if sample.correct is False else sample.discarded
-                warn_once(
-                    f"{places}: your response {brief(sample.response)} is rejected ({reason}). Correct it, or the row "
-                    f"{sample.prompt.source}"
-                )
+            places = ", ".join(source for source, _ in self._to(sample.prompt))
+            rejected = f"{places}: your response {brief(sample.response)} is rejected"
+            if sample.correct is False:
+                row = sample.prompt.source
+                warn_once(f"{rejected} ({reason_of(sample)}). Correct it, or the row {row}, or the checker")
+            elif sample.discarded:
+                warn_once(f"{rejected} ({sample.discarded})")
 
     def _to(self, prompt: Prompt) -> list[tuple[str, str]]:
         return [found for key in _keys_of(prompt) for found in self.responses.get(key, ())]
@@ -101,11 +105,24 @@ def _cells(row: object, source: str) -> tuple[object, str]:
     response = cells.get("response")
     if isinstance(response, dict | list):
         raise UserError(f'{source}: field "response": got {brief(response)}, expected a text in quotation marks.')
-    return cells["prompt"], "" if response is None else str(response).replace("\r\n", "\n").strip()
+    text = "" if response is None else str(response).replace("\r\n", "\n")
+    if command := _LOST_BACKSLASH.search(text):
+        typed = json.dumps(command[0]).strip('"')
+        raise UserError(
+            f'{source}: field "response": found {typed}, which JSON reads as a control character. Write \\{typed}.'
+        )
+    return cells["prompt"], text.strip()
 
 
 def _messages(prompt: object, source: str) -> Sequence[Message]:
-    return [user(prompt)] if isinstance(prompt, str) else parse_messages(prompt, source, "prompt")
+    """Read a prompt. A table has its messages as text, and a question may look like a list too."""
+    if isinstance(prompt, str) and not _is_dialogue(structured(prompt)):
+        return [user(prompt)]
+    return parse_messages(structured(prompt), source, "prompt")
+
+
+def _is_dialogue(value: object) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(turn, dict) and "role" in turn for turn in value)
 
 
 def _key_of(messages: Iterable[Message]) -> _Key:

@@ -1,4 +1,4 @@
-"""A run is anchored by default if its checkers have no reference, and says which choice it has made."""
+"""A run is anchored by default if its checkers only test conditions, and says which choice it has made."""
 
 from pathlib import Path
 
@@ -21,12 +21,16 @@ def short(responses):
 def by_column(responses, wanted):
     return short(responses)
 
+def of_task(responses, task, wanted):
+    return short(responses)
+
 def by_answer(responses, gold_answer):
     return short(responses)
 
 def by_name(responses, **columns):
     return [bool(words) for words in columns["wanted"]]
 
+of_task.correct_score = 1
 short.correct_score = by_column.correct_score = by_answer.correct_score = by_name.correct_score = 1
 """
 NOUNS = ("dog", "river", "bread", "chair", "cloud", "train")
@@ -50,7 +54,7 @@ def rewards(tmp_path, monkeypatch):
 
 def choice(flags, rows="words to use"):
     prompts = [
-        Prompt(text, ({"role": "user", "content": text},), [], {"wanted": value, "gold_answer": value})
+        Prompt(text, ({"role": "user", "content": text},), [], {"wanted": value, "gold_answer": value, "task": "x"})
         for text, value in ROWS[rows]
     ]
     config, line = with_anchor_for_free_text(parse(AlignConfig, flags.split(), prog=""), prompts)
@@ -71,17 +75,19 @@ def test_a_column_is_a_reference_unless_the_prompt_spells_it_out(function, rows)
 @pytest.mark.parametrize(
     ("flags", "expected", "said"),
     [
-        ("--reward rewards.py:short", (0.1, 6), "anchor: the checker has no reference"),
-        ("--reward rule:instructions rule:echo", (0.1, 6), "anchor: the checker has no reference"),
+        ("--reward rewards.py:by_column", (0.1, 6), "anchor: the checker only tests conditions"),
+        ("--reward rule:instructions rule:echo", (0.1, 6), "anchor: the checker only tests conditions"),
+        ("--reward rewards.py:short", (0, 0), "it may ask for a new form"),
+        ("--reward rewards.py:of_task", (0.1, 6), "anchor: the checker only tests conditions"),
         ("--reward rewards.py:by_answer", (0, 0), "the column gold_answer"),
-        ("--reward rewards.py:short rule:sql", (0, 0), "rule:sql knows the right answer"),
-        ("--reward rewards.py:short --sampling_system Help.", (0, 0), "--sampling_system is meant to move"),
-        ("--reward rewards.py:short --candidates mine=mine.jsonl", (0.1, 6), "anchor: the checker has no reference"),
-        ("--reward rewards.py:short --candidates teacher", (0, 0), "--candidates is meant to move"),
-        ("--reward rewards.py:short --kl_num_responses 0", (0, 0), "needs the copy of the model"),
-        ("--reward rewards.py:short --kl_loss_coefficient 0", (0, 0), None),
-        ("--reward rewards.py:short --kl_budget 2", (0.1, 2), None),
-        ("--reward rewards.py:short --algorithm grpo", (0, 0), None),
+        ("--reward rewards.py:by_column rule:sql", (0, 0), "rule:sql knows the right answer"),
+        ("--reward rewards.py:by_column --sampling_system Help.", (0, 0), "--sampling_system is meant to move"),
+        ("--reward rewards.py:by_column --candidates mine=mine.jsonl", (0.1, 6), "anchor: the checker only"),
+        ("--reward rewards.py:by_column --candidates teacher", (0, 0), "--candidates is meant to move"),
+        ("--reward rewards.py:by_column --kl_num_responses 0", (0, 0), "needs the copy of the model"),
+        ("--reward rewards.py:by_column --kl_loss_coefficient 0", (0, 0), None),
+        ("--reward rewards.py:by_column --kl_budget 2", (0.1, 2), None),
+        ("--reward rewards.py:by_column --algorithm grpo", (0, 0), None),
         ("--reward rule:echo", (0, 0), None),
     ],
 )
@@ -98,7 +104,7 @@ def test_the_default_is_the_run_with_a_budget_and_a_resumed_run_keeps_its_choice
     usual += " --learning_rate 1e-3 --lr_scheduler_type constant --dtype fp32 --report_to none --output_dir"
 
     assert cli.main(f"{usual} default".split()) == 0
-    assert "anchor: the checker has no reference" in capsys.readouterr().out
+    assert "anchor: the checker only tests conditions" in capsys.readouterr().out
     assert yaml.safe_load(Path("default/config.yaml").read_text())["algorithm"]["kl_budget"] == 6
     assert rows_of(Path("default"), "train/anchor_kl")[-1]["train/anchor_kl"] > 0
     assert cli.main(f"{usual} given --kl_budget 6".split()) == 0

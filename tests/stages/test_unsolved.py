@@ -101,6 +101,20 @@ def test_a_column_that_is_not_json_is_omitted():
     assert row["columns"] == {"rows": [[1]]}
 
 
+def test_an_answer_that_is_too_long_to_train_on_leaves_its_prompt_unsolved():
+    prompt = Prompt("1", ({"role": "user", "content": "q"},), [], {})
+    long = Sample(1, 0, prompt, "right", correct=True, source="mine.jsonl", discarded="too long")
+    (row,) = record_of(1, [Sample(0, 0, prompt, "b", correct=False), long])["unsolved"]
+    assert (row["wrong_response"], row["num_wrong"]) == ("b", 1)
+
+
+def test_the_file_can_be_answered_as_a_table_of_pandas(align):
+    messages = [{"role": "user", "content": "question 10"}]
+    Path("mine.csv").write_text(f'prompt,response\n"{messages}",thank you\n')
+    align("--candidates mine.csv --num_raft_iteration 1")
+    assert "mine.csv" in {row.get("source") for row in read_jsonl(Path("run/iterations/0001/selected.jsonl"))}
+
+
 def test_a_table_of_typed_prompts_works_too(align):
     Path("mine.csv").write_bytes("\ufeffPrompt;Response\r\nquestion  10 ;thank you\r\nquestion 77;x\r\n".encode())
     printed = align("--candidates mine.csv --num_raft_iteration 1")
@@ -115,6 +129,8 @@ def test_a_table_of_typed_prompts_works_too(align):
         ({"prompt": "cat", "response": "never"}, "mine.jsonl:1: found an unknown prompt, expected a training prompt"),
         ({"question": "question 1", "response": "a"}, 'expected a row with the columns "prompt" and "response"'),
         ({"prompt": "question 1", "response": {"a": 1}}, 'mine.jsonl:1: field "response": got'),
+        ({"prompt": "question 1", "response": "So \boxed{3}"}, r"found \boxed, which JSON reads as a control"),
+        ({"prompt": "question 1", "response": "\frac{1}{2}"}, r"Write \\frac."),
         (None, "--candidates mine.jsonl: file not found"),
     ],
 )
