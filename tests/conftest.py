@@ -324,4 +324,4 @@ def no_reports(monkeypatch):
 @pytest.fixture
 def in_chunks(monkeypatch):
     """Sample as models without slots do, for tests that count or interrupt chunks."""
-    monkeypatch.setattr("raft.rollout.decoding.backend.takes_slots", lambda model: False)
+    monkeypatch.setattr("raft.rollout.decoding.backend.takes_slots", lambda *_: False)

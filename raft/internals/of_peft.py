@@ -164,10 +164,10 @@ def merged_expert_bytes(model: nn.Module) -> int:
     return sum(layer.get_param().nbytes for layer in wrapped_parameters(model))
 
 
-def adapted_weights(model: nn.Module) -> dict[Any, Any]:
-    """Return the wrapper of each weight of the base model that has one."""
+def adapted_weights(model: nn.Module) -> set[Any]:
+    """Return the parameters of the base model that have an adapter."""
     names = {layer: getattr(layer, "parameter_name", "weight") for layer in adapted_layers(model).values()}
-    return {getattr(layer.get_base_layer(), name, None): layer for layer, name in names.items()}
+    return {dict(layer.get_base_layer().named_parameters()).get(name) for layer, name in names.items()}
 
 
 def spell_out_all_linear(settings: Any, model: nn.Module) -> None:

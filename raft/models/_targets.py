@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from torch import nn
@@ -66,13 +66,12 @@ def _endings(paths: Iterable[str], at_least: str = "") -> list[str]:
     return sorted(endings)
 
 
-def refuse_variants_on_experts(model: Any, config: LoraConfig, weights: Iterable[str]) -> None:
+def refuse_variants_on_experts(model: Any, config: LoraConfig, weights: Collection[str]) -> None:
     """Raise UserError if peft lacks the requested kind of LoRA for these ``target_parameters``."""
-    if not any(is_named(path, name) for path in routed_experts(model) for name in weights):
-        return
-    if config.use_dora:
+    has_experts = any(is_named(path, name) for path in routed_experts(model) for name in weights)
+    if config.use_dora and weights:  # nor for their routers
         flag = "--use_dora"
-    elif config.init_lora_weights in _READ_THE_WEIGHTS:
+    elif config.init_lora_weights in _READ_THE_WEIGHTS and has_experts:
         flag = f"--init_lora_weights {config.init_lora_weights}"
     else:
         return
@@ -112,5 +111,5 @@ def _matrices(model: Any) -> dict[str, Any]:
         path: weight
         for path, weight in weights.items()
         if len(full_shape(weight)) > 1 and not weight.requires_grad and weight not in tables
-        if not path.startswith(others)
+        if not path.startswith(others) and ".token_adapter." not in path
     }

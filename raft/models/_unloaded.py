@@ -82,14 +82,21 @@ def _tensors_in(file: Path) -> dict[str, _Stored]:
 
 def _lacking(model: Any, base: Mapping[str, _Stored], saved: Mapping[str, _Stored]) -> dict[str, _Stored]:
     """Find the tensors that loading skipped. Others may be missing by name only, as saving can rename and join them."""
-    unused = {*getattr(model, "raft_unused", ())}  # under the names that loading gave them
-    unused_layers = {*map(layer_of, unused)} - {*map(layer_of, saved)}
+
+    def bare(name: str) -> str:  # GPT-2's files lack the prefix
+        return name.removeprefix(f"{model.base_model_prefix}.")
+
+    present = {*map(bare, saved), *map(bare, model.state_dict())}
+    unused = {*map(bare, getattr(model, "raft_unused", ()))}  # under the names that loading gave them
+    unused_layers = {*map(layer_of, unused)} - {*map(layer_of, present)}
 
     def was_skipped(name: str) -> bool:
-        return name in unused or layer_of(name) in unused_layers or ignored_in_files(model, name)
+        if bare(name) in present:  # a copy would take the place of the trained tensor
+            return False
+        return bare(name) in unused or layer_of(bare(name)) in unused_layers or ignored_in_files(model, name)
 
-    is_wanted = (name for name in base if not name.endswith(CONSTANTS) and not re.search(_HEADS, name))
-    return {name: base[name] for name in is_wanted if name not in saved and was_skipped(name)}
+    wanted = (name for name in base if not name.endswith(CONSTANTS) and not re.search(_HEADS, name))
+    return {name: base[name] for name in wanted if was_skipped(name)}
 
 
 def _reason_not_to_copy(tensors: Mapping[str, _Stored], original: dict[str, Any], saved: dict[str, Any]) -> str | None:

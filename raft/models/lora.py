@@ -26,12 +26,12 @@ from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_peft import (
     QUANTIZED_LAYERS,
     adapted_layers,
-    adapted_weights,
     matrix_of,
     prepare_peft,
     set_dropout,
     spell_out_all_linear,
     splits_tied,
+    wrapped_parameters,
 )
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
@@ -520,7 +520,7 @@ def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str
         )
     plain = model.get_base_model() if adapter else model
     layers = adapted_layers(plain) if adapter else {}
-    wrappers = adapted_weights(plain) if adapter else {}
+    wrappers = {layer.get_param(): layer for layer in wrapped_parameters(plain)}
     for name, weight in _base_weights(plain):
         owner, _, leaf = name.rpartition(".")
         owner = owner.replace(".base_layer", "")  # the wrappers of two weights of one module are nested

@@ -11,6 +11,7 @@ from math import ceil
 from typing import Any, TypeVar
 
 from raft.core import distributed
+from raft.core.config import require
 from raft.core.errors import UserError, reason_of
 from raft.core.memory import device_memory, memory_in_use
 from raft.core.origins import with_derived
@@ -22,7 +23,7 @@ from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.functional.engine_memory import gathers_whole
 from raft.internals.of_deepspeed import full_shape
-from raft.internals.of_peft import merged_expert_bytes
+from raft.internals.of_peft import merged_expert_bytes, wrapped_parameters
 from raft.internals.of_torch import to_pack
 from raft.models.loading import DTYPES, check_context_length, max_context_length
 from raft.models.pretrained import MODEL_FLAG
@@ -65,6 +66,10 @@ def load_sampler(
 ) -> tuple[C, Backend]:
     """Start the rollout backend; return it with the config in which no setting of sampling is ``auto``."""
     engine, name = engines["policy"], str(config.backend.rollout_backend)
+    require(
+        not (name == "vllm" and config.backend.vllm_adapter_only and wrapped_parameters(engine.module)),
+        "--vllm_adapter_only: got an adapter on experts, expected one on linear layers. Remove the flag.",
+    )
     room = room_for_sampling(engines.values())
     config = resolve_sampling_weights(config, engine, _moment_bytes(engines.values()))
     config = resolve_rollout_batch_size(config, engine, prompts, num_guiding, room)
@@ -201,6 +206,11 @@ def resolve_merging(config: C, engine: Engine, num_guiding: int = 0, room: Room 
         warn_once("--merge_for_sampling has no effect: it needs --use_lora and the built-in sampler, without ZeRO-3")
     elif backend.merge_for_sampling != "auto":
         return config
+    if engine.zero_stage == 3 and backend.rollout_backend != "vllm" and wrapped_parameters(engine.module):
+        warn_once(
+            "under ZeRO-3, an adapter on the experts makes sampling several times slower. Use --rollout_backend vllm, "
+            "or --lora_target_modules q_proj,k_proj,v_proj,o_proj."
+        )
     merging = _merging_that_fits(config, engine, num_guiding, room) if can_merge else "false"
     return with_derived(config, merge_for_sampling=distributed.broadcast(merging))
 

@@ -135,7 +135,7 @@ def is_supported_by_backends(base: str, settings: dict[str, Any]) -> bool:
     plain = {"target_modules", "layers_to_transform", "use_rslora", "rank_pattern", "alpha_pattern"}
     is_added = settings.get("init_lora_weights") not in ("pissa", "olora", "mica")
     tied = isinstance(settings.get("target_modules"), list) and base != "untied"
-    return settings.keys() <= plain | {"init_lora_weights"} and is_added and not tied
+    return settings.keys() <= plain | {"init_lora_weights", "target_parameters"} and is_added and not tied
 
 
 def build_base(directory: Path, kind: str) -> None:

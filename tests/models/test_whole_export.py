@@ -61,7 +61,16 @@ def test_a_draft_layer_after_the_last_one_keeps_its_separate_experts(tmp_path):
     assert tensors(base).keys() - tensors(tmp_path / "saved").keys() == {"v_head.summary.weight"}
 
 
-def test_training_merging_and_best_keep_the_draft_layer(tmp_path, monkeypatch):
+def test_a_base_without_the_prefix_does_not_bring_its_old_weights_back(tmp_path):
+    families.build("GPT-2", base := tmp_path / "base")
+    named = tensors(base)
+    published = {name.removeprefix("transformer."): one for name, one in named.items()}
+    save_file(published | {"h.0.attn.extra": torch.ones(1)}, base / "model.safetensors", {"format": "pt"})
+    export(base, tmp_path / "saved")
+    assert tensors(tmp_path / "saved").keys() == {*named, "h.0.attn.extra"}
+
+
+def test_training_and_merging_keep_the_draft_layer(tmp_path, monkeypatch):
     base = build("Qwen3.5", tmp_path / "base")
     families.write_data(tmp_path)
     flags = {"model_name_or_path": base, "dataset_path": tmp_path / "chats.jsonl", "dtype": "fp32", "max_steps": 2}

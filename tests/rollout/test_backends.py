@@ -400,13 +400,13 @@ def test_weights_have_the_names_and_values_of_a_saved_model(models: list[Any], d
     assert changed == {"model.layers.1.self_attn.q_proj.weight"}
 
 
-def test_adapters_of_parameters_are_refused(directories: list[str]) -> None:
+def test_adapters_of_parameters_cannot_be_sent_alone(directories: list[str]) -> None:
     """Their matrices do not belong to linear layers and have other names."""
     model = AutoModelForCausalLM.from_pretrained(directories[0])
     settings = peft.LoraConfig(task_type="CAUSAL_LM", target_modules=[], target_parameters=["q_proj.weight"])
     adapted = peft.get_peft_model(model, settings)
     with pytest.raises(UserError, match=r"^the policy's adapter: target_parameters is \['q_proj\.weight'\];"):
-        dict(merged_weights(adapted))
+        dict(merged_weights(adapted, base_only=True))
 
 
 @pytest.mark.parametrize(

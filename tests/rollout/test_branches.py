@@ -33,7 +33,7 @@ def test_each_different_beginning_is_decoded_once(tiny_model, cache, seed, monke
     uniforms = uniforms_that_part(24, seed)
     model = AutoModelForCausalLM.from_config(config).eval()
     if cache == "copied prompts":
-        monkeypatch.setattr(sampler, "can_share_prompts", lambda model: False)
+        monkeypatch.setattr(sampler, "can_share_prompts", lambda *_: False)
     rows, limits = (torch.randperm(24) % 4).tolist(), torch.randint(1, LENGTH + 1, (24,)).tolist()
 
     def sample():

@@ -74,6 +74,18 @@ def test_responses_that_outgrow_the_window_keep_it(tmp_path):
     assert_greedy(model, sampled(model, backend, batch_size=8, num_tokens=50)[0])
 
 
+@pytest.mark.parametrize("switch", [200, 202, 205])
+def test_longrope_rotates_the_beginning_as_the_whole_text(switch, tmp_path):
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [1.0] * 4, "long_factor": [7.0] * 4}
+    changes = {"rope_parameters": rope, "original_max_position_embeddings": switch, "sliding_window": 100}
+    model, backend = load("Phi-3", tmp_path, **changes)
+    for prompt, response in zip(PROMPTS, sampled(model, backend)[0][::2], strict=True):
+        texts = [torch.tensor([prompt + response[:i]]) for i in range(len(response))]
+        logits = torch.stack([model(input_ids=text, use_cache=False).logits[0, -1] for text in texts])
+        logits[:, model.config.eos_token_id] = -torch.inf
+        assert response == logits.argmax(1).tolist()
+
+
 def test_a_model_that_loses_its_state_reads_whole_prompts(tmp_path, capsys):
     model, backend = load("Mamba", tmp_path)  # in transformers, it continues its state only by single tokens
     responses, num_read = sampled(model, backend)

@@ -31,7 +31,7 @@ def load(directory: str) -> Loaded:
 def decoder(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Runs every test with each decoder. Without a GPU the step of the graph runs eagerly."""
     if request.param == "eager":
-        monkeypatch.setattr(sampler, "can_share_prompts", lambda model: False)
+        monkeypatch.setattr(sampler, "can_share_prompts", lambda *_: False)
     if request.param == "graph":
         monkeypatch.setattr(
             sampler, "can_graph", lambda model, cache: model.config.model_type != "script" and is_plain_kv(cache)
@@ -85,7 +85,7 @@ def test_packed_prompts_give_the_same_responses(talkative: Loaded, monkeypatch: 
         lambda module, args, kwargs: shapes.append(tuple(kwargs["input_ids"].shape)), with_kwargs=True
     )
     for packs in (True, False):
-        monkeypatch.setattr(prefill, "packs", lambda model, packs=packs: packs)
+        monkeypatch.setattr(prefill, "packs", lambda *_, packs=packs: packs)
         found.append(draw(talkative, prompts, rows, numbers))
     handle.remove()
     assert found[0] == found[1]

@@ -42,7 +42,7 @@ def each_layout(request, monkeypatch):
     if request.param == "many bands":
         monkeypatch.setattr(_prompt_attention, "_MAX_PADDING", 0)
     if request.param == "copied prompts":  # as on a GPU
-        monkeypatch.setattr(slots, "can_share_prompts", lambda model: False)
+        monkeypatch.setattr(slots, "can_share_prompts", lambda *_: False)
 
 
 def sample(backend, model, sampling=SAMPLING, may_stream=True):

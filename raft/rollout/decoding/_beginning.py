@@ -18,6 +18,8 @@ from raft.data.tokens.batching import pad_left
 from raft.internals.of_transformers import accepted, cache_argument, cache_of, join_caches
 from raft.models import earlier
 from raft.models._probes import difference, ordinary, passes
+from raft.models.kv_cache import crosses_rope_switch
+from raft.models.loading import max_context_length
 
 Prompts = Sequence[Sequence[int]]
 _TOKENS_PER_PASS = 128  # that a model reads in about the time which one more forward pass takes
@@ -26,6 +28,8 @@ _CONTINUES: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 
 def num_to_share(model: Any, prompts: Prompts) -> int:
     """Count the first tokens of the prompts that should be read only once; 0 if that is not faster, or not right."""
+    if _rotates_by_length(model.config, max(map(len, prompts))):
+        return 0
     columns = zip(*(prompt[:-1] for prompt in prompts), strict=False)
     num_common = sum(1 for _ in takewhile(lambda tokens: len({*tokens}) == 1, columns))
     num_passes = len({*map(len, prompts)})
@@ -34,6 +38,11 @@ def num_to_share(model: Any, prompts: Prompts) -> int:
     if model not in _CONTINUES:
         _CONTINUES[model] = passes(model, "reading a common beginning once", lambda: _fault(model))
     return num_common if _CONTINUES[model] else 0
+
+
+def _rotates_by_length(config: Any, length: int) -> bool:
+    """Whether the beginning's keys depend on the length of the whole prompt, as with LongRoPE and dynamic RoPE."""
+    return crosses_rope_switch(config, length) or length > max_context_length(config)
 
 
 def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch.Tensor, Any, torch.Tensor]:
