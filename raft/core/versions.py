@@ -80,7 +80,7 @@ class Since(Enum):
     OWN_SAMPLES = 9, "raft sft knows a model's own samples after it has been moved or merged"
     STUCK_RESPONSES = 9, "responses that are stuck on one symbol or word keep a model out of best/"
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
-    RATE_BY_RULE = 10, "RAFT with LoRA starts at the rate that suits the weights, and measurements only lower it"
+    RATE_BY_RULE = 10, "RAFT with LoRA and checkers starts at the rate that suits the weights, and only lowers it"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""

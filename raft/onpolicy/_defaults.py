@@ -293,7 +293,7 @@ ALIGN = (
     Default("learning_rate", (CHECKERS, FIXED), 2e-5, "A fixed rate for full fine-tuning"),
     Default("learning_rate", (CHECKERS, FIXED, LORA), 1e-4, "At 5e-4, some models got worse"),
     Default("learning_rate", (ADAPTING,), _FIRST, "Scaled by --target_step / 4, and by LoRA's effective scale"),
-    Default("learning_rate", (ADAPTING, LORA, LARGE_WEIGHTS), _SCALED, "benchmarks/step_size.md"),
+    Default("learning_rate", (CHECKERS, ADAPTING, LORA, LARGE_WEIGHTS), _SCALED, "benchmarks/step_size.md"),
     Default("switch_learning_rate", (SWITCH, _without("learning_rate")), _OF_SECOND, "Each algorithm has its own"),
     *_TIME,
 )

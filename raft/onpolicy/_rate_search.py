@@ -1,7 +1,8 @@
 """The search for a learning rate, which can also raise it.
 
-Full fine-tuning has it, because no one rate for usual weights has proved as good: see benchmarks/step_size.md. With
-LoRA, only the runs of formats 7 to 9 have it, and those that are given a first rate together with ``--target_step``.
+A rule for the size of the weights takes its place only with LoRA and checkers. Elsewhere that rule was too cautious:
+see benchmarks/step_size.md. Runs of formats 7 to 9 search too, as do those that are given a first rate together with
+``--target_step``.
 
     above --target_step times the justified KL    the rate falls
     below a quarter of that                       the rate rises
@@ -24,6 +25,7 @@ from raft.onpolicy._step_state import LEAST_JUSTIFIED, MOST_EXTRAPOLATION, TEACH
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.step_size import StepSize
 from raft.onpolicy.step_size_config import highest_rate
+from raft.rewards.references import has_only_checkers
 
 _RANGE = 4.0  # the largest acceptable step, divided by the smallest
 _ENOUGH_PROMPTS = 32  # a smaller batch is weaker evidence, and needs only that fraction of the smallest step
@@ -36,7 +38,8 @@ _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding dif
 def searches_its_rate(config: AlignConfig) -> bool:
     """Whether a new run searches from its first rate, in place of fitting that rate to the model's weights."""
     is_stated = given_settings(config).is_choice("learning_rate")
-    return config.step.target_step > 0 and (is_stated or not config.lora.use_lora)
+    has_rule = config.lora.use_lora and has_only_checkers(vars(config.reward))
+    return config.step.target_step > 0 and (is_stated or not has_rule)
 
 
 class RateSearch(StepSize):

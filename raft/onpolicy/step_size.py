@@ -1,6 +1,6 @@
 """Measure how far an iteration of RAFT moves the policy, and lower a learning rate that is too high.
 
-A run with LoRA starts at the rate that suits the size of the model's weights: see ``raft.stages._learning_rate``.
+With LoRA and checkers, a run starts at the rate that suits the model's weights: see ``raft.stages._learning_rate``.
 It records the policy's predictions on a few rows before an iteration's training, and compares them afterwards. If the
 KL between them exceeds ``--target_step`` times what the selection justifies, the rate falls.
 

@@ -47,6 +47,13 @@ def command(talkative_model, prompts, tmp_path, monkeypatch):
     return make
 
 
+@pytest.fixture
+def by_rule(command):
+    """Make the reward a checker that passes all responses, and return the other flag that the rule needs."""
+    Path("rewards.py").write_text(REWARDS + "noise.correct_score = 0\n")
+    return "--use_lora"
+
+
 def logged(name, key):
     return [row[key] for row in rows_of(Path(name, "run"), key)]
 
@@ -114,20 +121,26 @@ def measuring(monkeypatch, steps):
         ([4, 1, 1, 1], [9 / 16, *[1 / 2] * 5]),
     ],
 )
-def test_with_lora_a_measurement_only_lowers_the_rate_of_the_rule(steps, expected, command, monkeypatch, capsys):
-    assert cli.main(command("run", f"{measuring(monkeypatch, steps)} --use_lora")) == 0
+def test_a_measurement_only_lowers_the_rate_of_the_rule(steps, expected, command, by_rule, monkeypatch, capsys):
+    assert cli.main(command("run", f"{measuring(monkeypatch, steps)} {by_rule}")) == 0
     assert logged("run", "step_size/learning_rate") == pytest.approx([6e-4 * factor for factor in expected])
     assert "0.0006, 6 times the usual rate with LoRA, because the model's weights are large" in capsys.readouterr().out
 
 
-def test_a_falling_schedule_does_not_magnify_a_step(command, monkeypatch):
-    assert cli.main(command("run", f"{measuring(monkeypatch, [0.9] * 4)} --use_lora --lr_scheduler_type linear")) == 0
+def test_with_lora_a_reward_that_is_no_checker_keeps_the_search(command, monkeypatch):
+    assert cli.main(command("run", f"{measuring(monkeypatch, [1e-6] * 4)} --use_lora")) == 0
+    assert rates("run")[0] == pytest.approx(1e-4)
+    assert rates("run")[-1] == pytest.approx(1e-3)
+
+
+def test_a_falling_schedule_does_not_magnify_a_step(command, by_rule, monkeypatch):
+    assert cli.main(command("run", f"{measuring(monkeypatch, [0.9] * 4)} {by_rule} --lr_scheduler_type linear")) == 0
     assert rates("run") == pytest.approx([6e-4 * (1 - step / 48) for step in range(48)])
 
 
-def test_a_resumed_run_keeps_its_control(command, monkeypatch):
+def test_a_resumed_run_keeps_its_control(command, by_rule, monkeypatch):
     monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *arguments: 1e-9)
-    once = "--use_lora --num_raft_iteration 1"
+    once = f"{by_rule} --num_raft_iteration 1"
     assert cli.main(command("rule", once)) == 0
     assert cli.main(command("given", f"{once} --learning_rate 1e-6 --target_step 4")) == 0
     for name, flags in {"rule": "--learning_rate 6e-4 --target_step 4", "given": ""}.items():
@@ -259,10 +272,10 @@ def test_other_algorithms_refuse_the_flag():
         settings("--algorithm grpo --target_step 1")
 
 
-def test_the_steps_of_lora_do_not_depend_on_its_scale(command):
+def test_the_steps_of_lora_do_not_depend_on_its_scale(command, by_rule):
     scales = {"usual": "", "small": "--lora_alpha 1", "large": "--use_rslora"}  # 1/32 and 4 times the usual one
     for name, flags in scales.items():
-        assert cli.main(command(name, f"--use_lora --num_raft_iteration 1 {flags}")) == 0
+        assert cli.main(command(name, f"{by_rule} --num_raft_iteration 1 {flags}")) == 0
     assert [rates(name)[0] for name in scales] == pytest.approx([6e-4, 32 * 6e-4, 6e-4 / 4], rel=0.02)
     moved = [logged(name, "step_size/kl")[0] for name in scales]
     assert max(moved) < 10 * min(moved)  # the KL grows with the square of the scale

@@ -108,7 +108,7 @@ def test_grouped_queries_never_take_the_quadratic_kernel(result, case):
 @pytest.mark.parametrize("case", [case for case in CASES if case.startswith("defaults")])
 def test_a_run_without_rate_and_lengths_chooses_them(result, case):
     log = result(case)["log"]
-    assert ("the rate falls if" if "lora" in case else "and then follows the measured steps") in log
+    assert "and then follows the measured steps" in log
     assert "--prompt_max_length 256: " in log
     assert ": 12 of 12 first responses ended" in log
 
