@@ -104,7 +104,7 @@ def describe(adapted: Any, names: Sequence[str]) -> str:
 def _matrices(model: Any) -> dict[str, Any]:
     """List the base's matrices that text passes through, without embeddings and output layer."""
     others = tuple(f"{name}." for name in other_modalities(model))
-    tables = {module.weight for module in model.modules() if isinstance(module, nn.Embedding)}
+    tables: set[Any] = {module.weight for module in model.modules() if isinstance(module, nn.Embedding)}
     tables.add(getattr(model.get_output_embeddings(), "weight", None))
     weights = {path.replace(".base_layer", ""): weight for path, weight in model.named_parameters()}
     return {

@@ -53,7 +53,7 @@ def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch
     for length in sorted({*map(len, prompts)}, reverse=True):
         members = [i for i, prompt in enumerate(prompts) if len(prompt) == length]
         cache = deepcopy(beginning)
-        if num_shared:
+        if cache is not None:
             cache.reorder_cache(torch.zeros(len(members), dtype=torch.long, device=device))
         rest = torch.tensor([[*prompts[i][num_shared:]] for i in members], device=device)
         found, cache = _read(model, rest, cache, num_shared)
