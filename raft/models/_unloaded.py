@@ -86,7 +86,8 @@ def _lacking(model: Any, base: Mapping[str, _Stored], saved: Mapping[str, _Store
     def bare(name: str) -> str:  # GPT-2's files lack the prefix
         return name.removeprefix(f"{model.base_model_prefix}.")
 
-    present = {*map(bare, saved), *map(bare, model.state_dict())}
+    loaded = dict(model.named_parameters(remove_duplicate=False))  # state_dict() would use the GPU in this thread
+    present = {*map(bare, saved), *map(bare, loaded)}
     unused = {*map(bare, getattr(model, "raft_unused", ()))}  # under the names that loading gave them
     unused_layers = {*map(layer_of, unused)} - {*map(layer_of, present)}
 

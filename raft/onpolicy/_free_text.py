@@ -62,7 +62,8 @@ def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
     if spec.kind != "function":
         return f"{spec.name} may know the right answers"
     columns = dict.fromkeys(column for prompt in prompts for column in prompt.extra)
-    read = [column for column in columns if checker.names(column) and _varies(column, prompts)]
+    counted = (column for column in columns if _is_named_as_answer(column) or _varies(column, prompts))
+    read = [*filter(checker.names, counted)]
     for column in read:
         if _is_named_as_answer(column) or not _is_condition(column, prompts):
             return f"the checker has a reference, the column {column}"

@@ -23,7 +23,8 @@ from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
 
 _COLUMNS = ("prompt", "response")
-_LOST_BACKSLASH = re.compile(r"[\b\f\r][a-z]+|\t(imes|ext|heta)\b")  # LaTeX that was typed into JSON
+# LaTeX that was typed into JSON. A tab that indents a line is honest.
+_LOST_BACKSLASH = re.compile(r"[\b\f\r][a-z]+|(?<![\n\t])\t(imes|heta|frac|riangle|an|au|ext[a-z]*(?=\{))(?![a-z])")
 _Key = tuple[str, tuple[str, ...]]  # the system message, and the other messages
 
 
@@ -42,7 +43,7 @@ class WrittenResponses(Sampler):
         if not os.path.isfile(path):
             raise UserError(f"{self.where}: file not found.")
         for source, row in iter_values(path, encoding=encoding, names=_COLUMNS):
-            prompt, response = _cells(row, source)
+            prompt, response = _cells(row, source, is_json=".json" in os.path.basename(path).lower())
             if response:
                 self.responses[_key_of(_messages(prompt, source))].append((source, response))
         if not self.responses:
@@ -95,7 +96,7 @@ def answered_first(prompts: Sequence[Prompt], samplers: Iterable[Sampler], seed:
     return [by_place[place] for place in range(len(prompts))]
 
 
-def _cells(row: object, source: str) -> tuple[object, str]:
+def _cells(row: object, source: str, *, is_json: bool) -> tuple[object, str]:
     """Return the prompt and the response of a row."""
     if isinstance(row, UserError):  # a line of a table that could not be read
         raise row
@@ -106,7 +107,7 @@ def _cells(row: object, source: str) -> tuple[object, str]:
     if isinstance(response, dict | list):
         raise UserError(f'{source}: field "response": got {brief(response)}, expected a text in quotation marks.')
     text = "" if response is None else str(response).replace("\r\n", "\n")
-    if command := _LOST_BACKSLASH.search(text):
+    if is_json and (command := _LOST_BACKSLASH.search(text)):
         typed = json.dumps(command[0]).strip('"')
         raise UserError(
             f'{source}: field "response": found {typed}, which JSON reads as a control character. Write \\{typed}.'
@@ -122,7 +123,8 @@ def _messages(prompt: object, source: str) -> Sequence[Message]:
 
 
 def _is_dialogue(value: object) -> bool:
-    return isinstance(value, list) and bool(value) and all(isinstance(turn, dict) and "role" in turn for turn in value)
+    turns = value if isinstance(value, list) else []
+    return bool(turns) and all(isinstance(turn, dict) and {"role", "content"} <= turn.keys() for turn in turns)
 
 
 def _key_of(messages: Iterable[Message]) -> _Key:

@@ -12,7 +12,7 @@ from raft.core.versions import Since, rules
 _RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.1.0", "1.2.0", "1.3.0")  # by format
 _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
-    ("the rate of RAFT with LoRA", "align", "RATE_BY_RULE"),
+    ("the rate of RAFT with LoRA and checkers", "align", "RATE_BY_RULE"),
     ("the KL budget of long responses", "align", "FIXED_BUDGET"),
     ("declared learned rewards", _SAMPLING, "DECLARED_REWARDS"),
     ("answers such as 4.0 in tables", _SAMPLING, "WHOLE_FLOATS"),

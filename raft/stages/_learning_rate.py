@@ -36,6 +36,8 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_
 def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     """Fit RAFT's rate to the model, unless it is fixed or searched for. A resumed run does as at its start."""
     if not distributed.broadcast(bool(_stored_reason(run)) if run.resumes else _can_fit(config)):
+        if config.step.target_step and not searches_its_rate(config) and distributed.is_main():  # else it has said so
+            print(f"learning rate: starts at {config.training.learning_rate:g}, and then follows the measured steps")
         return config
     config = with_learning_rate(config, run)
     if config.step.target_step and distributed.is_main():

@@ -131,6 +131,8 @@ def test_a_table_of_typed_prompts_works_too(align):
         ({"prompt": "question 1", "response": {"a": 1}}, 'mine.jsonl:1: field "response": got'),
         ({"prompt": "question 1", "response": "So \boxed{3}"}, r"found \boxed, which JSON reads as a control"),
         ({"prompt": "question 1", "response": "\frac{1}{2}"}, r"Write \\frac."),
+        ({"prompt": "question 1", "response": "2\times3"}, r"Write \\times."),
+        ({"prompt": '[{"role": "admin"}]', "response": "if a:\n\text = 1"}, "found an unknown prompt"),  # both honest
         (None, "--candidates mine.jsonl: file not found"),
     ],
 )
