@@ -134,7 +134,8 @@ def is_supported_by_backends(base: str, settings: dict[str, Any]) -> bool:
     """Whether a rollout backend supports an adapter: plain LoRA, and not of tied embeddings."""
     plain = {"target_modules", "layers_to_transform", "use_rslora", "rank_pattern", "alpha_pattern"}
     is_added = settings.get("init_lora_weights") not in ("pissa", "olora", "mica")
-    tied = isinstance(settings.get("target_modules"), list) and base != "untied"
+    modules = settings.get("target_modules")
+    tied = isinstance(modules, list) and bool(modules) and base != "untied"
     return settings.keys() <= plain | {"init_lora_weights", "target_parameters"} and is_added and not tied
 
 
