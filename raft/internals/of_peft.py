@@ -3,8 +3,6 @@
 * ``lora.Linear`` and its dictionaries by adapter name are needed to add an adapter's output before rounding to bf16.
 * The classes of peft's wrappers are needed to merge sharded weights layer by layer, and to see which of two tied
   embeddings has an adapter.
-* ``ParamWrapper._activate_lora`` adds an adapter to the experts. Sampling calls it once, and not for every token.
-* ``all-linear`` is resolved by two functions that peft calls only if that name stands alone.
 * ``is_torchao_available`` caches its answer.
 """
 
@@ -135,48 +133,6 @@ def merged_copies(model: nn.Module, *, kept: KeptCopies | None = None) -> Iterat
                 forward = _with_adapters(half, layer) if half else linear_with(_merged_weight(layer), base.bias)
                 stack.enter_context(patched(layer, {"forward": forward}))
         yield
-
-
-@contextmanager
-def merged_experts(model: nn.Module) -> Iterator[None]:
-    """Add the adapter to copies of the experts once. peft computes the same sum in every forward pass."""
-    with ExitStack() as stack, torch.no_grad():
-        sums = [(layer, _sum_of(layer)) for layer in wrapped_parameters(model)]
-        for layer, weight in sums:
-            stack.enter_context(patched(layer.get_base_layer(), {layer.parameter_name: weight}))
-            stack.enter_context(patched(layer, {"forward": layer.base_layer}))
-        yield
-
-
-def _sum_of(layer: Any) -> torch.Tensor:
-    with layer._activate_lora(layer.active_adapters):
-        weight: torch.Tensor = getattr(layer.get_base_layer(), layer.parameter_name)
-    return weight
-
-
-def wrapped_parameters(model: nn.Module) -> list[Any]:
-    """List the wrappers of weights that are not those of linear layers: fused experts, and routers."""
-    return [layer for layer in model.modules() if type(layer).__name__ == "ParamWrapper"]
-
-
-def merged_expert_bytes(model: nn.Module) -> int:
-    """Count the memory that :func:`merged_experts` takes."""
-    return sum(layer.get_param().nbytes for layer in wrapped_parameters(model))
-
-
-def adapted_weights(model: nn.Module) -> set[Any]:
-    """Return the parameters of the base model that have an adapter."""
-    names = {layer: getattr(layer, "parameter_name", "weight") for layer in adapted_layers(model).values()}
-    return {dict(layer.get_base_layer().named_parameters()).get(name) for layer, name in names.items()}
-
-
-def spell_out_all_linear(settings: Any, model: nn.Module) -> None:
-    """Replace ``all-linear`` in a ``peft.LoraConfig`` by the modules and parameters that it means for a model."""
-    from peft.tuners.tuners_utils import _maybe_include_all_linear_layers
-    from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
-
-    convert_peft_config_for_transformers(settings, model=model, conversions=None)
-    _maybe_include_all_linear_layers(settings, model)
 
 
 def _with_adapters(base: Product, layer: Any) -> Product:

@@ -6,7 +6,6 @@
 * ``_weight_conversions`` would make saving undo the conversions of loading. Saving by shards undoes them itself.
 * ``_from_config`` and ``conversion_mapping`` are needed to build a classifier that no auto class knows.
 * ``_is_stateful``, ``_hf_peft_config_loaded`` and ``_checkpoint_conversion_mapping`` have no public names.
-* ``_keys_to_ignore_on_load_unexpected`` names the tensors that loading skips without a word.
 * ``unset_hf_deepspeed_config`` is the only way to end sharded loading, and ``_hf_deepspeed_config_weak_ref`` pauses it.
 * ``use_gqa_in_sdpa`` passes grouped keys to torch even where only the kernel with quadratic memory accepts them.
 * If a tokenizer does not override ``_encode_plus``, its backend gives the same IDs in two thirds of the time.
@@ -17,9 +16,8 @@
 from __future__ import annotations
 
 import inspect
-import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -290,24 +288,6 @@ def _saved_weights(model: Any) -> dict[str, Any]:
     names = sorted(state, key=lambda name: name in model.all_tied_weights_keys)
     originals = {id(state[name]): name for name in reversed(names)}
     return {name: weight for name, weight in state.items() if originals[id(weight)] == name and name not in ignored}
-
-
-def _as_in_files(model: Any, weights: dict[str, Any]) -> dict[str, Any]:
-    """Give the weights of a layer the names and the layout that they have in a model's files."""
-    from transformers.core_model_loading import revert_weight_conversion
-
-    return {name: tensor.contiguous() for name, tensor in revert_weight_conversion(model, weights).items()}
-
-
-def as_in_files(model: Any, weights: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
-    """Convert weights one by one to the names and the layout of a model's files, where experts may be separate."""
-    for name, weight in weights:
-        yield from _as_in_files(model, {name: weight}).items()
-
-
-def ignored_in_files(model: Any, name: str) -> bool:
-    """Whether a model declares that it does not load this tensor."""
-    return any(re.search(pattern, name) for pattern in model._keys_to_ignore_on_load_unexpected or ())
 
 
 def _loads_sharded() -> bool:

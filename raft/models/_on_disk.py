@@ -26,8 +26,9 @@ from torch import nn
 
 from raft.core import memory
 from raft.functional.rounding import narrow
+from raft.internals._file_layout import layer_in_files
 from raft.internals._on_demand import OnDemand, Source, set_source, set_values, source_of
-from raft.internals.of_transformers import _as_in_files, _saved_weights
+from raft.internals.of_transformers import _saved_weights
 from raft.models._weight_files import INDEX, SINGLE_FILE, read_header, weight_files
 
 SHARD_BYTES = 2 * 10**9
@@ -160,7 +161,7 @@ def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.d
 
     def tensors(convert: Callable[..., torch.Tensor]) -> Iterator[tuple[str, torch.Tensor]]:
         for layer in layers:
-            yield from _as_in_files(model, {name: convert(weight, dtype) for name, weight in layer.items()}).items()
+            yield from layer_in_files(model, {name: convert(weight, dtype) for name, weight in layer.items()}).items()
 
     header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
     empty, end = dict(tensors(_without_values)), 0

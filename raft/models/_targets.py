@@ -11,10 +11,11 @@ from transformers.pytorch_utils import Conv1D
 
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
+from raft.internals._experts import adapted_weights, routed_experts
 from raft.internals.of_deepspeed import full_shape
-from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_weights
+from raft.internals.of_peft import QUANTIZED_LAYERS
 from raft.models.classes import other_modalities
-from raft.models.experts import FUSED, routed_experts
+from raft.models.experts import FUSED
 
 ALL_LINEAR, EXPERTS = "all-linear", "experts"
 _IN_OLDER_FILES = {"input_linear": "experts.gate_up_proj", "output_linear": "experts.down_proj"}

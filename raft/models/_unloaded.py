@@ -15,7 +15,7 @@ from typing import Any
 from raft.core import hub, json_file
 from raft.core.errors import UserError, reason_of
 from raft.core.terminal import warn_once
-from raft.internals.of_transformers import ignored_in_files
+from raft.internals._file_layout import ignored_in_files
 from raft.models._on_disk import layer_of
 from raft.models._weight_files import INDEX, read_header, weight_files
 from raft.models.loading import CONSTANTS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,11 @@ from raft.core.terminal import warn_once
 from raft.data.loading import telling_rows
 from raft.data.rows import Row
 from raft.internals.of_transformers import forget_conversions, without_deepspeed_settings
-from raft.models import earlier, value_heads
+from raft.models import value_heads
 from raft.models._on_disk import is_on_demand
+from raft.models._whole import with_other_modalities
 from raft.models.adapter_settings import adapter_base, as_base_of
-from raft.models.classes import is_classifier, is_multimodal, text_trainable
+from raft.models.classes import is_classifier, text_trainable
 from raft.models.loading import cast, check_context_length, load_full_model, reward_model_error
 from raft.models.lora import adapter_task, load_adapter, load_merged_config, merge
 from raft.models.pretrained import MODEL_FLAG, check_model_path, is_adapter, is_encoder, load_config
@@ -97,30 +99,10 @@ def load_merged(
             model = _load(auto_class, base_config, torch.float32, **options)
     merged = merge(load_adapter(model, adapter), adapter)
     if auto_class is AutoModelForCausalLM:
-        merged = with_other_modalities(merged, base_config, on_disk=is_on_demand(merged))
+        merged = with_other_modalities(merged, base_config, partial(load_causal_lm, on_disk=is_on_demand(merged)))
     if not stays_on_disk:
         cast(merged, dtype)
     return text_trainable(merged.requires_grad_(True))  # peft froze the base
-
-
-def with_other_modalities(merged: Any, base: ModelConfig, *, on_disk: bool = True) -> Any:
-    """Put a language model back into its vision-language base, if its adapter knew only the text part."""
-    if is_multimodal(merged.config) or not earlier._merges_whole():
-        return merged
-    trust = base.trust_remote_code
-    if not is_multimodal(load_merged_config(base.model_name_or_path, AutoModelForCausalLM, trust_remote_code=trust)):
-        return merged
-    whole = _load(AutoModelForCausalLM, base, torch.float32, on_disk=on_disk)
-    for name, weight in merged.get_decoder().named_parameters(remove_duplicate=False):
-        owner, _, leaf = name.rpartition(".")
-        setattr(whole.get_decoder().get_submodule(owner), leaf, weight)
-    whole.set_input_embeddings(merged.get_input_embeddings())
-    whole.set_output_embeddings(merged.get_output_embeddings())
-    whole.generation_config = merged.generation_config
-    whole.config.get_text_config().vocab_size = merged.config.vocab_size
-    whole.config.tie_word_embeddings = merged.config.tie_word_embeddings
-    whole.all_tied_weights_keys = whole.get_expanded_tied_weights_keys(all_submodels=True)
-    return whole
 
 
 def check_fits_context(

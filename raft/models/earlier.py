@@ -39,21 +39,6 @@ def lora_options(current: dict[str, Any]) -> dict[str, Any]:
     return current | {"exclude_modules": None, "target_parameters": None}
 
 
-def _reaches_named_weights() -> bool:
-    """Whether names are looked up in the model. Up to format 9, only those of transformers 4 reached experts."""
-    return Since.NAMED_WEIGHTS.applies()
-
-
-def _merges_whole() -> bool:
-    """Whether a merged adapter of the text part gets the other modalities back. Up to format 9, it did not."""
-    return Since.WHOLE_MERGE.applies()
-
-
-def _samples_windows_fast() -> bool:
-    """Whether windows and hybrids have the faster ways of sampling. Up to format 9, a journal has other batches."""
-    return Since.SAMPLED_WINDOWS.applies()
-
-
 def tokenizer_check() -> Callable[..., None]:
     """Return the function that makes a tokenizer follow its tokenizer.json. Format 2 takes it as it is loaded."""
     if Since.VERIFIED_TOKENIZER.applies():

@@ -10,7 +10,6 @@ import torch
 from safetensors.torch import load_file
 
 from raft.functional.rounding import narrow
-from raft.internals.of_deepspeed import full_shape
 from raft.models.adapter_settings import ADAPTER_WEIGHTS, PREFIX, beyond_plain, read_settings
 from raft.models.sharding import full_weights
 
@@ -22,17 +21,6 @@ FUSED |= dict.fromkeys(("down_proj", "w2"), "experts.down_proj") | {"gate": "gat
 def has_fused_experts(model: Any) -> bool:
     """Whether the experts of a layer are one parameter."""
     return any(name.endswith(".experts.down_proj") for name, _ in model.named_parameters())
-
-
-def routed_experts(model: Any) -> dict[str, Any]:
-    """Return the weights that hold one matrix for each expert of a layer, by their names without peft's wrappers."""
-    return {
-        f"{path}.{name}".replace(".base_layer", ""): weight
-        for path, module in model.named_modules()
-        if "expert" in f"{path} {type(module).__name__}".lower()
-        for name, weight in module.named_parameters(recurse=False)
-        if len(full_shape(weight)) == 3
-    }
 
 
 def fused_targets(model: Any, names: Sequence[str]) -> list[str] | None:

@@ -27,7 +27,7 @@ from raft.internals.of_transformers import (
     is_stateful,
     keep_grouped_experts,
 )
-from raft.models import earlier
+from raft.models._earlier import samples_windows_fast
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models._quantized_layer import keep_4bit_layout
 from raft.models.classes import model_class, text_trainable
@@ -226,7 +226,7 @@ def has_full_attention(config: Any, length: int | None = None) -> bool:
     text = config.get_text_config()
     named = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
     window = getattr(text, "sliding_window", None)
-    if length and isinstance(window, int) and length <= window and earlier._samples_windows_fast():
+    if length and isinstance(window, int) and length <= window and samples_windows_fast():
         has_others = any(getattr(text, other, None) for other in WINDOWS if other != "sliding_window")
         return not has_others and set(named or ()) <= {"full_attention", "sliding_attention"}
     if named:  # other window settings may belong to other layers, but sliding_window has applied to all of them

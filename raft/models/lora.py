@@ -21,20 +21,13 @@ from raft.core.errors import UserError, brief
 from raft.core.memory import is_out_of_memory
 from raft.core.terminal import note, warn_once
 from raft.functional.rounding import narrow
+from raft.internals._experts import spell_out_all_linear, wrapped_parameters
 from raft.internals._on_demand import postpone
 from raft.internals.of_deepspeed import full_shape
-from raft.internals.of_peft import (
-    QUANTIZED_LAYERS,
-    adapted_layers,
-    matrix_of,
-    prepare_peft,
-    set_dropout,
-    spell_out_all_linear,
-    splits_tied,
-    wrapped_parameters,
-)
+from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
+from raft.models._earlier import reaches_named_weights
 from raft.models._on_disk import is_on_demand
 from raft.models._targets import ALL_LINEAR, Targets, describe, is_named, refuse_variants_on_experts, targets_of
 from raft.models._trained_base import quantisation_of, round_base
@@ -180,7 +173,7 @@ def _settings(
 
 
 def _targets_of(model: Any, name: str) -> Targets:
-    if earlier._reaches_named_weights():
+    if reaches_named_weights():
         return targets_of(model, name)
     weights = earlier.lora_options({"target_parameters": fused_targets(model, [name])})["target_parameters"]
     return [name], weights or []

@@ -22,8 +22,8 @@ from raft.engine.build import (
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.functional.engine_memory import gathers_whole
+from raft.internals._experts import experts_fit_on_cpu, merged_expert_bytes, wrapped_parameters
 from raft.internals.of_deepspeed import full_shape
-from raft.internals.of_peft import merged_expert_bytes, wrapped_parameters
 from raft.internals.of_torch import to_pack
 from raft.models.loading import DTYPES, check_context_length, max_context_length
 from raft.models.pretrained import MODEL_FLAG
@@ -41,7 +41,6 @@ from raft.rollout.decoding.capacity import (
     MAX_SLOTS,
     VLLM_OWN,
     Room,
-    experts_fit_on_cpu,
     num_slots,
     slot_bytes,
     vllm_weights,

@@ -5,24 +5,29 @@ from __future__ import annotations
 import math
 from typing import Any
 
+import torch
 from transformers import AutoModel
 
-from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
 from raft.core.terminal import warn_once
-from raft.models.experts import routed_experts
+from raft.internals._experts import routed_experts
+from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models.loading import DTYPES
+from raft.models.lora import load_merged_config
 from raft.models.quantization import BYTES, is_published_quantised, quantizable_layers
-from raft.planning.models import meta_model
 
 _GIB = 2**30
 
 
 def _body_with_experts(config: Any) -> Any:
     """Return the shapes of a run's model, if it has fused experts that are not quantised in its files; else None."""
+    name, trust = config.model.model_name_or_path, config.model.trust_remote_code
+    auto: Any = AutoModel
     try:
-        body = meta_model(AutoModel, config.model).requires_grad_(False)
-    except UserError:  # loading reports it
+        shape = load_merged_config(name, auto, trust_remote_code=trust)
+        with torch.device("meta"), without_downloaded_kernels():
+            body = auto.from_config(shape, trust_remote_code=trust).requires_grad_(False)
+    except Exception:  # a model's own code raises any type; loading reports what matters
         return None
     return body if routed_experts(body) and not is_published_quantised(body) else None
 

@@ -55,7 +55,7 @@ def language_model(config: ModelConfig, lora: LoraConfig | None = None) -> Any:
 
 
 def _language_model(config: ModelConfig, lora: LoraConfig | None) -> Any:
-    model = _prepare(meta_model(AutoModelForCausalLM, config), config, lora, task="CAUSAL_LM")
+    model = _prepare(_build(AutoModelForCausalLM, config), config, lora, task="CAUSAL_LM")
     model.raft_loading_bytes = _loading_bytes(model, config, lora or LoraConfig(use_lora=False))
     return model
 
@@ -91,7 +91,7 @@ def _score_model(config: ModelConfig, lora: LoraConfig | None, base: str | None,
     name = config.model_name_or_path
     has_new_head = lora is not None or is_adapter(name) or find_value_head(name, flag) is not None
     settings = {"num_labels": 1, "pad_token_id": 0} if has_new_head else {}
-    classifier = meta_model(AutoModelForSequenceClassification, config, base=base, flag=flag, **settings)
+    classifier = _build(AutoModelForSequenceClassification, config, base=base, flag=flag, **settings)
     if not has_new_head:
         refuse_other_task(classifier.config, where=f"{flag}: {config.model_name_or_path}")
     has_own_code = type(classifier).__module__.startswith("transformers_modules")
@@ -123,10 +123,9 @@ def write_llama(shape: Sequence[str], model: ModelConfig, directory: str) -> Non
     tokenizer.save_pretrained(directory)
 
 
-def meta_model(
+def _build(
     auto_class: Any, config: ModelConfig, *, base: str | None = None, flag: str = MODEL_FLAG, **settings: Any
 ) -> Any:
-    """Build a model in fp32, with other ``settings`` in its configuration."""
     name, trust = config.model_name_or_path, config.trust_remote_code
     shape = load_merged_config(name, auto_class, base=base, flag=flag, trust_remote_code=trust)
     attention = attention_of(config, shape)

@@ -11,7 +11,7 @@ import torch
 from raft.data.tokens.batching import Batch, collate
 from raft.data.tokens.encoding import TokenRow
 from raft.functional.engine_memory import gathers_whole
-from raft.internals.of_peft import merged_expert_bytes
+from raft.internals._experts import experts_fit_on_cpu, merged_expert_bytes
 from raft.internals.of_torch import to_pack
 from raft.models.kv_cache import cache_bytes, measured_cache_bytes
 from raft.onpolicy._filling import filling_advice
@@ -26,7 +26,6 @@ from raft.rollout.decoding.capacity import (
     MAX_SLOTS,
     VLLM_OWN,
     Room,
-    experts_fit_on_cpu,
     num_slots,
     slot_bytes,
     vllm_weights,

@@ -64,7 +64,7 @@ def test_a_window_that_no_text_reaches_is_full_attention(family, window, tmp_pat
     for batch_size in (12, 8):
         assert_greedy(model, sampled(model, backend, batch_size=batch_size)[0])
     with backend.sampling_from(nullcontext(model)):
-        has_slots = backend.streams_up_to(203 + 5)
+        has_slots = backend._streams_up_to(203 + 5)
         assert not backend.has_slots_for_episodes()
     assert has_slots == (window == 208 and family != "Gemma 4 (text)")  # its layers have heads of two sizes
 

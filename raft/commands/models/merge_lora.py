@@ -36,8 +36,9 @@ from raft.models import _on_disk, lora, value_heads
 from raft.models._merged_update import read_update, update_after_merge, write_update
 from raft.models._quantised_record import needs_quantised_base
 from raft.models._unloaded import add_unloaded
+from raft.models._whole import with_other_modalities
 from raft.models.adapter_settings import adapter_base, as_base_of
-from raft.models.auto import load_causal_lm, load_classifier, with_other_modalities
+from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.loading import DTYPES
 from raft.models.lora import adapter_task, load_adapter, num_labels, refuse_headless_adapter
 from raft.models.modelfile import write_modelfile
@@ -159,7 +160,7 @@ def merge(
     if is_reward:
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
     else:
-        model = with_other_modalities(model, _model(config, base))
+        model = with_other_modalities(model, _model(config, base), load)
     for remark in set_generation_eos(model, tokenizer):
         print(remark)
     if dtype == torch.float32 and at_risk_in_bf16(model.parameters()):

@@ -11,8 +11,9 @@ import torch
 
 from raft.core.config import ModelConfig
 from raft.core.memory import half_after_oom, is_out_of_memory
+from raft.internals._experts import merged_experts
 from raft.internals._half_weights import KeptCopies
-from raft.internals.of_peft import merged_copies, merged_experts
+from raft.internals.of_peft import merged_copies
 from raft.internals.of_torch import packed_weights
 from raft.models.kv_cache import crosses_rope_switch
 from raft.models.loading import has_full_attention
@@ -106,7 +107,7 @@ class NativeBackend(Backend):
             self._streams = takes_slots(self._model)
         return self._streams
 
-    def streams_up_to(self, length: int) -> bool:
+    def _streams_up_to(self, length: int) -> bool:
         """See :class:`Backend`."""
         config = self._model.config
         if has_full_attention(config) or not has_full_attention(config, length):

@@ -65,7 +65,7 @@ class Backend:
         """Whether :meth:`stream` works for the current policy."""
         return False
 
-    def streams_up_to(self, length: int) -> bool:
+    def _streams_up_to(self, length: int) -> bool:
         """Whether :meth:`stream` works if no prompt with its response has more tokens than this."""
         return self.streams()
 

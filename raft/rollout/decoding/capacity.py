@@ -91,11 +91,6 @@ def num_slots(model: Any, room: Room, slot: int, *, num_samples: int, num_proces
     return ceil(share / ceil(share / limit))  # this model samples in chunks, and all ranks should get equally many
 
 
-def experts_fit_on_cpu(num_bytes: int, memory: int) -> bool:
-    """Whether a process has room for a merged copy of the experts. Each training step makes one too."""
-    return 3 * num_bytes <= memory
-
-
 def vllm_weights(backend: BackendConfig, model: Any, dtype: torch.dtype) -> int:
     """Count the bytes of vLLM's copy of a model on one GPU. It gets 4-bit weights restored."""
     sizes = (full_shape(one).numel() * (2 if one.dtype == torch.uint8 else 1) for one in model.parameters())

@@ -129,7 +129,7 @@ def rollout(
     """
     total, draw = len(prompts) * num_samples, Draw(seed, purpose, iteration, first_id, attempt, numbers=numbers)
     length = max(map(len, prompts), default=0) + sampling.max_tokens
-    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams_up_to(length)))
+    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend._streams_up_to(length)))
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streams else rollout_batch_size)
     sharing = shared_chunks(chunks, prompts, sampling, draw, backend.identity)
     with sharing as (units, on_tokens), _reporting(backend, draw, total, on_ended) as report:

@@ -29,10 +29,11 @@ from raft.core.errors import UserError
 from raft.core.requirements import install_command
 from raft.data.chat.tokenizing import vocabulary_size
 from raft.data.chat.turns import end_tokens
-from raft.internals.of_transformers import as_in_files, unwrapped
+from raft.internals._experts import routed_experts
+from raft.internals._file_layout import as_in_files
+from raft.internals.of_transformers import unwrapped
 from raft.models.adapter_settings import adapter_base
 from raft.models.adapter_vocabulary import outside_layers
-from raft.models.experts import routed_experts
 from raft.models.loading import num_token_ids
 from raft.models.lora import merged_weights
 from raft.models.pretrained import is_adapter, load_config
