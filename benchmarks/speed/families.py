@@ -1,4 +1,4 @@
-"""What sampling costs with windows, hybrids and an adapter on experts, beside Llama and ``generate``.
+"""Compare the cost of sampling with windows, hybrids and adapted experts to that of Llama and ``generate``.
 
     python benchmarks/speed/families.py
 
