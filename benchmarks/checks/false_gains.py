@@ -20,7 +20,7 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
 
 from benchmarks.learning import print_table
 from raft.functional._outcome import BETTER
-from raft.reports._held_out_rows import HeldOutRows
+from raft.reports._verdict.held_out_rows import HeldOutRows
 
 SIZES = (1, 9, 10, 15, 30, 100, 500)
 

@@ -27,7 +27,7 @@ from benchmarks.common import run_raft
 from benchmarks.learning import difference, once, print_table
 from benchmarks.tasks.trial import SMOL_135M, Result, raft, rows_of
 from raft.functional.diversity import diversity_report
-from raft.reports._measures import repeats_itself
+from raft.reports._verdict.measures import repeats_itself
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english,label=POSITIVE"

@@ -33,7 +33,7 @@ from benchmarks.tasks.trial import raft
 from raft.core.errors import UserError
 from raft.data.dialogues import parse_markup
 from raft.data.files.values import iter_values
-from raft.reports._measures import repeats_itself
+from raft.reports._verdict.measures import repeats_itself
 from raft.reports.blind import count_verdicts, write_sheet
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 

@@ -35,7 +35,7 @@ from raft.internals.of_deepspeed import read_trained_weights
 from raft.models.scoring import output_layer
 from raft.rewards.models.reward_model import load_reward_model
 from raft.runs.files import write_jsonl
-from raft.stages._fitted_head import fitted
+from raft.stages._reward.fitted_head import fitted
 from raft.stages.reward_config import PreferenceConfig
 
 NUM_TRAIN, NUM_TEST, NUM_DOUBLED, MAX_TOKENS = 400, 500, 30, 170

@@ -22,7 +22,7 @@ from benchmarks.learning import difference, print_table
 from benchmarks.tasks.trial import raft
 from raft.data.files.values import iter_values
 from raft.functional.diversity import diversity_report
-from raft.reports._measures import repeats_itself
+from raft.reports._verdict.measures import repeats_itself
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english,label=POSITIVE"

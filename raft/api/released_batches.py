@@ -192,7 +192,7 @@ def encode_pairs(
 
 def encode(data: Any, config: Any, template: ConversationTemplate) -> tuple[list[PairRow], list[PairRow]]:
     """Split and tokenise the preference pairs of a decoder, and print how many were dropped."""
-    from raft.stages._data_set import encode_split
+    from raft.stages._offline.data_set import encode_split
 
     options = {"max_length": config.max_length, "overlong": config.overlong}
     train, held_out = encode_split(data, lambda rows: encode_scored_pairs(rows, template, **options))

@@ -56,7 +56,7 @@ from raft.rollout.decoding import rollout
 from raft.rollout.decoding.capacity import MAX_SLOTS
 from raft.rollout.samplers import model_sampler
 from raft.rollout.samples import Sample
-from raft.stages._data_set import encode_split
+from raft.stages._offline.data_set import encode_split
 
 # ---------------------------------------------------------------- formats
 

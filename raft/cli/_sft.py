@@ -18,11 +18,11 @@ from raft.commands.task.evaluate_config import EvaluateConfig
 from raft.core import distributed, signals
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.reports._offline_verdict import with_task_result
+from raft.reports._verdict.offline import with_task_result
 from raft.reports.evaluation import conclusions, main_kind
 from raft.reports.page.records import read_records
 from raft.runs.files import write_json
-from raft.stages._conclusion import print_verdict
+from raft.stages._offline.conclusion import print_verdict
 from raft.stages.sft import _train
 from raft.stages.sft_config import SFTConfig
 

@@ -36,9 +36,9 @@ MOVES = {
     **_names("models.quantization", "models._quantized_layer", "BLOCK_SIZE Linear8bit Ragged4bit keep_4bit_layout"),
     **_names("models.weights", "models._weight_files", "MAX_HEADER_BYTES"),
     **_names("onpolicy.checkpoints", "engine._keeping", "MAX_MINUTES"),
-    **_names("stages.supervised", "stages._data_set", "R load_data_set encode_split"),
-    **_names("stages.reward_modeling", "stages._reward_export", "measured_contract"),
-    **_names("stages.reward_modeling", "stages._reward_pairs", "padding_fraction"),
+    **_names("stages.supervised", "stages._offline.data_set", "R load_data_set encode_split"),
+    **_names("stages.reward_modeling", "stages._reward.export", "measured_contract"),
+    **_names("stages.reward_modeling", "stages._reward.pairs", "padding_fraction"),
     **_names("stages.reward_modeling", "stages.reward_config", "PreferenceConfig"),
     # From 896c640c
     **_names("algorithms.raft", _STEPS, "earlier_rows"),

@@ -17,9 +17,9 @@ from raft.functional.statistics import describe_number
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict
 from raft.onpolicy.rounds import NO_SIGNAL
-from raft.reports._balance import Balance
-from raft.reports._measure_table import cells, laid_out, skill_rows
-from raft.reports._sources import Sources
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.measure_table import cells, laid_out, skill_rows
+from raft.reports._verdict.sources import Sources
 from raft.reports.changes import (
     change_in_accuracy,
     describe_changes,

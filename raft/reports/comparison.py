@@ -24,8 +24,8 @@ from raft.functional.statistics import (
     mean_interval,
 )
 from raft.onpolicy.metrics import repeats_verdict
-from raft.reports._balance import joined
-from raft.reports._measure_table import cells, laid_out
+from raft.reports._verdict.balance import joined
+from raft.reports._verdict.measure_table import cells, laid_out
 from raft.runs.files import json_safe
 
 

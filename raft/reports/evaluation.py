@@ -15,10 +15,10 @@ from raft.functional._outcome import BETTER, UNCHANGED, UNKNOWN, WORSE, outcome_
 from raft.functional.statistics import MIN_PAIRS, plausible_range
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format
-from raft.reports._balance import Balance, joined
-from raft.reports._measure_table import cells, laid_out
-from raft.reports._measures import UNCLEAR
-from raft.reports._sources import Source, Sources
+from raft.reports._verdict.balance import Balance, joined
+from raft.reports._verdict.measure_table import cells, laid_out
+from raft.reports._verdict.measures import UNCLEAR
+from raft.reports._verdict.sources import Source, Sources
 from raft.reports.changes import (
     Change,
     Pair,

@@ -19,10 +19,10 @@ from raft.functional._outcome import BETTER, UNCHANGED, UNKNOWN, WORSE, outcome_
 from raft.functional.statistics import MIN_PAIRS, mean_interval, plausible_range
 from raft.functional.stopping import HeldOutResult, Limits, violated_limit
 from raft.functional.text_features import FILLED
-from raft.reports._balance import Balance, change_of, course
-from raft.reports._doubts import doubts_about_gain
-from raft.reports._measure_table import number_format
-from raft.reports._sources import Sources
+from raft.reports._verdict.balance import Balance, change_of, course
+from raft.reports._verdict.doubts import doubts_about_gain
+from raft.reports._verdict.measure_table import number_format
+from raft.reports._verdict.sources import Sources
 from raft.reports.changes import NEARLY_ALL, causes_of_no_change, describe_difference, paired
 from raft.reports.decline import training_warning
 from raft.reports.metrics_log import number, read_metrics

@@ -15,7 +15,7 @@ from raft.core import json_file
 from raft.core._choices import was_derived
 from raft.core.errors import UserError
 from raft.core.terminal import visible, without_passwords
-from raft.reports._remedies import remedy_for
+from raft.reports._verdict.remedies import remedy_for
 from raft.reports.metrics_log import number, read_metrics
 from raft.reports.verdict import Verdict, verdict_of_run
 from raft.runs._stored_run import run_around, settings_of

@@ -43,13 +43,13 @@ from raft.runs.files import naming
 from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
-from raft.stages._conclusion import conclude, print_verdict
-from raft.stages._data_length import with_length_of_data
-from raft.stages._data_set import encode_split, load_data_set, seen_in_run, within_context
-from raft.stages._evidence import held_out_pairs
 from raft.stages._learning_rate import with_learning_rate
-from raft.stages._new_tokens import NewTokens
-from raft.stages._writing_check import WritingCheck
+from raft.stages._offline.conclusion import conclude, print_verdict
+from raft.stages._offline.data_length import with_length_of_data
+from raft.stages._offline.data_set import encode_split, load_data_set, seen_in_run, within_context
+from raft.stages._offline.evidence import held_out_pairs
+from raft.stages._offline.new_tokens import NewTokens
+from raft.stages._offline.writing_check import WritingCheck
 from raft.stages.common import open_run
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import fit

@@ -14,7 +14,7 @@ from raft.core.preference_config import PreferenceLossConfig
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy._defaults import DPO, Default, derive, usual
-from raft.stages._stopping_config import OfflineStoppingConfig
+from raft.stages._offline.stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import PairsConfig
 
 

@@ -26,7 +26,7 @@ from raft.onpolicy.setup import load_run
 from raft.planning.disk import on_policy_disk
 from raft.reports._stall import stall_metrics, stall_notice
 from raft.reports._unsolved import describe_unsolved, write_unsolved
-from raft.reports._usable import WhyWorse
+from raft.reports._verdict.usable import WhyWorse
 from raft.reports.alignment import iteration_text, summarize, write_before_after
 from raft.reports.changes import paired
 from raft.reports.decline import held_out_warning, prompt_metrics, training_warning

@@ -70,8 +70,8 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Prompt
-from raft.stages._data_set import load_data_set
-from raft.stages._spoiled_pairs import with_spoiled
+from raft.stages._offline.data_set import load_data_set
+from raft.stages._reward.spoiled_pairs import with_spoiled
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_setup import _with_its_length, pair_reader

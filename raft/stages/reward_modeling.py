@@ -2,7 +2,7 @@
 
 The model is the base model with a linear score head, applied at the EOS that closes the response; an encoder has
 the head of its classifier. By default, LoRA adapters of all linear layers and the full head are trained, and a new
-head is then fitted to the pairs: see ``raft.stages._fitted_head``.
+head is then fitted to the pairs: see ``raft.stages._reward.fitted_head``.
 
     raft reward --dataset_path data/hh_rlhf.jsonl --output_dir output_models/reward
 """
@@ -26,8 +26,8 @@ from raft.internals.of_deepspeed import full_shape
 from raft.models.dropout import disable_dropout
 from raft.models.loading import fingerprint
 from raft.models.pretrained import MODEL_FLAG
-from raft.reports._held_out_rows import HeldOutRows, outcome_of_score
 from raft.reports._supervised import seen_caveat
+from raft.reports._verdict.held_out_rows import HeldOutRows, outcome_of_score
 from raft.rewards import earlier
 from raft.rewards.models._doubt import doubt_about
 from raft.rewards.models._reading import described
@@ -35,19 +35,19 @@ from raft.rewards.models.compatibility import second_text_after
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs.formats import follows_its_rules
-from raft.stages import _spoiled_pairs, _weaknesses
-from raft.stages._conclusion import conclude, print_verdict
-from raft.stages._data_length import with_length_of_data
-from raft.stages._data_set import load_data_set, seen_in_run
-from raft.stages._evidence import held_out_pairs
-from raft.stages._fitted_head import FittedHead, is_fitted, with_default_head
 from raft.stages._learning_rate import with_learning_rate
-from raft.stages._new_tokens import warn_of_unreadable
-from raft.stages._progress import Progress
-from raft.stages._reward_export import RewardExport, scoring
-from raft.stages._reward_loss import preference_loss
-from raft.stages._reward_pairs import check_margins, encode_pairs, pair_batching, within_context_of
-from raft.stages._worst_pairs import worst_pairs
+from raft.stages._offline.conclusion import conclude, print_verdict
+from raft.stages._offline.data_length import with_length_of_data
+from raft.stages._offline.data_set import load_data_set, seen_in_run
+from raft.stages._offline.evidence import held_out_pairs
+from raft.stages._offline.new_tokens import warn_of_unreadable
+from raft.stages._offline.progress import Progress
+from raft.stages._reward import spoiled_pairs, weaknesses
+from raft.stages._reward.export import RewardExport, scoring
+from raft.stages._reward.fitted_head import FittedHead, is_fitted, with_default_head
+from raft.stages._reward.loss import preference_loss
+from raft.stages._reward.pairs import check_margins, encode_pairs, pair_batching, within_context_of
+from raft.stages._reward.worst_pairs import worst_pairs
 from raft.stages.common import open_run
 from raft.stages.fitting import fit
 from raft.stages.reward_config import RewardModelingConfig
@@ -84,7 +84,7 @@ def main(config: RewardModelingConfig) -> Path:
     warn_of_unreadable(classifier, config.lora, tokenizer, (row for pair in train for row in pair.rows))
 
     contract = new_contract(config, reader, classifier)  # before training, since it fails for some templates
-    contract = _spoiled_pairs.with_trained_probes(contract, spoiled)
+    contract = spoiled_pairs.with_trained_probes(contract, spoiled)
     separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
     _announce_reading(reader, contract, config.model)
     total_steps = count_steps(len(train), config.training)
@@ -103,20 +103,20 @@ def main(config: RewardModelingConfig) -> Path:
         training = _with_fitted_head(training, config, engine)
     training.claim(run, config, engine, tokenizer)
     if spoiled:
-        run.write_json(_spoiled_pairs.FILE, dict(spoiled))
+        run.write_json(spoiled_pairs.FILE, dict(spoiled))
     metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     with training.as_finished():
         contract = saving.save(run.path / "final", metrics)
         with scoring(engine, tokenizer, contract) as scorer:
-            weaknesses = _weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
+            weak_spots = weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
             worst = worst_pairs(scorer, held_out, engine.num_steps * rows_per_step(config.training))
     summary: dict[str, Any] = {"accuracy": contract.accuracy, "loss": metrics.get("loss")}
     summary |= {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
     summary |= {"num_trained_parameters": num_trained_parameters(engine), "num_spoiled": spoiled.total()}
-    summary["weaknesses"] = None if weaknesses is None else [asdict(one) for one in weaknesses]
+    summary["weaknesses"] = None if weak_spots is None else [asdict(one) for one in weak_spots]
     summary |= {"worst_pairs": worst, "has_new_head": reader.saved is None}
     if held_out and distributed.is_main():
-        print(_weaknesses.described(weaknesses))
+        print(weaknesses.described(weak_spots))
     conclude(run, config, engine, training.held_out_history, evidence, summary | overlap)
     if caveat := seen_caveat(overlap):
         warn_once(caveat)

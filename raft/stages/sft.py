@@ -30,17 +30,17 @@ from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
 from raft.onpolicy.task_file import _decoding_in
 from raft.runs.formats import follows_its_rules
-from raft.stages._conclusion import conclude, print_verdict
-from raft.stages._data_length import with_length_of_data
-from raft.stages._data_set import load_data_set, seen_in_run, within_context
-from raft.stages._enough_steps import with_enough_steps
-from raft.stages._evidence import held_out_texts
-from raft.stages._kept_tokens import KeptTokens
 from raft.stages._learning_rate import with_learning_rate
-from raft.stages._new_tokens import NewTokens
-from raft.stages._sft_anchor import SftAnchor, with_default_anchor
-from raft.stages._sft_rows import KINDS, advise_holding_out, load_data, response_limit, unpack_if_unsupported
-from raft.stages._writing_check import NUM_SURVEYED, WritingCheck
+from raft.stages._offline.conclusion import conclude, print_verdict
+from raft.stages._offline.data_length import with_length_of_data
+from raft.stages._offline.data_set import load_data_set, seen_in_run, within_context
+from raft.stages._offline.evidence import held_out_texts
+from raft.stages._offline.new_tokens import NewTokens
+from raft.stages._offline.writing_check import NUM_SURVEYED, WritingCheck
+from raft.stages._sft.anchor import SftAnchor, with_default_anchor
+from raft.stages._sft.enough_steps import with_enough_steps
+from raft.stages._sft.kept_tokens import KeptTokens
+from raft.stages._sft.rows import KINDS, advise_holding_out, load_data, response_limit, unpack_if_unsupported
 from raft.stages.common import open_run
 from raft.stages.fitting import fit
 from raft.stages.sft_config import SFTConfig

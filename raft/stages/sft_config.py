@@ -17,7 +17,7 @@ from raft.data.tokens._sampled import loss_distribution_argument
 from raft.data.tokens.encoding import Overlong
 from raft.onpolicy._defaults import SFT, Default, derive
 from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
-from raft.stages._stopping_config import OfflineStoppingConfig
+from raft.stages._offline.stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import DataConfig
 
 

@@ -32,8 +32,8 @@ from raft.planning.disk import training_disk
 from raft.reports._supervised import steps_to_average
 from raft.runs import provenance
 from raft.runs.run_directory import RunDirectory
-from raft.stages._checkpoints import Checkpoints
-from raft.stages._progress import Clock, Interval, Progress, stopping_flags
+from raft.stages._offline.checkpoints import Checkpoints
+from raft.stages._offline.progress import Clock, Interval, Progress, stopping_flags
 from raft.stages.common import claim_run_directory
 from raft.stages.ending import try_ending
 

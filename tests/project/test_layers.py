@@ -83,7 +83,7 @@ def test_no_circular_imports(root: Path) -> None:
 
 def test_commands_never_import_each_other() -> None:
     commands = {command.module for command in COMMANDS.values()}
-    for path in [*(ROOT / "stages").glob("*.py"), *(ROOT / "commands").rglob("*.py")]:
+    for path in [*(ROOT / "stages").rglob("*.py"), *(ROOT / "commands").rglob("*.py")]:
         assert not commands & imports_of(path, MODULES), path.name
 
 

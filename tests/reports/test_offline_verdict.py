@@ -5,8 +5,8 @@ import pytest
 
 from benchmarks.checks.false_gains import SHAPES, share_called_better
 from raft.core.config import TrainingConfig
-from raft.reports._held_out_rows import HeldOutRows
-from raft.reports._offline_verdict import OfflineRun, with_task_result
+from raft.reports._verdict.held_out_rows import HeldOutRows
+from raft.reports._verdict.offline import OfflineRun, with_task_result
 from raft.reports.verdict_text import outcome_label
 from tests.reports.test_verdict import checked, rewarded, stored_run
 

@@ -58,6 +58,6 @@ def test_a_limit_that_cuts_answers_is_named(limit_of, capsys, command, options, 
 
 def test_the_limit_stays_within_the_memory(limit_of, monkeypatch, capsys):
     machine = this_machine(Path(), 1)
-    monkeypatch.setattr("raft.stages._data_length.this_machine", lambda *_: replace(machine, memory=2**20))
+    monkeypatch.setattr("raft.stages._offline.data_length.this_machine", lambda *_: replace(machine, memory=2**20))
     assert limit_of("sft") == 1024
     assert "--max_length 1536 would suit the data" in capsys.readouterr().err

@@ -15,7 +15,9 @@ from raft.data.chat.jinja_template import apply_template
 from raft.internals._fused_lora import fuse_adapters
 from raft.internals._plain_chats import rendering_many
 from raft.runs.files import read_jsonl, write_jsonl
-from raft.stages import _cpu_memory, _kept_tokens, _sft_rows
+from raft.stages import _cpu_memory
+from raft.stages._sft import kept_tokens
+from raft.stages._sft import rows as sft_rows
 from tests.data.test_templates import ALTERNATING, FORGETFUL
 
 pytestmark = pytest.mark.usefixtures("no_reports")
@@ -31,14 +33,14 @@ def sft(tmp_path, monkeypatch, tiny_model):
 
 
 def test_a_resumed_run_encodes_again_only_if_its_rows_or_their_file_changed(sft, monkeypatch, capsys):
-    monkeypatch.setattr(_kept_tokens, "MIN_ROWS", 10)
+    monkeypatch.setattr(kept_tokens, "MIN_ROWS", 10)
     flags = "--output_dir run --save_steps 2 --max_length 40 --train_on last_response"
     assert sft(flags) == 0
     whole, file = load_file("run/final/model.safetensors"), Path("run/token_rows.jsonl")
     (counted,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("training:")]
     with monkeypatch.context() as patch:
-        patch.setattr(_sft_rows, "check_fits_context", lambda *_, **__: None)
-        patch.setattr(_sft_rows, "encode_rows", None)
+        patch.setattr(sft_rows, "check_fits_context", lambda *_, **__: None)
+        patch.setattr(sft_rows, "encode_rows", None)
         assert sft(f"{flags} --resume") == 0
     assert counted in capsys.readouterr().out
     torch.testing.assert_close(load_file("run/final/model.safetensors"), whole, rtol=0, atol=0)

@@ -22,8 +22,8 @@ from benchmarks.learning import conversation
 from raft.cli.main import main
 from raft.engine.engine import Engine
 from raft.runs.files import read_jsonl, write_jsonl
-from raft.stages._general_texts import GENERAL_TEXTS
-from raft.stages._progress import Progress
+from raft.stages._offline.general_texts import GENERAL_TEXTS
+from raft.stages._offline.progress import Progress
 from tests.conftest import run_raft
 
 pytestmark = pytest.mark.usefixtures("no_reports")
@@ -65,7 +65,7 @@ def clock(monkeypatch):
         return step(engine, *arguments, **options)
 
     monkeypatch.setattr(Engine, "train_step", slow)
-    for module in ("stages._progress", "stages._checkpoints", "engine._keeping", "runs.run_directory"):
+    for module in ("stages._offline.progress", "stages._offline.checkpoints", "engine._keeping", "runs.run_directory"):
         monkeypatch.setattr(f"raft.{module}.time", SimpleNamespace(monotonic=lambda: found.now, time=time.time))
     return found
 
@@ -117,7 +117,7 @@ def test_a_crash_loses_only_minutes(train, clock, flags, kept):
 
 
 def test_a_full_disk_costs_only_what_nobody_asked_for(train, clock, monkeypatch, capsys):
-    monkeypatch.setattr("raft.stages._checkpoints.free_disk", lambda path: 0)
+    monkeypatch.setattr("raft.stages._offline.checkpoints.free_disk", lambda path: 0)
     assert train(f"sft {OVERFITS}")["verdict"]["use"] == "final"
     assert not Path("run/best").exists()
     assert "no new checkpoint is written" in capsys.readouterr().err

@@ -372,7 +372,7 @@ def test_a_nan_loss_stops_the_run(
     def loss(*scores: torch.Tensor, **options: Any) -> torch.Tensor:
         return bradley_terry_loss(*scores, **options) * (torch.inf if torch.is_grad_enabled() and next(calls) else 1.0)
 
-    monkeypatch.setattr("raft.stages._reward_loss.bradley_terry_loss", loss)
+    monkeypatch.setattr("raft.stages._reward.loss.bradley_terry_loss", loss)
     run = tmp_path / "run"
     own = ["--per_device_train_batch_size=6", "--spoiled_pairs=false", f"--output_dir={run}"]
     assert cli.main([*map(str, flags), *own]) == 2

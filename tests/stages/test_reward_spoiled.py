@@ -19,7 +19,7 @@ from raft.data.tokens.preferences import PreferencePair
 from raft.functional._spoiling import KINDS
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs.files import read_jsonl
-from raft.stages._spoiled_pairs import with_spoiled
+from raft.stages._reward.spoiled_pairs import with_spoiled
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.reward_modeling import preference_loss
 from tests.published import build, raft
@@ -104,7 +104,7 @@ def test_a_run_from_before_the_flag_resumes_without_them(runs, tmp_path, capsys)
 @pytest.mark.parametrize("batching", [PACKED, padded(0)])
 def test_the_loss_by_hand(batching, monkeypatch):
     """A row scores its last token. Only the second pair has a spoiled response, which leads by 1."""
-    monkeypatch.setattr("raft.stages._reward_loss.row_scores", lambda _, b: b.input_ids[tuple(b.ends)].float())
+    monkeypatch.setattr("raft.stages._reward.loss.row_scores", lambda _, b: b.input_ids[tuple(b.ends)].float())
     rows = [TokenRow.scored([9, last]) for last in (3, 1, 5, 2, 6)]
     pairs = [PreferencePair(*rows[:2], margin=0.0), PreferencePair(*rows[2:4], margin=0.0, spoiled=rows[4])]
     found = preference_loss(PreferenceConfig("pairs.jsonl"))(None, of_pairs(batching).collate(pairs))

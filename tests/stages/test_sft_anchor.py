@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 from raft.cli.main import main
 from raft.runs.files import write_jsonl
-from raft.stages._general_texts import GENERAL_TEXTS
+from raft.stages._offline.general_texts import GENERAL_TEXTS
 from tests.conftest import run_raft
 from tests.stages import test_offline_care
 from tests.stages.test_offline_care import assert_same_weights, crash, logged
@@ -80,7 +80,7 @@ def test_tuned_runs_plain_texts_and_earlier_configs_get_no_anchor(train):
 
 
 def test_a_model_that_cannot_be_sampled_trains_without_it(train, monkeypatch, capsys):
-    monkeypatch.setattr("raft.stages._sft_anchor.generate", lambda *_: 1 / 0)
+    monkeypatch.setattr("raft.stages._sft.anchor.generate", lambda *_: 1 / 0)
     assert train(HELD, data="labels")["num_steps"] == 30
     assert "this run has no anchor" in capsys.readouterr().err
 

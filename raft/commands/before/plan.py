@@ -33,9 +33,9 @@ from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.models import write_llama
 from raft.stages._cpu_memory import chosen_on_cpus
-from raft.stages._data_length import with_length_of_data
-from raft.stages._data_set import load_data_set, within_context
-from raft.stages._sft_rows import KINDS
+from raft.stages._offline.data_length import with_length_of_data
+from raft.stages._offline.data_set import load_data_set, within_context
+from raft.stages._sft.rows import KINDS
 from raft.stages.common import check_lora
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.duration import duration

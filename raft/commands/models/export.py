@@ -41,8 +41,9 @@ from raft.runs import formats, manifest, provenance
 from raft.runs._stored_run import groups_of, initial_model_of
 from raft.runs.files import check_output_dir
 from raft.runs.run_directory import ENVIRONMENT
-from raft.stages import _fitted_head, _spoiled_pairs, reward_setup
-from raft.stages._new_tokens import NewTokens
+from raft.stages import reward_setup
+from raft.stages._offline.new_tokens import NewTokens
+from raft.stages._reward import fitted_head, spoiled_pairs
 from raft.stages.reward_config import RewardModelingConfig
 
 
@@ -111,8 +112,8 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
     unsharded, reader = with_settings(config, training={"deepspeed": None}), PairReader(source)
     classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)
     contract = reward_setup.new_contract(config, reader, classifier)
-    if (counts := saved.run / _spoiled_pairs.FILE).is_file():
-        contract = _spoiled_pairs.with_trained_probes(contract, json_file.read_object(counts))
+    if (counts := saved.run / spoiled_pairs.FILE).is_file():
+        contract = spoiled_pairs.with_trained_probes(contract, json_file.read_object(counts))
     module, contract = reward_setup.trainable(unsharded, classifier), _with_results(contract, saved)
     if config.lora.use_lora:
         saved.check_base(module, source)
@@ -125,8 +126,8 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
 
     rounding = saved.restore(module, source)
     if (records := saved.checkpoint / "model" / SNAPSHOT).is_file():
-        weight = _fitted_head.head_of(module).weight.data
-        weight.copy_(_fitted_head.fitted(weight, load_file(records), config.data))
+        weight = fitted_head.head_of(module).weight.data
+        weight.copy_(fitted_head.fitted(weight, load_file(records), config.data))
     export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
 
 

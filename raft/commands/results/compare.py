@@ -38,8 +38,8 @@ from raft.onpolicy._task import Task
 from raft.onpolicy._unseen import num_seen
 from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
 from raft.onpolicy.scoring import assign_rewards
-from raft.reports._balance import Balance
-from raft.reports._sources import Sources
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.sources import Sources
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet
 from raft.reports.changes import paired
 from raft.reports.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text

@@ -43,7 +43,7 @@ from raft.onpolicy.scoring import Scorer
 from raft.onpolicy.setup import load_run_agent, load_scorers
 from raft.onpolicy.skills import Benchmarks
 from raft.onpolicy.task_defaults import _with_common_limit
-from raft.reports._sources import Sources
+from raft.reports._verdict.sources import Sources
 from raft.reports.evaluation import Result, _seen_warning, _summarize_rival, describe, summarize
 from raft.reports.page.evaluation import write_evaluation_page
 from raft.rewards.references import answer_column

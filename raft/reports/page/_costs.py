@@ -7,11 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from raft.functional.text_features import split_words
-from raft.reports._balance import Balance, Cost
-from raft.reports._loops import is_stuck
-from raft.reports._measure_table import cells, skill_rows
-from raft.reports._measures import is_finished, is_repeating, repetition
-from raft.reports._remedies import remedy_for
+from raft.reports._verdict.balance import Balance, Cost
+from raft.reports._verdict.loops import is_stuck
+from raft.reports._verdict.measure_table import cells, skill_rows
+from raft.reports._verdict.measures import is_finished, is_repeating, repetition
+from raft.reports._verdict.remedies import remedy_for
 from raft.reports.changes import Pair
 from raft.reports.page.headline import graded
 from raft.rollout.samples import Sample

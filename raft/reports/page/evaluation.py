@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raft.reports._balance import Balance
 from raft.reports._expected import as_text, expected_in
-from raft.reports._sources import Sources
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.sources import Sources
 from raft.reports.evaluation import (
     Result,
     Summary,

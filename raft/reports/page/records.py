@@ -14,8 +14,8 @@ from raft.core.folders import entries
 from raft.functional.diversity import diversity_report
 from raft.functional.tokens import tokenize
 from raft.onpolicy.metrics import reward_is_verdict
-from raft.reports._balance import Balance
-from raft.reports._sources import Sources
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.sources import Sources
 from raft.reports.changes import Pair, paired
 from raft.reports.labels import Label, labels_of_run
 from raft.reports.metrics_log import Metrics, number, read_metrics

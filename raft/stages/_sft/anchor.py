@@ -32,8 +32,8 @@ from raft.models.loading import max_context_length
 from raft.onpolicy._anchoring import SFT_COEFFICIENT
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
-from raft.stages._enough_steps import OF_THE_STEPS
-from raft.stages._general_texts import Forgetting
+from raft.stages._offline.general_texts import Forgetting
+from raft.stages._sft.enough_steps import OF_THE_STEPS
 from raft.stages.sft_config import SFTConfig
 
 TOLERATED = 1.15  # factor on the perplexity of general text, up to which a run is plain SFT

@@ -27,9 +27,9 @@ from raft.models.pretrained import model_in
 from raft.onpolicy.config import SamplingConfig
 from raft.runs._stored_run import sampler_of
 from raft.runs.run_directory import RunDirectory
-from raft.stages._data_set import encode_split, load_data_set
 from raft.stages._earlier import knows_samplers_by_contents
-from raft.stages._kept_tokens import KeptTokens
+from raft.stages._offline.data_set import encode_split, load_data_set
+from raft.stages._sft.kept_tokens import KeptTokens
 from raft.stages.data_config import PairsConfig
 from raft.stages.sft_config import SFTConfig
 

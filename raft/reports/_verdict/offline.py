@@ -11,11 +11,11 @@ from typing import Any
 from raft.functional._held_out_losses import best_step, has_risen
 from raft.functional._outcome import BETTER, UNCHANGED, UNKNOWN, WORSE
 from raft.functional.statistics import MIN_PAIRS
-from raft.reports._balance import FAR_PER_TOKEN
-from raft.reports._held_out_rows import HeldOutRows, outcome_of_loss, outcome_of_score
-from raft.reports._offline_findings import of_evidence, of_labels, of_rows, of_writing
 from raft.reports._supervised import seen_caveat
-from raft.reports._writing import LEAST_ROWS, Harm, harms, has_collapsed, has_forgotten, is_far
+from raft.reports._verdict.balance import FAR_PER_TOKEN
+from raft.reports._verdict.held_out_rows import HeldOutRows, outcome_of_loss, outcome_of_score
+from raft.reports._verdict.offline_findings import of_evidence, of_labels, of_rows, of_writing
+from raft.reports._verdict.writing import LEAST_ROWS, Harm, harms, has_collapsed, has_forgotten, is_far
 from raft.reports.changes import Change, describe_course
 from raft.reports.verdict import Verdict
 from raft.rewards.models._doubt import LEAST_MARGIN

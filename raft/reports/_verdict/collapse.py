@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from raft.functional._unicode import folded, has_phrase
-from raft.reports._measures import are_answered
+from raft.reports._verdict.measures import are_answered
 from raft.reports.changes import Pair
 from raft.reports.labels import labels_of_run
 from raft.rollout.samples import Sample

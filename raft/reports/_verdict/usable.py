@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from raft.functional._outcome import WORSE
-from raft.reports._balance import Balance
 from raft.reports._earlier import loops_bar_best
-from raft.reports._sources import Sources
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.sources import Sources
 from raft.reports.changes import paired
 from raft.reports.metrics_log import read_metrics
 from raft.rollout.samples import Sample, read_samples

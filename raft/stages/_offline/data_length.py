@@ -23,7 +23,7 @@ from raft.planning.memo import remembering
 from raft.planning.models import score_model
 from raft.rewards.models.compatibility import context_length
 from raft.stages._cpu_memory import chosen_on_cpus, needed_if_too_large
-from raft.stages._data_set import context_of
+from raft.stages._offline.data_set import context_of
 from raft.stages.fitting import choose
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.reward_setup import pair_reader

@@ -27,8 +27,8 @@ from raft.engine.micro_batches import micro_batches
 from raft.models._rope_batching import split_at_rope_switch
 from raft.rewards.models.compatibility import context_length
 from raft.rewards.models.pair_reader import PairReader
-from raft.stages import _spoiled_pairs
-from raft.stages._data_set import encode_split
+from raft.stages._offline.data_set import encode_split
+from raft.stages._reward import spoiled_pairs
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
 
 
@@ -41,9 +41,9 @@ def encode_pairs(
     train, held_out = encode_split(data, encode)
     if not reader.pools:
         _warn_of_lost_prompts(train, flags.max_length)
-    train, spoiled = _spoiled_pairs.with_spoiled(train, reader, flags, config.run.seed)
-    if _spoiled_pairs.are_wanted(flags, reader) and distributed.is_main():
-        print(_spoiled_pairs.described(spoiled, train, flags))
+    train, spoiled = spoiled_pairs.with_spoiled(train, reader, flags, config.run.seed)
+    if spoiled_pairs.are_wanted(flags, reader) and distributed.is_main():
+        print(spoiled_pairs.described(spoiled, train, flags))
     return train, held_out, spoiled
 
 

@@ -1,6 +1,6 @@
 """The one comparison of two models: everything that was measured on their responses to the same prompts.
 
-A run, `raft evaluate` and `raft compare` all show these rows. ``raft.reports._balance`` weighs them.
+A run, `raft evaluate` and `raft compare` all show these rows. ``raft.reports._verdict.balance`` weighs them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raft.functional.statistics import plausible_range
 from raft.functional.subsets import random_subset
 from raft.functional.tokens import tokenize
 from raft.onpolicy.metrics import MAX_CHARACTERS, repeats_verdict, reward_is_verdict
-from raft.reports._sources import Source, Sources
+from raft.reports._verdict.sources import Source, Sources
 from raft.reports.changes import Pair, change_by, grouped
 from raft.reports.metrics_log import number
 from raft.rollout._evidence import Score, unit_of

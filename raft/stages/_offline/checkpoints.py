@@ -19,7 +19,7 @@ from raft.planning.disk import checkpoint_bytes, training_disk
 from raft.planning.machine import format_bytes, free_disk
 from raft.planning.parts import Model
 from raft.runs.run_directory import RunDirectory
-from raft.stages._progress import Clock, Progress, stopping_flags
+from raft.stages._offline.progress import Clock, Progress, stopping_flags
 
 LEAST_MINUTES = 5  # between two checkpoints that nobody asked for
 

@@ -10,7 +10,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.encoding import TokenRow, unpack
 from raft.data.tokens.preferences import PreferencePair
-from raft.reports._held_out_rows import HeldOutRows
+from raft.reports._verdict.held_out_rows import HeldOutRows
 
 
 def held_out_pairs(

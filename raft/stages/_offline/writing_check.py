@@ -33,13 +33,13 @@ from raft.engine.micro_batches import evaluation_batches
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.models.forward import target_logits
 from raft.models.loading import max_context_length
-from raft.reports._loops import is_stuck_text
-from raft.reports._measures import repeats_itself
 from raft.reports._supervised import shortened
+from raft.reports._verdict.loops import is_stuck_text
+from raft.reports._verdict.measures import repeats_itself
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
-from raft.stages._enough_steps import LONGEST_LABEL, SHORT, are_labels
-from raft.stages._general_texts import Forgetting
+from raft.stages._offline.general_texts import Forgetting
+from raft.stages._sft.enough_steps import LONGEST_LABEL, SHORT, are_labels
 
 NUM_EXAMPLES, NUM_DECODED, EXAMPLE_TOKENS = 3, 16, 32
 LEAST_ROWS, MOST_ROWS, SHARE = 24, 200, 1 / 10  # short responses that are checked, and their part of the trained rows

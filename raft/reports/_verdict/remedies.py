@@ -9,7 +9,7 @@ from typing import Any
 
 from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT
 from raft.onpolicy.needs import needs_of
-from raft.reports._measures import MAX_REPEATED, REPEATED_N
+from raft.reports._verdict.measures import MAX_REPEATED, REPEATED_N
 from raft.reports.metrics_log import number
 
 _REPETITION = f"repetition,n={REPEATED_N},max={MAX_REPEATED}"

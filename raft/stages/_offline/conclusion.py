@@ -9,14 +9,14 @@ from typing import Any
 from raft.core import distributed, json_file
 from raft.engine.engine import Engine
 from raft.engine.export import export_again
-from raft.reports._held_out_rows import HeldOutRows
-from raft.reports._offline_verdict import OfflineRun
 from raft.reports._supervised import screen_examples
+from raft.reports._verdict.held_out_rows import HeldOutRows
+from raft.reports._verdict.offline import OfflineRun
 from raft.reports.verdict_text import screen_verdict
 from raft.runs.run_directory import RunDirectory
-from raft.stages._checkpoints import delete_precaution
 from raft.stages._learning_rate import usual_rate
-from raft.stages._progress import Progress
+from raft.stages._offline.checkpoints import delete_precaution
+from raft.stages._offline.progress import Progress
 from raft.stages.common import finish_run
 
 

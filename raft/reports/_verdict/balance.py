@@ -19,10 +19,10 @@ from raft.functional.stopping import SCORED_SHARE
 from raft.functional.subsets import random_subset
 from raft.onpolicy._anchoring import scaled_budget
 from raft.onpolicy.metrics import MAX_CHARACTERS
-from raft.reports._collapse import SameAnswer, answer_of
-from raft.reports._loops import Alarms, is_stuck, rise_in_training
-from raft.reports._measure_table import number_format
-from raft.reports._measures import (
+from raft.reports._verdict.collapse import SameAnswer, answer_of
+from raft.reports._verdict.loops import Alarms, is_stuck, rise_in_training
+from raft.reports._verdict.measure_table import number_format
+from raft.reports._verdict.measures import (
     AT_EQUAL_LENGTH,
     MAX_REPEATED,
     REPEATED_N,
@@ -31,7 +31,7 @@ from raft.reports._measures import (
     distances,
     is_repeating,
 )
-from raft.reports._sources import Source, Sources
+from raft.reports._verdict.sources import Source, Sources
 from raft.reports.changes import Change, Pair, change_by, describe_course
 from raft.reports.metrics_log import number
 from raft.rewards.penalties import Repetition

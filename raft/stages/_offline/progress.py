@@ -17,7 +17,7 @@ from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
 from raft.engine.sums import Sums
 from raft.functional._held_out_losses import best_step, reasons_to_stop
-from raft.stages._stopping_config import OfflineStoppingConfig
+from raft.stages._offline.stopping_config import OfflineStoppingConfig
 
 MOST_EVALUATIONS = 10  # that a run plans for itself
 ENDING_ROWS, ENDING_SHARE = 80, 0.1  # the checks after training take as long as these rows, or this part of the time

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from raft.functional._outcome import BETTER
-from raft.reports._balance import Balance
+from raft.reports._verdict.balance import Balance
 from raft.rollout.samples import Sample
 
 

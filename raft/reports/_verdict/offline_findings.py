@@ -7,7 +7,7 @@ from typing import Any
 
 from raft.functional._outcome import BETTER
 from raft.functional.statistics import MIN_PAIRS
-from raft.reports._held_out_rows import HeldOutRows, outcome_of_loss, outcome_of_score
+from raft.reports._verdict.held_out_rows import HeldOutRows, outcome_of_loss, outcome_of_score
 from raft.reports.changes import Change, describe_course, describe_difference
 
 

@@ -1,0 +1,1 @@
+"""What SFT, reward modelling and DPO share, because they train on fixed rows."""
