@@ -97,6 +97,7 @@ class _SftRun(TypedDict, total=False):
     seed: int
     ddp_timeout: int
     origins: Text
+    skip: Literal["best", "checks", "report", "token_rows"] | Sequence[Literal["best", "checks", "report", "token_rows"]]
 
 
 class _SftStopping(TypedDict, total=False):

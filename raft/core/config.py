@@ -238,6 +238,13 @@ class RunConfig:
     origins: str = argument(
         "", "Written into a run's config.yaml, to tell your settings from defaults. Never set it.", on_resume="free"
     )
+    _: KW_ONLY
+    skip: list[Literal["best", "checks", "report", "token_rows"]] = argument(
+        [],
+        "Default work to omit. best: best/. checks: the tests of the model after sft, reward and dpo. report: pictures "
+        "and report.html. token_rows: LoRA trains only the embeddings of --add_tokens.",
+        on_resume="free",
+    )
 
     def __post_init__(self) -> None:
         check_at_least(1, self, "ddp_timeout")
