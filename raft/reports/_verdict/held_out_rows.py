@@ -47,12 +47,16 @@ class HeldOutRows:
         """The number of rows that are evidence."""
         return sum(prompt is not None for prompt in self.prompts)
 
+    def has_steps(self, *steps: int) -> bool:
+        """Whether the result of each row is known at all these steps."""
+        return all(step in self.by_step for step in steps)
+
     def outcome(self, earlier: int, later: int, num_candidates: int = 1) -> str:
         """Judge the model of the step ``later``, which is the best of ``num_candidates``, against ``earlier``.
 
         As in RAFT, the accuracy decides, and the loss only if the accuracy has not changed measurably.
         """
-        if not self.by_step.keys() >= {earlier, later}:
+        if not self.has_steps(earlier, later):
             return UNKNOWN
         if not self.are_pairs:
             return outcome_of_loss(self.loss(earlier, later, num_candidates))
@@ -66,6 +70,10 @@ class HeldOutRows:
         if is_against_chance and by_loss == BETTER:  # a random head lowers its loss just by becoming less sure
             return UNCHANGED
         return by_loss
+
+    def outcome_against_chance(self, step: int) -> str:
+        """Judge a step's ranking of the pairs against that of a coin."""
+        return outcome_of_score(self.accuracy(None, step))
 
     def loss(self, earlier: int, later: int, num_candidates: int = 1) -> Change:
         """Compare the loss per token, or per pair."""
@@ -96,7 +104,8 @@ class HeldOutRows:
         return outcome_of_score(self._change(self._correct(None), by_longer)) in (BETTER, WORSE)
 
     def _correct(self, step: int | None) -> list[float]:
-        if step is None or (step == 0 and self.starts_at_chance):
+        has_no_ranking = step == 0 and self.starts_at_chance
+        if step is None or has_no_ranking:
             return [0.5] * len(self.prompts)
         return [*map(_credit, self.by_step[step]["margin"])]
 

@@ -15,7 +15,15 @@ from raft.reports._supervised import seen_caveat
 from raft.reports._verdict.balance import FAR_PER_TOKEN
 from raft.reports._verdict.held_out_rows import HeldOutRows, outcome_of_loss, outcome_of_score
 from raft.reports._verdict.offline_findings import of_evidence, of_labels, of_rows, of_writing
-from raft.reports._verdict.writing import LEAST_ROWS, Harm, harms, has_collapsed, has_forgotten, is_far
+from raft.reports._verdict.writing import (
+    LEAST_ROWS,
+    Harm,
+    harms,
+    has_collapsed,
+    has_forgotten,
+    has_lost_language,
+    is_far,
+)
 from raft.reports.changes import Change, describe_course
 from raft.reports.verdict import Verdict
 from raft.rewards.models._doubt import LEAST_MARGIN
@@ -26,7 +34,6 @@ _COMPARE = "The initial chat model may still answer better: raft compare --blind
 LEAST_FALL = 0.01  # of the held-out loss; a smaller gain may be measurable, but no reader would notice it
 LEAST_LEAD = 0.25  # of the way from always giving the most common label to always being right
 MOVED = 1.3  # factor on the perplexity of general text, from which a higher rate would cost too much
-RUINED = 1000.0  # the same factor for a model that no longer writes language
 FEW_ERRORS = 3.5  # wrong labels that may be chance
 FACTOR = 3  # by which a repeated run changes its rate or its epochs
 
@@ -57,23 +64,21 @@ class OfflineRun:
 
     def verdict(self) -> Verdict:
         """Decide the outcome, and advise on the gravest trouble."""
-        troubles, use = self._troubles(), self._model_to_use()
-        flags = self._repeated_with(troubles[0].flags) if troubles else {}
-        finding, *notes = self._sentences(troubles, use)
+        use = self._model_to_use()
+        flags = self._flags_to_repeat_with()
+        finding, *notes = self._sentences(use)
         return {
             "outcome": self._outcome,
             "scope": IMITATION if self._only_imitates else None,
             "use": use,
-            "next_step": "repeat" if flags else self._trial,
+            "next_step": self._next_step(flags),
             "command": self.command,
             "flags": flags,
-            "costs": [{"key": trouble.cost, "text": trouble.text} for trouble in troubles if trouble.cost],
+            "costs": [{"key": trouble.cost, "text": trouble.text} for trouble in self._troubles if trouble.cost],
             "finding": finding,
             "notes": notes,
-            "warning": f"Training made the model worse: it {troubles[0].text}." if self._outcome == WORSE else None,
+            "warning": self._warning(),
         }
-
-    # ------------------------------------------------------------ the outcome
 
     @cached_property
     def _outcome(self) -> str:
@@ -85,8 +90,29 @@ class OfflineRun:
             return UNKNOWN
         return self._measured
 
+    def _model_to_use(self) -> str:
+        if self._recommends_best:
+            return "best"
+        if self.summary.get("has_new_head"):  # the initial model cannot score
+            return "final"
+        if self._outcome in (WORSE, UNCHANGED) or self._seems_worse:
+            return "initial"
+        return "final"
+
+    def _next_step(self, flags: Mapping[str, Any]) -> str:
+        if flags:
+            return "repeat"
+        if self.command == "reward":
+            return "evaluate-reward"
+        if self._only_imitates:
+            return "compare"
+        return "chat"
+
+    # ------------------------------------------------------------ the conditions of the outcome
+
     @cached_property
     def _measured(self) -> str:
+        """The outcome by the held-out rows only."""
         return self.rows.outcome(0, self._last)
 
     @property
@@ -96,28 +122,25 @@ class OfflineRun:
             return any(harm.is_severe for harm in self._harms)
         if has_collapsed(self._check):
             return True
-        if self._unlearned or self._measured == UNCHANGED:
+        has_learned_nothing = self._unlearned or self._measured == UNCHANGED
+        if has_learned_nothing:
             return has_forgotten(self._check)
-        return not (self._check.get("exact") or self._check.get("forgetting", 1.0) <= RUINED)
+        return has_lost_language(self._check)
 
     @cached_property
     def _is_at_chance(self) -> bool:
         if not self.rows.are_pairs or self._measured == UNKNOWN:
             return False
-        return outcome_of_score(self.rows.accuracy(None, self._last)) != BETTER
+        return self.rows.outcome_against_chance(self._last) != BETTER
 
     @cached_property
     def _unlearned(self) -> str:
         """Complete "The model ..." with what it lacks; "" if it lacks nothing."""
-        check = self._check
-        if check.get("has_labels"):
-            room, lead = 1 - check["most_common"], check["exact"] - check["most_common"]
-            if (1 - check["exact"]) * check["num_rows"] > FEW_ERRORS and lead < LEAST_LEAD * room:
-                return "has not learned the labels"
-        stops = check.get("num_stops") or any(one["after"]["stops"] for one in check.get("examples", ()))
-        if self.command == "sft" and check.get("num_ends", 0) >= LEAST_ROWS and not stops:
+        if _hardly_beats_most_common_label(self._check):
+            return "has not learned the labels"
+        if self.command == "sft" and _never_stops(self._check):
             return "has not learned to stop"
-        if check.get("num_added", 0) >= LEAST_ROWS and not check["num_added_written"]:
+        if _never_writes_added_tokens(self._check):
             return "has not learned to write the added tokens"
         if self._measured == BETTER and self._has_hardly_moved:
             return f"has not lowered its held-out loss by {LEAST_FALL:.0%}"
@@ -128,9 +151,11 @@ class OfflineRun:
         loss = self.rows.loss(0, self._last)
         if abs(loss["difference"]) >= LEAST_FALL * abs(loss["initial"]):
             return False
-        return not self._ranks_better(0) or abs(self.evaluations[self._last]["margin"]) < LEAST_MARGIN
+        if self._ranks_better_than(0):
+            return abs(self.evaluations[self._last]["margin"]) < LEAST_MARGIN
+        return True
 
-    def _ranks_better(self, step: int) -> bool:
+    def _ranks_better_than(self, step: int) -> bool:
         return self.rows.are_pairs and outcome_of_score(self.rows.accuracy(step, self._last)) == BETTER
 
     @property
@@ -138,64 +163,90 @@ class OfflineRun:
         """Whether the initial model could answer already, and nothing shows that the data answers better."""
         return self._outcome == BETTER and bool(self._check.get("is_chat_on_free_text"))
 
-    # ------------------------------------------------------------ the model to use
+    # ------------------------------------------------------------ the conditions of the model to use
 
-    def _model_to_use(self) -> str:
-        if self._recommends_best:
-            return "best"
-        if self.summary.get("has_new_head"):  # the initial model cannot score
-            return "final"
-        if self._outcome in (WORSE, UNCHANGED) or self._seems_worse:
-            return "initial"
-        return "final"
+    @property
+    def _recommends_best(self) -> bool:
+        """Whether best/ has an earlier model that beats the initial one, and final/ has since lost some of the gain."""
+        best = self.summary.get("best_step")
+        if best is None or best == self._last:
+            return False
+        has_only_means = not self.rows.has_steps(best) or self._seems_worse
+        if has_only_means:
+            return self._had_clearly_lowest_loss(best) and not self._is_ruined
+        beats_initial = self.rows.outcome(0, best, self._num_candidates) == BETTER
+        if not beats_initial:
+            return False
+        if self._is_ruined:
+            return self._was_ruined_after(best)
+        if self._outcome in (WORSE, UNCHANGED):
+            return True
+        return self._loss_has_risen_since(best) and not self._ranks_better_than(best)
 
     @property
     def _seems_worse(self) -> bool:
         """Whether prompts that are too few for a verdict speak against the model. One may have a wrong label."""
-        if 0 not in self.rows.by_step or not MIN_PAIRS / 2 <= self.rows.num_prompts < MIN_PAIRS:
+        are_almost_enough = MIN_PAIRS / 2 <= self.rows.num_prompts < MIN_PAIRS
+        if not are_almost_enough or not self.rows.has_steps(0):
             return False
         loss = self.rows.loss(0, self._last)
-        return has_risen(loss["initial"], loss["final"]) and self.rows.share_worse(0, self._last) > 0.5
+        most_are_worse = self.rows.share_worse(0, self._last) > 0.5
+        return most_are_worse and has_risen(loss["initial"], loss["final"])
 
-    @property
-    def _recommends_best(self) -> bool:
-        kept = self.summary.get("best_step")
-        if kept is None or kept == self._last:
+    def _was_ruined_after(self, step: int) -> bool:
+        """Go by the KL, because only the final model's writing is checked."""
+        if not is_far(self.evaluations[self._last]):
             return False
-        if kept not in self.rows.by_step or self._seems_worse:
-            return self._had_clearly_lowest_loss(kept) and not self._is_ruined
-        if self.rows.outcome(0, kept, self._num_candidates) != BETTER:
-            return False
-        if self._is_ruined:  # only its KL shows how best/ writes
-            return is_far(self.evaluations[self._last]) and self.evaluations[kept].get("kl", math.inf) < FAR_PER_TOKEN
-        if self._outcome in (WORSE, UNCHANGED):
-            return True
-        return self._loss_has_risen_since(kept) and not self._ranks_better(kept)
+        return self.evaluations[step].get("kl", math.inf) < FAR_PER_TOKEN
 
     def _had_clearly_lowest_loss(self, step: int) -> bool:
         """Go by the means, where the rows are too few for an interval, or a checkpoint of format 9 lacks them."""
-        first, its, last = (self.evaluations.get(one, {}).get("loss") for one in (0, step, self._last))
-        if first is None or its is None or last is None:
+        losses = self._losses
+        if not losses.keys() >= {0, step, self._last}:
             return False
-        return has_risen(its, min(first, last))
+        return has_risen(losses[step], min(losses[0], losses[self._last]))
 
     def _loss_has_risen_since(self, step: int) -> bool:
         """Whether the rise is both large and measurable."""
-        if not self.rows.by_step.keys() >= {step, self._last}:
+        if not self.rows.has_steps(step, self._last):
             return False
         loss = self.rows.loss(step, self._last, self._num_candidates)
         return outcome_of_loss(loss) == WORSE and has_risen(loss["initial"], loss["final"])
 
     # ------------------------------------------------------------ troubles and their remedies
 
+    @cached_property
     def _troubles(self) -> list[_Trouble]:
-        """List the troubles, the gravest first. A rate that is too high can also look like too little training."""
+        """The troubles, the gravest first. A rate that is too high can also look like too little training."""
         costs = [_Trouble(harm.text, self._slower, harm.key) for harm in self._harms]
-        decline = self._decline()
-        if decline and not self._is_ruined:
-            return [decline, *costs]
-        last = decline or self._lack()
-        return [*costs, last] if last else costs
+        if decline := self._decline():
+            return [*costs, decline] if self._is_ruined else [decline, *costs]
+        if lack := self._lack():
+            return [*costs, lack]
+        return costs
+
+    def _decline(self) -> _Trouble | None:
+        if overfitting := self._overfitting():
+            return overfitting
+        if self._seems_worse:
+            return _Trouble("seems to be worse than before", self._slower)
+        if self._measured != WORSE:
+            return None
+        if self.rows.are_pairs and self.rows.outcome_against_chance(self._last) == WORSE:
+            return _Trouble("ranks worse than chance, as if the held-out pairs were labelled the other way round")
+        return _Trouble("overfitted or took too large steps", self._slower, "overfitting")
+
+    def _overfitting(self) -> _Trouble | None:
+        best = best_step(self._losses)
+        if not self._loss_has_risen_since(best):
+            return None
+        if self._ranks_better_than(best):
+            return _Trouble("ranks better, but is too sure where it is wrong", self._slower, "overfitting")
+        if best == 0:  # stopping earlier would not have helped
+            return None
+        loss = self.rows.loss(best, self._last)
+        rise = f"its held-out loss rose from {loss['initial']:.3f} at step {best} to {loss['final']:.3f}"
+        return _Trouble(f"overfitted: {rise}", {"max_steps": best}, "overfitting")
 
     def _lack(self) -> _Trouble | None:
         if self._unlearned:
@@ -206,81 +257,84 @@ class OfflineRun:
             return _Trouble("is not measurably better than before", self._against_no_change())
         return None
 
-    def _decline(self) -> _Trouble | None:
-        losses = {step: metrics["loss"] for step, metrics in self.evaluations.items() if "loss" in metrics}
-        best = best_step(losses)
-        if self._loss_has_risen_since(best):
-            if self._ranks_better(best):
-                return _Trouble("ranks better, but is too sure where it is wrong", self._slower, "overfitting")
-            if best:
-                rise = "its held-out loss rose from {initial:.3f} at step {step} to {final:.3f}"
-                rise = rise.format(step=best, **self.rows.loss(best, self._last))
-                return _Trouble(f"overfitted: {rise}", {"max_steps": best}, "overfitting")
-        if self._seems_worse:
-            return _Trouble("seems to be worse than before", self._slower)
-        if self._measured != WORSE:
-            return None
-        if self.rows.are_pairs and outcome_of_score(self.rows.accuracy(None, self._last)) == WORSE:
-            return _Trouble("ranks worse than chance, as if the held-out pairs were labelled the other way round")
-        return _Trouble("overfitted or took too large steps", self._slower, "overfitting")
-
     def _against_no_change(self) -> dict[str, Any]:
         """Advise no flags if the loss has moved the right way, since the run may only lack held-out rows."""
-        more = self._more_training()
-        if "max_minutes" in more or self._has_hardly_moved:
-            return more
-        return self._slower if self.rows.loss(0, self._last)["difference"] > 0 else {}
+        if self._ran_out_of_time or self._has_hardly_moved:
+            return self._more_training()
+        if self.rows.loss(0, self._last)["difference"] > 0:
+            return self._slower
+        return {}
 
     def _more_training(self) -> dict[str, Any]:
         """Lift the limit that ended the run. Labels gain most by more steps, and other data by a higher rate."""
         settings = self.settings
-        if (self.summary.get("stopped") or {}).get("rule") == "max_minutes":
+        if self._ran_out_of_time:
             return {"max_minutes": round(FACTOR * settings["max_minutes"], 3)}
-        epochs = {"num_train_epochs": FACTOR * settings["num_train_epochs"]}
+        more_epochs = {"num_train_epochs": FACTOR * settings["num_train_epochs"]}
         if settings["max_steps"] == self._last:
-            return {"max_steps": FACTOR * settings["max_steps"]} | epochs
-        faster = _rate(max(settings.get("usual_rate", 0.0), FACTOR * settings["learning_rate"]))
+            return {"max_steps": FACTOR * settings["max_steps"]} | more_epochs
         if not self._check.get("has_labels"):
-            return faster
-        return epochs if self._check.get("forgetting", 1.0) > MOVED else epochs | faster
+            return self._faster
+        if self._check.get("forgetting", 1.0) > MOVED:
+            return more_epochs
+        return more_epochs | self._faster
+
+    @property
+    def _faster(self) -> dict[str, Any]:
+        return _rate(max(self.settings.get("usual_rate", 0.0), FACTOR * self.settings["learning_rate"]))
 
     @property
     def _slower(self) -> dict[str, Any]:
         return _rate(self.settings["learning_rate"] / FACTOR)
 
-    def _repeated_with(self, flags: dict[str, Any]) -> dict[str, Any]:
-        """Add what the run has chosen, because a given flag would end its own choice."""
-        if not flags:
+    def _flags_to_repeat_with(self) -> dict[str, Any]:
+        """Remedy the gravest trouble. Add what the run has chosen, because a given flag would end its own choice."""
+        remedy = self._troubles[0].flags if self._troubles else {}
+        if not remedy:
             return {}
         names = ("num_train_epochs", "per_device_train_batch_size", "kl_loss_coefficient")
-        return {name: self.settings[name] for name in names if self.settings.get(name)} | flags
+        chosen = {name: self.settings[name] for name in names if self.settings.get(name)}
+        return chosen | remedy
 
-    @property
-    def _trial(self) -> str:
-        if self.command == "reward":
-            return "evaluate-reward"
-        return "compare" if self._only_imitates else "chat"
+    # ------------------------------------------------------------ the wording
 
-    def _sentences(self, troubles: list[_Trouble], use: str) -> Iterator[str]:
-        yield from (f"The model {trouble.text}." for trouble in troubles)
+    def _sentences(self, use: str) -> Iterator[str]:
+        rows = self.rows
+        yield from (f"The model {trouble.text}." for trouble in self._troubles)
         if use == "best":
             yield f"best/ has the model of step {self.summary['best_step']}."
-        if self.rows.prompts and not (self.rows.num_rows and 0 in self.rows.by_step):
+        has_evidence = rows.num_rows > 0 and rows.has_steps(0)
+        if rows.prompts and not has_evidence:
             yield "The held-out rows cannot show whether the model is better."
         yield from of_labels(self._check)
-        yield from of_rows(self.rows, self._last)
+        yield from of_rows(rows, self._last)
         if self._only_imitates:
             yield _COMPARE
-        yield from of_writing(self._check, {trouble.cost for trouble in troubles})
-        yield from of_evidence(self.rows)
-        if self.summary.get("num_held_out_seen") and self.rows.num_rows == len(self.rows.prompts):
+        yield from of_writing(self._check, {trouble.cost for trouble in self._troubles})
+        yield from of_evidence(rows)
+        all_rows_count = rows.num_rows == len(rows.prompts)
+        if all_rows_count and self.summary.get("num_held_out_seen"):
             yield seen_caveat(self.summary)
+
+    def _warning(self) -> str | None:
+        if self._outcome != WORSE:
+            return None
+        return f"Training made the model worse: it {self._troubles[0].text}."
 
     # ------------------------------------------------------------ the records
 
     @property
     def _last(self) -> int:
         return int(self.summary["num_steps"])
+
+    @property
+    def _losses(self) -> dict[int, float]:
+        return {step: metrics["loss"] for step, metrics in self.evaluations.items() if "loss" in metrics}
+
+    @property
+    def _ran_out_of_time(self) -> bool:
+        stopped = self.summary.get("stopped") or {}
+        return stopped.get("rule") == "max_minutes"
 
     @property
     def _num_candidates(self) -> int:
@@ -301,21 +355,67 @@ def with_task_result(verdict: Verdict, change: Change, kind: str, *, are_new: bo
     Args:
         are_new: whether the model was trained on none of the task's held-out prompts.
     """
-    finding = f"On the task, the {kind} of final/ {describe_course(change, '.1%' if kind == 'accuracy' else '.3f')}."
-    notes = [verdict["finding"], *verdict["notes"]]
-    verdict = verdict | {"finding": finding, "notes": notes}
+    style = ".1%" if kind == "accuracy" else ".3f"
+    finding = f"On the task, the {kind} of final/ {describe_course(change, style)}."
+    verdict = verdict | {"finding": finding, "notes": [verdict["finding"], *verdict["notes"]]}
     outcome = outcome_of_score(change)
-    decided = verdict | {"outcome": outcome, "scope": None, "notes": [note for note in notes if note != _COMPARE]}
     if outcome == WORSE:
-        warning = f"Training made the model worse. {finding}"
-        return decided | {"use": "initial", "next_step": "compare", "warning": warning}
+        return _worse_on_task(verdict)
+    has_gained = outcome == BETTER and are_new
+    if has_gained and not _stands_despite_gain(verdict):
+        return _better_on_task(verdict)
+    if verdict["outcome"] == BETTER:
+        return verdict | {"scope": IMITATION}
+    return verdict
+
+
+def _stands_despite_gain(verdict: Verdict) -> bool:
+    if verdict["outcome"] == TOO_LITTLE:
+        return True
     writes_worse = any(cost["key"] != "overfitting" for cost in verdict["costs"])
-    is_settled = verdict["outcome"] == TOO_LITTLE or (verdict["outcome"] == WORSE and writes_worse)
-    if outcome == BETTER and are_new and not is_settled:
-        use = "best" if (verdict["use"], verdict["outcome"]) == ("best", BETTER) else "final"
-        flags = verdict["flags"] if verdict["costs"] else {}
-        return decided | {"use": use, "warning": None, "flags": flags, "next_step": "repeat" if flags else "chat"}
-    return verdict | {"scope": IMITATION} if verdict["outcome"] == BETTER else verdict
+    return verdict["outcome"] == WORSE and writes_worse
+
+
+def _worse_on_task(verdict: Verdict) -> Verdict:
+    warning = f"Training made the model worse. {verdict['finding']}"
+    return _overruled(verdict, WORSE) | {"use": "initial", "next_step": "compare", "warning": warning}
+
+
+def _better_on_task(verdict: Verdict) -> Verdict:
+    keeps_best = verdict["use"] == "best" and verdict["outcome"] == BETTER
+    flags = verdict["flags"] if verdict["costs"] else {}
+    return _overruled(verdict, BETTER) | {
+        "use": "best" if keeps_best else "final",
+        "next_step": "repeat" if flags else "chat",
+        "flags": flags,
+        "warning": None,
+    }
+
+
+def _overruled(verdict: Verdict, outcome: str) -> Verdict:
+    notes = [note for note in verdict["notes"] if note != _COMPARE]
+    return verdict | {"outcome": outcome, "scope": None, "notes": notes}
+
+
+def _hardly_beats_most_common_label(check: Mapping[str, Any]) -> bool:
+    if not check.get("has_labels"):
+        return False
+    num_errors: float = (1 - check["exact"]) * check["num_rows"]
+    lead: float = check["exact"] - check["most_common"]
+    possible_lead: float = 1 - check["most_common"]
+    return num_errors > FEW_ERRORS and lead < LEAST_LEAD * possible_lead
+
+
+def _never_stops(check: Mapping[str, Any]) -> bool:
+    if check.get("num_ends", 0) < LEAST_ROWS:
+        return False
+    if check.get("num_stops"):
+        return False
+    return not any(example["after"]["stops"] for example in check.get("examples", ()))
+
+
+def _never_writes_added_tokens(check: Mapping[str, Any]) -> bool:
+    return check.get("num_added", 0) >= LEAST_ROWS and not check["num_added_written"]
 
 
 def _rate(value: float) -> dict[str, Any]:

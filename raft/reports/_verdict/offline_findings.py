@@ -22,15 +22,17 @@ def of_labels(check: Mapping[str, Any]) -> Iterator[str]:
 
 def of_rows(rows: HeldOutRows, step: int) -> Iterator[str]:
     """Say how the rows that are evidence have fared up to a step."""
-    if not (rows.num_rows and rows.by_step.keys() >= {0, step}):
+    if not rows.num_rows or not rows.has_steps(0, step):
         return
+    loss = rows.loss(0, step)
+    course = f"The held-out loss {describe_course(loss, '.3f')}"
     if rows.are_pairs:
         yield from _of_pairs(rows, step)
-    loss = rows.loss(0, step)
-    sentence = f"The held-out loss {describe_course(loss, '.3f')}"
-    if not rows.are_pairs and outcome_of_loss(loss) == BETTER:
-        sentence += f"{_interval(loss)}, so the model writes more like your data"
-    yield f"{sentence}."
+        yield f"{course}."
+    elif outcome_of_loss(loss) == BETTER:
+        yield f"{course}{_interval(loss)}, so the model writes more like your data."
+    else:
+        yield f"{course}."
 
 
 def _interval(change: Change) -> str:
@@ -45,14 +47,17 @@ def _of_pairs(rows: HeldOutRows, step: int) -> Iterator[str]:
         f"It ranks {accuracy['final']:.0%} of {rows.num_rows} held-out pairs correctly{before}, where always choosing "
         f"the {length} response gets {lead['initial']:.0%}."
     )
-    beats_chance = outcome_of_score(rows.accuracy(None, step)) == BETTER
-    if beats_chance and rows.length_tells and outcome_of_score(lead) != BETTER:
+    if rows.outcome_against_chance(step) != BETTER:
+        return
+    beats_length = outcome_of_score(lead) == BETTER
+    if rows.length_tells and not beats_length:
         yield f"So it may only have learned to prefer {length} responses."
 
 
 def of_writing(check: Mapping[str, Any], named: set[str]) -> Iterator[str]:
     """Say how the model writes. ``named`` has the keys of the costs, which have their own sentences."""
-    if check.get("num_ends") and "chosen_loss" not in check:
+    is_of_pairs = "chosen_loss" in check
+    if check.get("num_ends") and not is_of_pairs:
         yield f"The model stops at the end of {check['num_stops']} of {check['num_ends']} wanted responses."
     if check.get("is_unchanged"):
         yield "The greedy responses that were checked have not changed."
@@ -75,9 +80,10 @@ def of_evidence(rows: HeldOutRows) -> Iterator[str]:
         return
     if num_seen := total - rows.num_rows:
         yield f"{num_seen} of the {total} held-out rows do not count, because the model was trained on their prompts."
-    if rows.num_prompts < MIN_PAIRS:
-        needed = f"A verdict needs {MIN_PAIRS} different held-out prompts or texts, and this run has {rows.num_prompts}"
-        if num_seen:
-            yield f"{needed}: pass new ones as --eval_dataset_path."
-        else:
-            yield f"{needed}: see --validation_split_percentage and --eval_dataset_path."
+    if rows.num_prompts >= MIN_PAIRS:
+        return
+    needed = f"A verdict needs {MIN_PAIRS} different held-out prompts or texts, and this run has {rows.num_prompts}"
+    if num_seen:
+        yield f"{needed}: pass new ones as --eval_dataset_path."
+    else:
+        yield f"{needed}: see --validation_split_percentage and --eval_dataset_path."

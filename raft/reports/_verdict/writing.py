@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain
 from statistics import fmean
 from typing import Any
 
@@ -13,6 +14,7 @@ from raft.functional.statistics import mean_interval, plausible_range
 from raft.reports._verdict.balance import FAR, FAR_PER_TOKEN, MOSTLY
 
 MOST_FORGETTING = 5.0  # factor on the perplexity of general text; benchmarks/rates.md has that of good runs
+_RUINOUS_FORGETTING = 1000.0  # the same factor for a model that no longer writes language
 LEAST_ROWS = 8  # fewer say nothing
 _RUINOUS_KL = 0.5  # nats per token; benchmarks/verdicts.md has that of good and of ruined runs
 _RUINOUS_LOSS = 2.0  # nats per token by which the chosen responses have become less likely
@@ -32,13 +34,27 @@ class Harm:
 
 def harms(check: Mapping[str, Any], metrics: Mapping[str, float]) -> list[Harm]:
     """List the costs in a summary's ``check`` and in the last evaluation, the gravest first."""
-    found = [*_broken(check), *_distance(check, metrics), *_forgetting(check), *_stopping(check), *_labels(check)]
-    return sorted(found, key=lambda harm: not harm.is_severe)
+    costs = chain(
+        _broken(check),
+        _unlike_chosen(check),
+        _distance(check, metrics),
+        _forgetting(check),
+        _stopping(check),
+        _labels(check),
+    )
+    return sorted(costs, key=lambda harm: not harm.is_severe)
 
 
 def has_forgotten(check: Mapping[str, Any]) -> bool:
     """Whether general text has become far less likely, or has no probability any more."""
     return not check.get("forgetting", 1.0) <= MOST_FORGETTING
+
+
+def has_lost_language(check: Mapping[str, Any]) -> bool:
+    """Whether general text has hardly any probability left. A model that writes right labels does not need it."""
+    if check.get("exact"):
+        return False
+    return not check.get("forgetting", 1.0) <= _RUINOUS_FORGETTING  # also if the factor is NaN
 
 
 def has_collapsed(check: Mapping[str, Any]) -> bool:
@@ -51,17 +67,53 @@ def is_far(metrics: Mapping[str, float]) -> bool:
     return metrics.get("kl_response", 0.0) >= FAR and metrics.get("kl", 0.0) >= FAR_PER_TOKEN
 
 
-def _rise_in_loss(check: Mapping[str, Any]) -> float:
-    """Return the change for the chosen responses. A model that moves towards them may move far without ruin."""
-    before, after = check.get("chosen_loss", (0.0, 0.0))
-    return after - before if math.isfinite(after) else math.inf
-
-
 def _broken(check: Mapping[str, Any]) -> Iterator[Harm]:
     for key, habit in (("repeating", "repeats itself in"), ("empty", "writes nothing in")):
-        before, after = check.get(key, ((), ()))
         if _has_spread(check, key):
-            yield Harm(key, f"{habit} {sum(after)} of {len(after)} greedy responses ({sum(before)} before)", True)
+            before, after = check[key]
+            text = f"{habit} {sum(after)} of {len(after)} greedy responses ({sum(before)} before)"
+            yield Harm(key, text, is_severe=True)
+
+
+def _unlike_chosen(check: Mapping[str, Any]) -> Iterator[Harm]:
+    if _rise_in_loss(check) >= _RUINOUS_LOSS:
+        before, after = check["chosen_loss"]
+        text = f"no longer writes like the chosen responses: their loss rose from {before:.2f} to {after:.2f} per token"
+        yield Harm("chosen_loss", text, is_severe=True)
+
+
+def _distance(check: Mapping[str, Any], metrics: Mapping[str, float]) -> Iterator[Harm]:
+    if not is_far(metrics):
+        return
+    writes_worse = _rise_in_loss(check) > 0 or has_forgotten(check) or _no_longer_stops(check)
+    is_ruinous = writes_worse and metrics["kl"] >= _RUINOUS_KL
+    kl = f"a KL of {metrics['kl_response']:.0f} nats per response, and {metrics['kl']:.2g} per token"
+    yield Harm("kl", f"has moved far from its start ({kl})", is_severe=is_ruinous)
+
+
+def _forgetting(check: Mapping[str, Any]) -> Iterator[Harm]:
+    if has_forgotten(check):
+        yield Harm("forgetting", "has forgotten much of what it knew", is_severe=_rise_in_loss(check) > 0)
+
+
+def _stopping(check: Mapping[str, Any]) -> Iterator[Harm]:
+    if _no_longer_stops(check):
+        yield Harm("finished", "often writes on where it used to stop", is_severe=False)
+
+
+def _labels(check: Mapping[str, Any]) -> Iterator[Harm]:
+    before, after, total = check.get("chosen_labels", (0, 0, 1))
+    if before - after >= max(_FEWEST_LOST, _FEWER_EXACT * total):
+        text = f"writes only {after} of {total} chosen labels exactly ({before} before)"
+        yield Harm("accuracy", text, is_severe=True)
+
+
+def _no_longer_stops(check: Mapping[str, Any]) -> bool:
+    if _has_spread(check, "endless"):
+        return True
+    before, total = check.get("num_stops_before", 0), check.get("num_ends", 0)
+    used_to_stop = total >= LEAST_ROWS and before >= total / 2
+    return used_to_stop and check["num_stops"] <= _STILL_STOPPING * before
 
 
 def _has_spread(check: Mapping[str, Any], habit: str, least: float = MOSTLY) -> bool:
@@ -69,38 +121,15 @@ def _has_spread(check: Mapping[str, Any], habit: str, least: float = MOSTLY) -> 
     rises = [float(new) - float(old) for old, new in zip(*check.get(habit, ()), strict=True)]
     if not rises:
         return False
-    outcome = outcome_of(plausible_range(mean_interval(rises), fmean(rises), len(rises)))
-    if outcome == UNKNOWN:
-        return len(rises) > 1 and fmean(rises) == 1
-    return outcome == BETTER and fmean(rises) >= least
+    rise = fmean(rises)
+    outcome = outcome_of(plausible_range(mean_interval(rises), rise, len(rises)))
+    if outcome == UNKNOWN:  # too few for an interval, so every response must have taken up the habit
+        return len(rises) > 1 and rise == 1
+    is_measurable = outcome == BETTER
+    return is_measurable and rise >= least
 
 
-def _distance(check: Mapping[str, Any], metrics: Mapping[str, float]) -> Iterator[Harm]:
-    rise = _rise_in_loss(check)
-    if rise >= _RUINOUS_LOSS:
-        before, after = check["chosen_loss"]
-        text = f"no longer writes like the chosen responses: their loss rose from {before:.2f} to {after:.2f} per token"
-        yield Harm("chosen_loss", text, True)
-    if is_far(metrics):
-        has_lost_its_way = rise > 0 or has_forgotten(check) or any(_stopping(check))
-        kl = f"a KL of {metrics['kl_response']:.0f} nats per response, and {metrics['kl']:.2g} per token"
-        yield Harm("kl", f"has moved far from its start ({kl})", metrics["kl"] >= _RUINOUS_KL and has_lost_its_way)
-
-
-def _forgetting(check: Mapping[str, Any]) -> Iterator[Harm]:
-    if has_forgotten(check):
-        yield Harm("forgetting", "has forgotten much of what it knew", _rise_in_loss(check) > 0)
-
-
-def _stopping(check: Mapping[str, Any]) -> Iterator[Harm]:
-    before, total = check.get("num_stops_before", 0), check.get("num_ends", 0)
-    had_the_habit = total >= LEAST_ROWS and before >= total / 2
-    has_lost_it = had_the_habit and check["num_stops"] <= _STILL_STOPPING * before
-    if has_lost_it or _has_spread(check, "endless"):
-        yield Harm("finished", "often writes on where it used to stop", False)
-
-
-def _labels(check: Mapping[str, Any]) -> Iterator[Harm]:
-    before, after, total = check.get("chosen_labels", (0, 0, 1))
-    if before - after >= max(_FEWEST_LOST, _FEWER_EXACT * total):
-        yield Harm("accuracy", f"writes only {after} of {total} chosen labels exactly ({before} before)", True)
+def _rise_in_loss(check: Mapping[str, Any]) -> float:
+    """Return the change for the chosen responses. A model that moves towards them may move far without ruin."""
+    before, after = check.get("chosen_loss", (0.0, 0.0))
+    return after - before if math.isfinite(after) else math.inf
