@@ -14,6 +14,7 @@ from operator import attrgetter
 from pathlib import Path
 
 import pytest
+from numpy.linalg import norm
 from safetensors.numpy import load_file
 
 from raft.cli.arguments import parse
@@ -31,8 +32,8 @@ from tests.documented import NO_CURVES
 from tests.processes import ROOT, Forked
 
 RELEASES = ROOT / "tests/releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = COMMITS = (
-    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5", "44c89816"
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = COMMITS = (
+    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5", "44c89816", "7c48bc65"
 )  # fmt: skip
 STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
 
@@ -55,6 +56,14 @@ def raft(commit, tmp_path, monkeypatch):
 
 def losses(run):
     return [row["train/loss"] for row in read_jsonl(Path(run, "metrics.jsonl")) if {"step", "train/loss"} <= set(row)]
+
+
+def assert_same_adapter(file, expected_file):
+    """At a low rate, the losses hardly show another rule. The tolerance is for the rounding of other CPUs."""
+    weights, expected = load_file(file), load_file(expected_file)
+    assert weights.keys() == expected.keys()
+    for name, value in expected.items():
+        assert norm(weights[name] - value) <= 0.01 * norm(value), name
 
 
 @pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD, FOURTH])
@@ -124,11 +133,14 @@ def test_a_stopped_run_continues(raft, commit, run):
     assert Path(run, "final/adapter_model.safetensors").is_file()
     assert len(losses(run)) > len(before)
     (lacking,) = (line for line in printed.splitlines() if line.startswith("this run keeps the rules of "))
-    assert ("the split of changed data" in lacking) == ("rules of 1.2.0" not in lacking) == (commit != EIGHTH)
-    assert ("KL budget" in lacking) == run.startswith("align")
+    assert ("rules of 1.2.0" in lacking, "rules of 1.3.0" in lacking) == (commit == EIGHTH, commit == NINTH)
+    assert ("the split of changed data" in lacking) == (commit not in (EIGHTH, NINTH))
+    assert ("KL budget" in lacking) == (run.startswith("align") and commit != NINTH)
     assert ("going back to the last whole checkpoint" in printed) == (commit == FIRST and is_within)
     expected = json.loads(Path("losses.json").read_text())[run] if commit != FIRST else before
     assert losses(run)[: len(expected)] == pytest.approx(expected, abs=0.05 if "bf16" in run else 1e-3)
+    if commit == NINTH:
+        assert_same_adapter(f"{run}/final/adapter_model.safetensors", f"weights/{run}.safetensors")
 
 
 def test_a_resumed_run_names_every_rule_that_changes_more_than_speed_or_memory():

@@ -1,0 +1,2 @@
+def even(responses):
+    return [float(len(response) % 2 == 0) for response in responses]
