@@ -28,6 +28,7 @@ from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
 from raft.core._kernels import hub_kernels_off
 from raft.core._once import start_command
+from raft.core._open_defaults import opened
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.memory import free_after_oom
 from raft.core.origins import Given, given_settings
@@ -200,8 +201,8 @@ def _run(name: str, config: Any, **options: Any) -> Any:
         with (
             signals._in_python_call(),
             _freeing_models(),
-            showing_usage(),
             keeping_answers(config),
+            showing_usage(),
             merging_for(config),
         ):
             return importlib.import_module(COMMANDS[name].module).main(with_initial_model(config), **options)
@@ -259,14 +260,15 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     environment.set_defaults()
     config_class, _ = COMMANDS[name].load(())
     files = [str(config)] if isinstance(config, str | Path) else []
-    settings = given_settings(config) if config and not files else Given()
+    is_object = bool(config) and not files
+    settings = given_settings(config) if is_object else Given()
     settings.add({flag: _as_text(flag, value) for flag, value in flags.items()})
     forget_functions()
     config = from_dict(config_class, settings, files)
     with merging_for(config):
         check_inputs(config)
     _start_streams(config)
-    return config
+    return config if is_object else opened(config)
 
 
 def _start_streams(config: Any) -> None:

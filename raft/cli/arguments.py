@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from raft.cli._repeat import Repeat
 from raft.cli.command_help import help_text
 from raft.cli.flag import FALSE_WORDS, TRUE_WORDS, Flag, convert, convert_texts, of_caller, shown, underscored
 from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
@@ -23,10 +24,11 @@ from raft.core.errors import UserError, closest, nearest
 from raft.core.origins import Given, Origin, with_origins
 from raft.core.resources import located
 from raft.core.shared_files import flattened
-from raft.core.terminal import note, warn_once
+from raft.core.terminal import warn_once
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
 from raft.runs import formats
+from raft.runs._later_flags import is_of_run
 from raft.runs._moved import followed
 from raft.runs._stored_run import as_written, place_to_resume, run_of, run_of_config
 
@@ -38,24 +40,22 @@ class UnknownFlags(UserError):
     """A command line has flags that its command does not know."""
 
 
-def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given) -> C:
+def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given, repeat: Repeat | None) -> C:
     """Build the config. Each of these overrides those before it, and every value keeps its origin.
 
     1. The defaults of the groups.
     2. The command's default run.
     3. ``defaults_for(given)`` of the config class: the defaults that depend on other flags.
-    4. The run that is resumed.
+    4. The run that is resumed or repeated.
     5. Files, except for the flags that ``ignored_in_files(given)`` of the config class names.
     6. The user's flags.
-
-    A new run takes only the choices from a run's config.yaml. A resumed run also keeps what it has derived.
     """
     own = _without_overruled(config_class, from_files_and_flags.without_default_run(config_class))
     resumed = _run_to_resume(schema, own)
     given = Given(resumed)
     given.add(own.only(lambda name: name not in resumed or not own.is_inherited(name)))
     names = _outdated(config_class, schema, given, resumed) if resumed else _not_chosen(schema, given)
-    outdated = {name: given.pop(name) for name in names}
+    given = given.only(lambda name: name not in names)
     if given.get(KEY):  # the names of deleted choices
         del given[KEY]
     given.rewrite(formats.with_included_prompts(given))
@@ -65,8 +65,8 @@ def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given) -
     if hasattr(config_class, "defaults_for"):
         values.add(config_class.defaults_for(own), "default")  # type: ignore[attr-defined]
     values.add(given.only(lambda name: bool(resumed) or name in own or not values.is_of_default_run(name)))
-    if not resumed:
-        _note_new_defaults(config_class, schema, outdated, values)
+    if repeat and not resumed:
+        values = repeat.applied_to(values)
     if "reference_columns" in schema.flags:
         values.rewrite(formats.with_references(values, reference_columns))
 
@@ -103,16 +103,6 @@ def _outdated(config_class: type, schema: Schema, given: Given, resumed: Given) 
     while new := {row.flag for row in rows if changed & row.reads} - changed:  # defaults depend on each other, too
         changed |= new
     return [*dict.fromkeys(row.flag for row in rows if row.flag in changed)]
-
-
-def _note_new_defaults(config_class: Any, schema: Schema, outdated: Mapping[str, Any], values: Given) -> None:
-    """Say which values of a run's config.yaml the new choices have replaced. A run prints those that it measures."""
-    rows = getattr(config_class, "defaults", ())
-    tabled = {row.flag for row in rows} - {row.flag for row in rows if row.is_measured}
-    new = {name: values.get(name, schema.flags[name].default) for name in outdated if name in tabled}
-    changes = [f"{name} {x} (was {outdated[name]})" for name, x in new.items() if x not in (None, outdated[name])]
-    if changes:
-        note(f"--config: your changes give other defaults: {', '.join(changes)}")
 
 
 def _without_overruled(config_class: type, given: Given) -> Given:
@@ -155,8 +145,8 @@ def _predates_anchor(schema: Schema, settings: Mapping[str, Any]) -> bool:
     """Whether these are the settings of a run without a KL in its loss, from before its stage had an anchor."""
     if settings.keys() >= {"adam_epsilon", "packing", "overlong", "num_rows"}:  # of SFT
         return "kl_loss_coefficient" in schema.flags.keys() - settings
-    is_of_run = settings.keys() >= {"adam_epsilon", "num_raft_iteration", "save_total_limit", "drift_ratio"}
-    return is_of_run and "kl_budget" in schema.flags.keys() - settings and not settings.get("kl_loss_coefficient")
+    is_of_raft = settings.keys() >= {"adam_epsilon", "num_raft_iteration", "save_total_limit", "drift_ratio"}
+    return is_of_raft and "kl_budget" in schema.flags.keys() - settings and not settings.get("kl_loss_coefficient")
 
 
 def _with_origins(schema: Schema, settings: Mapping[str, Any], origin: Origin) -> Given:
@@ -189,12 +179,13 @@ def parse(config_class: type[C], argv: Sequence[str], *, prog: str) -> C:
     schema = schema_of(config_class)
     files, texts = _read_flags(schema, argv, prog)
     flags = {name: convert_texts(schema.flags[name], given, f"--{name}") for name, given in texts.items()}
-    return _build(config_class, schema, _with_files(config_class, schema, files, Given(flags)))
+    return _build(config_class, schema, *_with_files(config_class, schema, files, Given(flags)))
 
 
-def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags: Given) -> Given:
-    """Read ``--config`` files in order, then ``flags``. The result names the files as ``config``, for defaults.
+def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags: Given) -> tuple[Given, Repeat | None]:
+    """Read ``--config`` files in order, then ``flags``. Return their values, and the run that they repeat, if any.
 
+    The values name the files as ``config``, for defaults.
     A config class that takes the files of other commands has ``of_file(mapping, flags)``, which keeps its own.
     It may also have ``implied_by(mappings, values)``, which derives settings once everything is read,
     and ``completed(files, flags)``, which adds those of a stored run to both before anything is read.
@@ -209,8 +200,9 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
     read = [_read_file(config_class, schema, path, flags) for path in files]
     resumed, keeps_loss = _settle_place(schema, read, flags), _predates_anchor(schema, flags)
     evaluated = [run.resolve() for run in map(run_of, flags.get("models", ())) if run]
+    repeat = _repeat_of(config_class, schema, flags, flags, None)
     for file in read:
-        settings = file.settings
+        settings, written = file.settings, flattened(file.written)
         if run := run_of_config(file.path):
             subject = run if run.resolve() in evaluated else resumed
             with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
@@ -220,7 +212,8 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         if _predates_anchor(schema, settings):
             keeps_loss = True
             settings.pop("kl_loss_coefficient", None)  # RAFT took only 0, so it gives way to a budget
-        for name in still_derived(flattened(file.written)) & settings.keys():
+        repeat = _repeat_of(config_class, schema, settings, written, run) or repeat
+        for name in still_derived(written) & settings.keys():
             if _is_open(schema.flags[name]):  # a command that does not train keeps the rest, such as the run's limits
                 del settings[name]
         _add_choices_first(values, settings)
@@ -231,7 +224,18 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         values.add({"kl_loss_coefficient": 0.0}, "run")
     if hasattr(config_class, "implied_by"):
         values.rewrite(config_class.implied_by([file.written for file in read], values), "file")
-    return values
+    return values, repeat
+
+
+def _repeat_of(
+    config_class: Any, schema: Schema, settings: Given, written: Mapping[str, Any], run: Path | None
+) -> Repeat | None:
+    """Recognise the settings of a run of the same command. Of another command's run, only the choices count."""
+    is_same_command = KEY in schema.flags and written.keys() <= schema.flags.keys()
+    is_stored = is_of_run(settings) or any(map(settings.is_inherited, settings))
+    if not (is_same_command and is_stored):
+        return None
+    return Repeat(schema, getattr(config_class, "defaults", ()), Given(settings), written, run)
 
 
 class _File(NamedTuple):
@@ -379,7 +383,7 @@ def from_dict(config_class: type[C], mapping: Mapping[str, Any], files: Sequence
     flags = Given(_read_mapping(schema, mapping, "", {}))
     if isinstance(mapping, Given):
         flags.take_origins(mapping)
-    return _build(config_class, schema, _with_files(config_class, schema, files, flags))
+    return _build(config_class, schema, *_with_files(config_class, schema, files, flags))
 
 
 def _read_mapping(

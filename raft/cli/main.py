@@ -25,6 +25,7 @@ from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
 from raft.core._kernels import hub_kernels_off
 from raft.core._once import start_command
+from raft.core._open_defaults import opened
 from raft.core.errors import AlreadyComplete, UserError, nearest, place
 from raft.core.terminal import escape_unprintable, visible, without_passwords
 from raft.core.token_usage import showing_usage
@@ -85,8 +86,9 @@ def _run(argv: Sequence[str] | None) -> int:
         arguments = rewrite_dry_run(arguments)
         command = COMMANDS[arguments[0]]
         config = agreed_config(command, lambda: _load_command(arguments, prog, owns_process=argv is None))
-        with showing_usage(), keeping_answers(config), merging_for(config):
-            importlib.import_module(command.module).main(with_initial_model(config))
+        # The ranks meet to add up their usage, so none deletes answers before all have finished.
+        with keeping_answers(config), showing_usage(), merging_for(config):
+            importlib.import_module(command.module).main(with_initial_model(opened(config)))
     except UnknownFlags as error:
         # They may be the flags of another toolkit. The message then shows the same command for this one.
         migrate = importlib.import_module(COMMANDS["migrate"].module)

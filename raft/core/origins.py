@@ -27,9 +27,14 @@ Origin = Literal["user", "file", "run", "default"]
     default  no one gave it; it may depend on other flags
 """
 
-_Source = Literal[Origin, "default_run", "inherited"]
-"""The same, with names for values that were not chosen: those of raft:default, and the defaults of a stored run."""
-_SHOWN_AS: dict[_Source, Origin] = {"default_run": "file", "inherited": "run"}
+_Source = Literal[Origin, "default_run", "inherited", "open"]
+"""The same, with names for values that were not chosen.
+
+    default_run  from raft:default
+    inherited    the default of a stored run
+    open         a default in a config that no one has seen: see ``raft.core._open_defaults``
+"""
+_SHOWN_AS: dict[_Source, Origin] = {"default_run": "file", "inherited": "run", "open": "default"}
 
 _recorded: dict[int, dict[str, _Source]] = {}
 """The origins in each living group, by its ``id``. A flag without an entry has the default of its group."""
@@ -69,6 +74,11 @@ class Given(dict[str, Any]):
     def _of_group(group: Any) -> Given:
         """Return the values of a config's group, with their origins."""
         return _values_of(group)
+
+    @staticmethod
+    def _sources_of(group: Any) -> dict[str, _Source]:
+        """Return the record of a group's origins itself."""
+        return _recorded[id(group)]
 
     def is_choice(self, name: str) -> bool:
         """Whether someone chose a value, for this run or for the stored one that it comes from."""
@@ -138,7 +148,7 @@ def given_settings(config: Any) -> Given:
             # A group that the user has built can have other defaults than the command, and those must stay.
             is_unusual = value != getattr(getattr(usual, name), flag, None)
             origin = origins.get(flag, "user" if is_unusual else "default")
-            if origin != "default":
+            if origin not in ("default", "open"):
                 given.add({flag: named(value)}, origin)
     return given
 

@@ -26,7 +26,8 @@ FIRST_RATE, HIGHEST_RATE = {"lora": 1e-4, "full": 2e-6}, {"lora": 1e-3, "full": 
 ANY_LENGTH = 1_000_000  # tokens of a prompt
 OF_A_TASK = ("dataset_path", "reward_model_or_path", "reward", "environment")  # without any, raft:default applies
 _ADAPTER = "use_lora lora_alpha lora_r use_rslora"
-_ROWS = "dataset_path eval_dataset_path"
+_FILES = "dataset_path eval_dataset_path"
+_ROWS = f"{_FILES} num_rows"
 _TEXTS = "template chat_template_kwargs system columns prompt_template tools environment sql_schema"
 _PROMPTS = f"{_ROWS} model_name_or_path {_TEXTS}"
 _SIZE = f"{_ROWS} raft_batch_size num_samples_per_prompt top_reward_percentage collection_strategy"
@@ -68,6 +69,13 @@ class Default:
         """Whether a command works the value out when it starts."""
         return isinstance(self.value, Derived) and self.value.function is None
 
+    def follows(self, changed: set[str], flags: Flags) -> bool:
+        """Whether the row reads a changed flag, and none of its other conditions rules it out."""
+        if self.reads.isdisjoint(changed):
+            return False
+        others = [condition.function for condition in self.when if changed.isdisjoint(condition.reads.split())]
+        return all(holds(flags) for holds in others if holds)
+
 
 def derive(rows: Iterable[Default], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults that follow from the given flags. The groups of a config have those without a condition."""
@@ -93,6 +101,16 @@ def default_in(run: Mapping[str, Any], rows: Sequence[Default], flag: str, decla
         if row.flag == flag and all(condition.function and condition.function(flags) for condition in row.when):
             return row.value.text if row.is_measured else flags.get(flag, row.value)
     return declared
+
+
+def dependent_on(changed: set[str], rows: Sequence[Default], flags: Flags) -> set[str]:
+    """Name the defaults that may follow a change of some flags, directly or through other defaults."""
+    dependent: set[str] = set()
+    while True:
+        found = {row.flag for row in rows if row.follows(changed | dependent, flags)}
+        if found <= dependent:
+            return dependent
+        dependent |= found
 
 
 def usual(rows: Iterable[Default]) -> dict[str, Any]:
@@ -134,7 +152,7 @@ def _has_generated_tasks(flags: Flags) -> bool:
 
 LORA, ENVIRONMENT, TASK = _given("use_lora"), _given("environment"), _given("task")
 OWN_DATA = Derived("--dataset_path", "dataset_path environment", lambda flags: flags.get("dataset_path"))
-GENERATED = Derived("tasks of reasoning_gym", _ROWS, _has_generated_tasks)
+GENERATED = Derived("tasks of reasoning_gym", _FILES, _has_generated_tasks)
 NO_MODEL = Derived("no reward model", "reward_model_or_path", lambda flags: not flags.get("reward_model_or_path"))
 NO_THRESHOLD = Derived("--discard_below none", "discard_below", lambda flags: flags.get("discard_below", 0) is None)
 CHECKERS = Derived(
@@ -147,7 +165,7 @@ LEARNED = Derived(
     " ".join(["algorithm use_lora kl_num_responses kl_coefficient", *OF_A_TASK, *TEACHERS]),
     _is_anchored,
 )
-FREE_TEXT = Derived("RAFT on checkers of conditions", f"algorithm reward {_ROWS}")
+FREE_TEXT = Derived("RAFT on checkers of conditions", " ".join(["algorithm reward tools", _FILES, *TEACHERS]))
 ANCHOR = Derived("the anchor", "kl_loss_coefficient", lambda flags: flags.get("kl_loss_coefficient"))
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
@@ -161,9 +179,10 @@ SMALL_ADAPTER = Derived(
 )
 NO_CONFIG = Derived("no --config", "config", lambda flags: "config" not in flags)
 TEMPERATURE = Derived("--temperature", "temperature", lambda flags: "temperature" in flags)
-FILE = Derived("your data", _ROWS, lambda flags: _evaluated_file(flags))
+FILE = Derived("your data", _FILES, lambda flags: _evaluated_file(flags))
 BUDGET, MANY = _given("max_minutes"), Derived("many held-out prompts", "")
 LABELS = Derived("a task of labels or JSON objects", f"task {_ROWS}")
+SHORT_RUN = Derived("fewer than 150 steps", _ROWS)
 FEW_LABELS = Derived("a small set of labels, and no flag for the task, the rate or the steps", _ROWS)
 UNTUNED_CHATS = Derived("conversations, and no flag for the rate or the steps", _ROWS)
 LARGE_WEIGHTS = Derived("a model that has unusually large weights", "model_name_or_path")
@@ -216,7 +235,7 @@ _SPLIT = Derived("5, or more for 100 to 4,000 rows", f"{_ROWS} model_name_or_pat
 _PROMPT_LIMIT = Derived("at least 256, and enough for all but outliers", f"{_PROMPTS} output_max_length")
 _RESPONSE_LIMIT = Derived(
     "measured on 16 trial responses",
-    f"{_PROMPTS} stop sampling_system sampling_examples",
+    f"{_PROMPTS} stop sampling_system sampling_examples output_min_length output_max_length_from",
 )
 _ALL_PROMPTS = Derived("enough for all prompts", _SIZE)
 _RARELY = Derived(
@@ -224,15 +243,16 @@ _RARELY = Derived(
     f"{_SIZE} num_eval_prompts early_stopping best_min_distinct_2 best_max_kl best_max_length_ratio",
 )
 _IN_BUDGET = Derived("enough that evaluations sample an eighth as much as training", f"{_SIZE} num_eval_prompts")
-_ENOUGH_STEPS = Derived("enough for 150 steps, up to 5", "per_device_train_batch_size gradient_accumulation_steps")
-_WITHIN_CONTEXT = Derived("1,024, or more for long rows, within the model's context", "model_name_or_path")
-_OF_REWARD_MODEL = Derived("512, or more for long pairs", "model_name_or_path")
+_ENOUGH_STEPS = Derived("enough for 150 steps, up to 5", "")
+_WITHIN_CONTEXT = Derived("1,024, or more for long rows, within the model's context", f"{_PROMPTS} overlong")
+_OF_REWARD_MODEL = Derived("512, or more for long pairs", f"{_PROMPTS} overlong")
 _SCALED = Derived("up to 6 times the usual rate", "")
-_SCALED_FOR_SFT = Derived("up to 6 times the usual rate (15 in a short LoRA run)", "")
+_SCALED_FOR_SFT = Derived("up to 15 times the usual rate", "")
 _MORE = Derived("up to 20", "")
 _REFERENCES = Derived("those that the rewards read", "reward judge")
+_OF_TRAINING = Derived("those of the model's training", "model_name_or_path")
 _OF_POLICY = Derived("that of the policy", "dtype")
-_EIGHT = Derived("8, or what --top_reward_percentage implies", "")
+_EIGHT = Derived("8, or what --top_reward_percentage implies", "top_reward_percentage")
 _SAME = Derived("the value of --temperature", "", lambda flags: flags["temperature"])
 
 # ------------------------------------------------------------------ the table
@@ -252,6 +272,7 @@ _DATA = (
     Default("reward", (ENVIRONMENT, NO_MODEL), [ENVIRONMENT_REWARD], "An environment scores its own episodes"),
     Default("reference_columns", (), _REFERENCES, "The model must not see the answers"),
     Default("reward_dtype", (), _OF_POLICY, "It suits the hardware"),
+    Default("stop", (), _OF_TRAINING, "The model has learned to end with them"),
     Default("discard_wrong", (NO_THRESHOLD,), False, "That flag asks to keep every response"),
 )
 _LIMITS = (
@@ -308,7 +329,8 @@ PPO_RATES = (
 SFT = (
     Default("learning_rate", (), TrainingConfig.learning_rate, _UNTUNED),
     Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, "benchmarks/step_size.md"),
-    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED_FOR_SFT, _RATES),
+    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _RATES),
+    Default("learning_rate", (LORA, SHORT_RUN, LARGE_WEIGHTS), _SCALED_FOR_SFT, _RATES),
     Default("per_device_train_batch_size", (FEW_LABELS,), Derived("4", ""), _RATES),
     Default("num_train_epochs", (FEW_LABELS,), _ENOUGH_STEPS, _RATES),
     Default("num_train_epochs", (LABELS,), _ENOUGH_STEPS, "One pass over a small set does not teach them"),

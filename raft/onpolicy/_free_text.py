@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from raft.core.origins import is_given, with_derived
+from raft.core._open_defaults import is_open
+from raft.core.origins import with_derived
 from raft.data.split import spread
 from raft.functional._resemblance import boilerplate
 from raft.functional._unicode import folded, words_of
@@ -31,7 +32,7 @@ _ENDINGS_OF_ANSWERS = {"expected", "output", "result", "response", "completion",
 
 def with_anchor_for_free_text(config: C, prompts: Sequence[Prompt]) -> tuple[C, str | None]:
     """Return the config of a new run with its default anchor, and a line that explains the choice, if one was made."""
-    if not _is_open(config):
+    if not _is_undecided(config):
         return config, None
     flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
     checkers = [kind for kind in map(kind_of, specs_in(flags, "reward")) if kind.correct_score is not None]
@@ -48,11 +49,11 @@ def with_anchor_for_free_text(config: C, prompts: Sequence[Prompt]) -> tuple[C, 
     return with_derived(config, kl_loss_coefficient=KL_COEFFICIENT, kl_budget=KL_BUDGET), line
 
 
-def _is_open(config: OnPolicyConfig) -> bool:
+def _is_undecided(config: OnPolicyConfig) -> bool:
     """Whether this is RAFT on single responses, and neither the user nor a learned reward has decided its anchor."""
     if not isinstance(config, AlignConfig) or config.algorithm.algorithm != "raft" or config.acting.acts:
         return False
-    return not (config.is_anchored or is_given(config, "kl_loss_coefficient") or is_given(config, "kl_budget"))
+    return not config.is_anchored and is_open(config, "kl_loss_coefficient") and is_open(config, "kl_budget")
 
 
 def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:

@@ -79,6 +79,13 @@ def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
     return 0 < len(old) == len(new) and all(one and one.is_at(path) for one, path in zip(inputs, new, strict=True))
 
 
+def has_other_contents(name: str, stored: Any, value: Any, run: Path) -> bool:
+    """Whether a flag is known to name other contents than a run had. Runs of earlier releases know no contents."""
+    inputs = [_Input.of(path, run) for _, path in _paths_in({name: stored})]
+    are_known = bool(inputs) and all(one and (one.digest or one.model) for one in inputs)
+    return are_known and not names_same_inputs(name, stored, value, run)
+
+
 def relocated(
     settings: Mapping[str, Any],
     run: Path,

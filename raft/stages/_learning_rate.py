@@ -10,8 +10,10 @@ import math
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
+from raft.core._open_defaults import is_open
+from raft.core.argument import with_flags
 from raft.core.config import StageConfig
-from raft.core.origins import given_settings, with_derived
+from raft.core.origins import given_settings, is_given, with_derived
 from raft.models._weight_size import weight_size
 from raft.onpolicy._defaults import derive, usual, usual_raft_rate
 from raft.onpolicy._rate_search import searches_its_rate
@@ -35,6 +37,11 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_
 
 def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     """Fit RAFT's rate to the model, unless it is fixed or searched for. A resumed run does as at its start."""
+    if not run.resumes and _is_first_rate_of_object(config):  # so that its config.yaml asks for the same search
+        rate, target = config.training.learning_rate, config.step.target_step
+        if distributed.is_main():
+            print(f"learning rate: starts at {rate:g}, as in the config object, and then follows the measured steps")
+        return with_flags(config, {"learning_rate": rate, "target_step": target})
     if not distributed.broadcast(bool(_stored_reason(run)) if run.resumes else _can_fit(config)):
         if config.step.target_step and not searches_its_rate(config) and distributed.is_main():  # else it has said so
             print(f"learning rate: starts at {config.training.learning_rate:g}, and then follows the measured steps")
@@ -45,9 +52,16 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     return config
 
 
+def _has_rule(config: AlignConfig) -> bool:
+    return config.step.target_step > 0 and not searches_its_rate(config)
+
+
+def _is_first_rate_of_object(config: AlignConfig) -> bool:
+    return _has_rule(config) and not is_open(config, "learning_rate") and not is_given(config, "learning_rate")
+
+
 def _can_fit(config: AlignConfig) -> bool:
-    is_open = config.step.target_step > 0 and not searches_its_rate(config)
-    return is_open and weight_size(config.model.model_name_or_path) is not None
+    return _has_rule(config) and weight_size(config.model.model_name_or_path) is not None
 
 
 def _stored_reason(run: RunDirectory) -> str:
@@ -76,8 +90,22 @@ def _choose(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> t
     rate = config.training.learning_rate
     if run.resumes:
         return rate, _stored_reason(run) or "as at the run's first start"
-    if rate is not None and "learning_rate" in given_settings(config):
+    given = given_settings(config)
+    if rate is None or is_open(config, "learning_rate"):
+        return _by_rule(config, run, num_pairs, num_steps)
+    if given.is_inherited("learning_rate"):
+        reason = "as in the run that this one repeats"
+    elif "learning_rate" in given:
         return rate, "as given"
+    else:
+        reason = "as in the config object, whose defaults are not fitted to the model"
+    default, _ = _by_rule(config, run, num_pairs, num_steps)
+    if default == rate:
+        return rate, reason
+    return rate, f"{reason}. The default for this model is {default:g}"
+
+
+def _by_rule(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> tuple[float, str]:
     rate = usual_rate(config)
     reason = f"the usual rate {'with' if config.lora.use_lora else 'without'} LoRA"
     highest = _highest_factor(run.command, use_lora=config.lora.use_lora, num_pairs=num_pairs, num_steps=num_steps)

@@ -13,7 +13,7 @@ from raft.cli.commands import COMMANDS
 from raft.cli.main import main
 from raft.core.argument import to_dict, to_yaml
 from raft.core.errors import UserError
-from raft.core.origins import given_settings, is_given, with_derived
+from raft.core.origins import is_given, with_derived
 from raft.core.shared_files import flattened
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import write_jsonl
@@ -81,7 +81,7 @@ def test_a_change_gives_the_run_that_it_would_have_given_at_first(first, change)
 def test_lora_gets_its_rate_unless_one_was_chosen(command, rate, capsys):
     stored("--dataset_path rows.jsonl", command)
     assert parsed("--config run/config.yaml --use_lora", command).training.learning_rate == rate
-    assert "learning_rate" not in capsys.readouterr().err, "a run prints its rate once it has measured the weights"
+    assert re.search(r"you changed use_lora, the run chooses again: .*learning_rate \(was", capsys.readouterr().err)
     stored("--dataset_path rows.jsonl --learning_rate 2e-6", command)
     assert parsed("--config run/config.yaml --use_lora", command).training.learning_rate == 2e-6
 
@@ -117,15 +117,22 @@ MEASURED |= {"validation_split_percentage": 12.0, "num_train_epochs": 5, "gradie
 MEASURED |= {"num_raft_iteration": 50, "eval_every_n_iterations": 9, "critic_learning_rate": 0.1}
 
 
-@pytest.mark.parametrize("change", ["", "--model_name_or_path org/large"])
+OF_THE_MODEL = {"output_max_length", "prompt_max_length", "max_length", "stop"}
+
+
 @pytest.mark.parametrize("command", ["sft", "reward", "dpo", "align", "ppo"])
-def test_a_new_run_takes_nothing_that_the_old_one_derived(command, change):
+def test_a_new_run_derives_only_what_follows_its_machine_or_a_change(command):
     line = "--dataset_path rows.jsonl --seed 3"
-    stored(f"{line} --dtype auto", command, **MEASURED)
-    again, fresh = (parsed(f"{flags} {change}", command) for flags in ("--config run/config.yaml", line))
-    assert again == fresh
-    of_the_file = {"output_dir", "overwrite_output_dir", "resume", "origins"}
-    assert given_settings(again).keys() - of_the_file == {*given_settings(fresh)}
+    first = flattened(yaml.safe_load(stored(f"{line} --dtype auto", command, **MEASURED)))
+    fresh = flattened(to_dict(parsed(line, command)))
+    of_the_split = {"validation_split_percentage"} if command in ("align", "ppo") else set()
+    for change, derived in {
+        "--seed 4 --dataset_path rows.jsonl": set(),
+        "--model_name_or_path org/large": OF_THE_MODEL | of_the_split,
+    }.items():
+        again = flattened(to_dict(parsed(f"--config run/config.yaml {change}", command)))
+        for name in MEASURED.keys() & again.keys():
+            assert again[name] == (fresh if name in {*derived, *OF_A_CPU} else first)[name], (change, name)
     resumed = flattened(to_dict(parsed("--config run/config.yaml --output_dir run --resume", command)))
     assert all(resumed.get(name, value) == value for name, value in MEASURED.items())
 

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core._open_defaults import is_open
 from raft.core.argument import with_flags
 from raft.core.errors import UserError
-from raft.core.origins import is_given, with_derived
+from raft.core.origins import with_derived
 from raft.core.terminal import note
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
@@ -35,7 +36,7 @@ Encoder = Callable[..., Sequence[Any]]
 
 def with_length_of_data(config: Any, data: Dataset, machine: Machine | None = None) -> Any:
     """Settle the limit of a new run, on all ranks. With ``--overlong drop``, the usual limit selects the rows."""
-    if is_given(config, "max_length") or config.data.overlong == "drop":
+    if not is_open(config, "max_length") or config.data.overlong == "drop":
         return config
     machines = distributed.all_gather(machine or this_machine(Path(), distributed.world_size()))
     machine, length = min(machines, key=lambda one: one.free), config.data.max_length

@@ -17,7 +17,8 @@ import torch
 from torch import nn
 
 from raft.core import distributed
-from raft.core.origins import is_given, with_derived
+from raft.core._open_defaults import is_open
+from raft.core.origins import with_derived
 from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.engine import Engine
@@ -114,7 +115,7 @@ class FittedHead:
 
 def with_default_head(config: RewardModelingConfig) -> RewardModelingConfig:
     """Let a new run fit its head. The flag's declared default must stay, because stored runs are compared with it."""
-    return config if is_given(config, "score_head_init") else with_derived(config, score_head_init="fitted")
+    return with_derived(config, score_head_init="fitted") if is_open(config, "score_head_init") else config
 
 
 def is_fitted(classifier: Any, config: RewardModelingConfig) -> bool:

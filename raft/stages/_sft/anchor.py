@@ -17,8 +17,9 @@ import torch
 
 from raft.algorithms._anchored_loss import kl_loss, predictions, with_predictions
 from raft.core import distributed
+from raft.core._open_defaults import is_open
 from raft.core.errors import reason_of
-from raft.core.origins import is_given, with_derived
+from raft.core.origins import with_derived
 from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
@@ -33,7 +34,7 @@ from raft.onpolicy._anchoring import SFT_COEFFICIENT
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
 from raft.stages._offline.general_texts import Forgetting
-from raft.stages._sft.enough_steps import OF_THE_STEPS
+from raft.stages._sft.enough_steps import tuned_flags
 from raft.stages.sft_config import SFTConfig
 
 TOLERATED = 1.15  # factor on the perplexity of general text, up to which a run is plain SFT
@@ -47,10 +48,9 @@ _TOKENS, _SKETCHES, _START = "anchor/tokens", "anchor/sketches", "anchor/start" 
 
 def with_default_anchor(config: SFTConfig, rows: Sequence[Row]) -> SFTConfig:
     """Give a new run the anchor, unless its user has tuned the steps, or its data has plain texts."""
-    if is_given(config, "kl_loss_coefficient"):
+    if not is_open(config, "kl_loss_coefficient"):
         return config
-    is_tuned = any(is_given(config, flag) for flag in OF_THE_STEPS)
-    if is_tuned or any(row.kind == "text" for row in rows):
+    if tuned_flags(config) or any(row.kind == "text" for row in rows):
         return config
     return with_derived(config, kl_loss_coefficient=SFT_COEFFICIENT)
 

@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import compress
 
-from raft.core.origins import is_given, with_derived
+from raft.core._open_defaults import is_open
+from raft.core.origins import given_settings, is_given, with_derived
 from raft.core.terminal import note
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.loop import rows_per_step
@@ -31,21 +32,30 @@ OF_THE_STEPS = (
 
 def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[TokenRow]) -> SFTConfig:
     """Choose the batch size and the epochs of a new run, unless its user has tuned the steps."""
-    given = [flag for flag in OF_THE_STEPS if is_given(config, flag)]
     if config.data.task:  # its reward says whether only the data's own response is right
-        repeats = "num_train_epochs" not in given and _matches_references(config.data.task)
+        repeats = not is_given(config, "num_train_epochs") and _matches_references(config.data.task)
         return _with_epochs(config, len(rows)) if repeats else config
+    if not is_open(config, "num_train_epochs"):
+        return config
     if math.ceil(len(rows) / rows_per_step(config.training)) >= ENOUGH_STEPS or not are_labels(rows):
         return config
-    longer = _with_epochs(with_derived(config, per_device_train_batch_size=SMALL_BATCH), len(rows))
-    flags = f"--per_device_train_batch_size {SMALL_BATCH} --num_train_epochs {longer.training.num_train_epochs}"
+    is_stated = given_settings(config).is_inherited("per_device_train_batch_size")
+    batch_size = config.training.per_device_train_batch_size if is_stated else SMALL_BATCH
+    longer = _with_epochs(with_derived(config, per_device_train_batch_size=batch_size), len(rows))
+    flags = f"--per_device_train_batch_size {batch_size} --num_train_epochs {longer.training.num_train_epochs}"
+    given = tuned_flags(config)
     if not given:
         note(f"a small set of labels needs more steps, so this run has {flags}")
         run.started_with |= step_size(longer.training)  # which a resumed run keeps
         return longer
-    if {"num_train_epochs", "max_steps"}.isdisjoint(given):
+    if "max_steps" not in given:
         note(f"with --{given[0]}, this run takes one pass. A small set of labels often needs more steps: {flags}")
     return config
+
+
+def tuned_flags(config: SFTConfig) -> list[str]:
+    """List the flags for the rate and the steps that the user has chosen."""
+    return [*filter(given_settings(config).is_choice, OF_THE_STEPS)]
 
 
 def _with_epochs(config: SFTConfig, num_rows: int) -> SFTConfig:
