@@ -29,7 +29,7 @@ from raft.functional.rounding import narrow
 from raft.internals._file_layout import layer_in_files
 from raft.internals._on_demand import OnDemand, Source, set_source, set_values, source_of
 from raft.internals.of_transformers import _saved_weights
-from raft.models._weight_files import INDEX, SINGLE_FILE, read_header, weight_files
+from raft.models._weight_files import INDEX, SINGLE_FILE, read_header, weight_files, write_header
 
 SHARD_BYTES = 2 * 10**9
 _SINGLE_BYTES = 50 * 10**9  # the limit of save_pretrained
@@ -163,17 +163,12 @@ def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.d
         for layer in layers:
             yield from layer_in_files(model, {name: convert(weight, dtype) for name, weight in layer.items()}).items()
 
-    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    empty, end = dict(tensors(_without_values)), 0
-    for name in sorted(empty, key=lambda name: (-empty[name].itemsize, name)):  # wide ones first, to align all
-        start, end = end, end + empty[name].nbytes
-        header[name] = {"dtype": _name_of(empty[name].dtype), "shape": empty[name].shape, "data_offsets": [start, end]}
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
+    empty = dict(tensors(_without_values))
+    ordered = sorted(empty.items(), key=lambda item: (-item[1].itemsize, item[0]))  # wide ones first, to align all
     with path.open("wb") as file:
-        start = file.write(len(text).to_bytes(8, "little") + text)
+        starts = write_header(file, {name: (_name_of(one.dtype), one.shape, one.nbytes) for name, one in ordered})
         for name, tensor in tensors(_stored):
-            file.seek(start + header[name]["data_offsets"][0])
+            file.seek(starts[name])
             file.write(tensor.detach().reshape(-1).view(torch.uint8).numpy().data)
     return {name: tensor.nbytes for name, tensor in empty.items()}
 

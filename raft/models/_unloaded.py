@@ -18,7 +18,7 @@ from raft.core.errors import UserError, reason_of
 from raft.core.terminal import warn_once
 from raft.internals._file_layout import ignored_in_files
 from raft.models._on_disk import layer_of
-from raft.models._weight_files import INDEX, read_header, weight_files
+from raft.models._weight_files import INDEX, read_header, weight_files, write_header
 from raft.models.loading import CONSTANTS
 
 _HEADS = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."  # stale once the body has changed
@@ -156,17 +156,10 @@ def _append(tensors: Mapping[str, _Stored], directory: Path) -> str | None:
 
 def _write(tensors: Mapping[str, _Stored], path: Path) -> None:
     """Write a safetensors file from the bytes of others, with only one piece in memory."""
-    names = sorted(tensors, key=lambda name: (-tensors[name].alignment, name))
-    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    end = 0
-    for name in names:
-        start, end = end, end + tensors[name].num_bytes
-        header[name] = {"dtype": tensors[name].dtype, "shape": tensors[name].shape, "data_offsets": [start, end]}
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
+    ordered = sorted(tensors.items(), key=lambda item: (-item[1].alignment, item[0]))
     with path.open("wb") as target:
-        target.write(len(text).to_bytes(8, "little") + text)
-        for tensor in map(tensors.__getitem__, names):
+        write_header(target, {name: (tensor.dtype, tensor.shape, tensor.num_bytes) for name, tensor in ordered})
+        for _, tensor in ordered:
             with tensor.file.open("rb") as source:
                 source.seek(tensor.start)
                 for done in range(0, tensor.num_bytes, _PIECE_BYTES):

@@ -1,10 +1,12 @@
-"""Find the safetensors files of a model, and read their headers."""
+"""Find the safetensors files of a model, and read and write their headers."""
 
 from __future__ import annotations
 
+import json
 import struct
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from raft.core import hub, json_file
 from raft.core.errors import UserError
@@ -31,3 +33,20 @@ def read_header(file: Path, where: str) -> tuple[dict[str, Any], int]:
             raise UserError(f"{where}: invalid or truncated safetensors file ({size} bytes).")
         header = json_file.parse_object(stream.read(length), f"{where}: invalid safetensors file: its header")
     return header, size - 8 - length
+
+
+def write_header(stream: BinaryIO, tensors: Mapping[str, tuple[str, Sequence[int], int]]) -> dict[str, int]:
+    """Begin a safetensors file, and return the position at which each tensor belongs.
+
+    Args:
+        tensors: the dtype, shape and number of bytes of each, in the order of the file.
+    """
+    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    end = 0
+    for name, (dtype, shape, num_bytes) in tensors.items():
+        start, end = end, end + num_bytes
+        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [start, end]}
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    first = stream.write(struct.pack("<Q", len(text)) + text)
+    return {name: first + header[name]["data_offsets"][0] for name in tensors}
