@@ -6,6 +6,7 @@ raft sft --dataset_path conversations.jsonl --output_dir output_models/sft
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -16,11 +17,13 @@ from raft.core.terminal import note
 from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
+from raft.data.rows import Row
 from raft.data.split import spread
 from raft.data.tokens._packed_chats import packed_chats
-from raft.data.tokens.encoding import refuse_unknown_ids
+from raft.data.tokens.encoding import TokenRow, refuse_unknown_ids
 from raft.engine._by_row import itemised_token_loss
 from raft.engine.build import build_policy, num_embeddings, text_batching
+from raft.engine.engine import Engine
 from raft.engine.export import export
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
@@ -30,6 +33,7 @@ from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
 from raft.onpolicy.task_file import _decoding_in
 from raft.runs.formats import follows_its_rules
+from raft.runs.run_directory import RunDirectory
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages._offline.conclusion import conclude, print_verdict
 from raft.stages._offline.data_length import with_length_of_data
@@ -56,6 +60,28 @@ class _Trained:
     is_whole: bool
 
 
+@dataclass
+class _Data:
+    """The rows of a run, and what reading them has shown.
+
+    Attributes:
+        surveyed: some training rows, before conversations are packed.
+        shown: the held-out rows as they were read, or the training rows if none are held out.
+    """
+
+    train: list[TokenRow]
+    held_out: list[TokenRow]
+    surveyed: Sequence[TokenRow]
+    shown: Sequence[Row]
+    template: ConversationTemplate
+    is_chat_model: bool
+    new: NewTokens
+    kept: KeptTokens
+    seen: _seen.Digests
+    overlap: dict[str, Any]
+    doubt: str | None
+
+
 def main(config: SFTConfig) -> Path:
     """Train the model, measure its held-out loss, and save it to ``final/``.
 
@@ -70,6 +96,36 @@ def main(config: SFTConfig) -> Path:
 @follows_its_rules
 def _train(config: SFTConfig) -> _Trained:
     config, run = open_run(config, "sft")
+    config, data = _read(config, run)
+    config = _with_steps(config, run, data)
+    engine, tokenizer = _build_engine(config, run, data), data.template.tokenizer
+    training = _trainer(config, run, engine, data)
+    training.claim(run, config, engine, tokenizer)
+    data.new.save(run)
+    # Before a resumed run loads its checkpoint.
+    rows = data.surveyed, data.held_out, data.shown
+    check = WritingCheck(engine, data.template, training.batching, *rows, named=config.data.add_tokens)
+    del rows
+    evidence = held_out_texts(config, data.held_out, data.shown if data.held_out else [], data.template, data.seen)
+    data.shown = []  # they can take much memory
+    if config.data.kl_loss_coefficient:
+        anchor = SftAnchor(config, engine, data.template, check.forgetting)
+        training = replace(training, second_loss=anchor, after_step=anchor.after_step)
+    metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
+    name = config.model.model_name_or_path
+    export(engine, tokenizer, run.path / "final", base_model=name, complete=training.complete_export)
+    summary: dict[str, Any] = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity")}
+    summary |= {"num_train_rows": len(data.train), "num_held_out_rows": len(data.held_out)} | data.overlap
+    summary["check"] = check.results() | {"is_chat_on_free_text": data.is_chat_model and check.is_free_text}
+    conclude(run, config, engine, training.held_out_history, evidence, summary)
+    data.kept.delete_if_useless()
+    if data.doubt:  # again, where the terminal stops
+        note(data.doubt)
+    return _Trained(run.path, bool(data.held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)
+
+
+def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
+    """Read and encode the rows, and add the settings that follow from them."""
     tokenizer = load_tokenizer(config.model)
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, KINDS, run)
@@ -83,64 +139,53 @@ def _train(config: SFTConfig) -> _Trained:
     train, held_out = load_data(config, template, run, data, kept)
     advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
-    doubt = data.doubt
     if data.held_out_percentage is not None:
         config = with_derived(config, validation_split_percentage=data.held_out_percentage)
-    shown = data.held_out or data.rows
-    del data
-    single = spread(train, NUM_SURVEYED)
+    rows = train, held_out, spread(train, NUM_SURVEYED), data.held_out or data.rows
+    return config, _Data(*rows, template, is_chat_model, new, kept, seen, overlap, data.doubt)
+
+
+def _with_steps(config: SFTConfig, run: RunDirectory, data: _Data) -> SFTConfig:
+    """Pack the conversations if that is asked for, and choose the steps, their memory settings and their rate."""
     if config.data.packing and config.data.pack_conversations:
-        train = packed_chats(train, config.data.max_length)
-        note(f"--pack_conversations: {len(train)} rows of up to {config.data.max_length} tokens")
+        data.train = packed_chats(data.train, config.data.max_length)
+        note(f"--pack_conversations: {len(data.train)} rows of up to {config.data.max_length} tokens")
     elif not run.resumes:
-        config = with_enough_steps(config, run, train)
-    config = fit(config, run, train)
-    num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in train)  # the model may undo packing
-    config = with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))
+        config = with_enough_steps(config, run, data.train)
+    config = fit(config, run, data.train)
+    num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in data.train)  # the model may unpack
+    return with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))
+
+
+def _build_engine(config: SFTConfig, run: RunDirectory, data: _Data) -> Engine:
+    """Load the model, and unpack the rows if it cannot read packed ones."""
 
     def total_steps(module: Any) -> int:
-        nonlocal train, held_out
-        refuse_unknown_ids([*train, *held_out], num_embeddings(module), name=config.model.model_name_or_path)
-        train, held_out = unpack_if_unsupported(config, module, train, held_out)
-        return count_steps(len(train), config.training)
+        refuse_unknown_ids([*data.train, *data.held_out], num_embeddings(module), name=config.model.model_name_or_path)
+        data.train, data.held_out = unpack_if_unsupported(config, module, data.train, data.held_out)
+        return count_steps(len(data.train), config.training)
 
     def tokens(model: Any) -> list[int]:
-        named = config.data.add_tokens
-        return new.to_train(model, config.lora, template, has_turns=run.exports_template, rows=train, named=named)
+        named, has_turns = config.data.add_tokens, run.exports_template
+        return data.new.to_train(model, config.lora, data.template, has_turns=has_turns, rows=data.train, named=named)
 
-    engine = build_policy(
+    return build_policy(
         config.model, config.lora, config.training, seed=config.run.seed, total_steps=total_steps, tokens=tokens
     )
-    batching = text_batching([engine], tokenizer)
-    longest = max(map(batching.length, [*train, *held_out]))
+
+
+def _trainer(config: SFTConfig, run: RunDirectory, engine: Engine, data: _Data) -> SupervisedTrainer:
+    batching = text_batching([engine], data.template.tokenizer)
+    longest = max(map(batching.length, [*data.train, *data.held_out]))
     check_context_length(engine.module.config, longest, flags="--max_length")
-
-    def describe(metrics: Sums) -> str:
-        metrics["perplexity"] = math.exp(min(metrics["loss"], 50.0))
-        return f"loss {metrics['loss']:.4f}, perplexity {metrics['perplexity']:.2f}"
-
     if config.data.task:  # the run's models take the decoding of their evaluation along
-        limit = response_limit(single, held_out, max_context_length(engine.module.config))
+        limit = response_limit(data.surveyed, data.held_out, max_context_length(engine.module.config))
         run.shared_by_prompts |= _decoding_in(config.data.task, limit)
-    write_seen = partial(_seen.save, seen)
-    training = SupervisedTrainer("sft", train, held_out, next_token_loss, batching, describe, write_seen, seen=seen)
-    training = replace(training, after_checkpoint=kept.save, held_out_loss=itemised_token_loss)
-    training.claim(run, config, engine, tokenizer)
-    new.save(run)
-    # Before a resumed run loads its checkpoint.
-    check = WritingCheck(engine, template, batching, single, held_out, shown, named=config.data.add_tokens)
-    evidence = held_out_texts(config, held_out, shown if held_out else [], template, seen)
-    del shown
-    if config.data.kl_loss_coefficient:
-        anchor = SftAnchor(config, engine, template, check.forgetting)
-        training = replace(training, second_loss=anchor, after_step=anchor.after_step)
-    metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
-    export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
-    summary = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity"), "num_train_rows": len(train)}
-    summary |= {"num_held_out_rows": len(held_out)} | overlap
-    found = check.results() | {"is_chat_on_free_text": is_chat_model and check.is_free_text}
-    conclude(run, config, engine, training.held_out_history, evidence, summary | {"check": found})
-    kept.delete_if_useless()
-    if doubt:  # again, where the terminal stops
-        note(doubt)
-    return _Trained(run.path, bool(held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)
+    write_seen = partial(_seen.save, data.seen)
+    training = SupervisedTrainer("sft", data.train, data.held_out, next_token_loss, batching, _described, write_seen)
+    return replace(training, seen=data.seen, after_checkpoint=data.kept.save, held_out_loss=itemised_token_loss)
+
+
+def _described(metrics: Sums) -> str:
+    metrics["perplexity"] = math.exp(min(metrics["loss"], 50.0))
+    return f"loss {metrics['loss']:.4f}, perplexity {metrics['perplexity']:.2f}"
