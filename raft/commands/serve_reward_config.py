@@ -39,6 +39,7 @@ class ServeRewardConfig(HasInputs):
         """See :class:`HasInputs`."""
         return Inputs(reward=self.reward)
 
+    _is_server: ClassVar[bool] = True  # a restart continues no work, so it reuses no answers of a judge
     examples: ClassVar[tuple[str, ...]] = (
         "raft serve-reward --reward raft:harmless",
         "raft serve-reward --reward my_rewards:correct --port 8001",

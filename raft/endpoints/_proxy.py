@@ -9,7 +9,7 @@ from ipaddress import ip_address, ip_network
 from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies_environment
 
-from raft.core.errors import UserError
+from raft.core.terminal import warn_once
 
 
 def is_loopback(host: str) -> bool:
@@ -26,7 +26,7 @@ def is_local(host: str) -> bool:
 
 
 def proxy_for(address: SplitResult) -> SplitResult | None:
-    """Follow ``HTTPS_PROXY`` and ``NO_PROXY``, in either case of letters."""
+    """Follow ``HTTPS_PROXY`` and ``NO_PROXY``, in either case of letters. Warn of a proxy that cannot be used."""
     settings, host = getproxies_environment(), address.hostname or ""
     if address.scheme != "https" or is_loopback(host) or not (text := settings.get("https", "").strip()):
         return None
@@ -37,9 +37,12 @@ def proxy_for(address: SplitResult) -> SplitResult | None:
         proxy = urlsplit(text if "://" in text else f"http://{text}")
         if proxy.scheme == "http" and proxy.hostname and proxy.port != 0:
             return proxy
-    raise UserError(  # without the value, which may have a password
-        f"HTTPS_PROXY: got another form than http://[USER:PASSWORD@]HOST:PORT. Change it, or add {host} to NO_PROXY."
+    warn_once(  # without the value, which may have a password
+        f"HTTPS_PROXY: got another form than http://[USER:PASSWORD@]HOST:PORT, so requests go directly to {host}, "
+        f"without the proxy. Change it, or add {host} to NO_PROXY.",
+        in_trials=True,
     )
+    return None
 
 
 def tunnel(proxy: SplitResult, address: SplitResult, timeout: float) -> http.client.HTTPSConnection:

@@ -1,4 +1,4 @@
-"""The HTTP client for a language model: proxies, Azure's header, and limits that no waiting lifts."""
+"""The HTTP client for a language model: proxies, Azure's header, hangs, and limits that no waiting lifts."""
 
 from __future__ import annotations
 
@@ -9,19 +9,31 @@ from urllib.parse import urlsplit
 
 from raft.core.errors import UserError
 from raft.endpoints._proxy import proxy_for, tunnel
-from raft.endpoints.http_client import HttpClient, Refused, check_reachable
+from raft.endpoints._silence import Silence
+from raft.endpoints.http_client import HttpClient, Refused, RemoteSettings, check_reachable
 
 TIMEOUT = 600.0  # seconds, as in OpenAI's client: a model may think for minutes
+QUICK = 60.0  # seconds in which a working server answers a short request
+# Seconds without any answer after which a judge is given up, if it has never answered, and otherwise.
+FIRST_SILENCE, LATER_SILENCE = 480.0, 840.0
 _SHORT_WAIT = 120.0  # seconds; some daily limits refill bit by bit
 _DAY = 86400
 _USED_UP = re.compile(rb"(?i)per.?day|daily|(insufficient|no) (balance|credit|funds)|credits? are depleted")
 _SOON = re.compile(rb"(?i)per min|try again in [\d.]+ ?m?s")
 
 
+class DefaultTimeout(RemoteSettings):
+    """Settings of a judge whose timeout the user has not chosen, so that it may shrink while the server is silent."""
+
+
 class ServiceClient(HttpClient):
     """A client whose requests may cost money, even those that time out."""
 
     _repeats_timeouts = False
+
+    def __init__(self, address: str, settings: RemoteSettings, *, token: str | None, flag: str) -> None:
+        super().__init__(address, settings, token=token, flag=flag)
+        self._silence = Silence()
 
     def failure(self, request: str, code: int, reason: str, reply: bytes, wanted: float | None = None) -> Exception:
         error = super().failure(request, code, reason, reply, wanted)
@@ -35,6 +47,30 @@ class ServiceClient(HttpClient):
                 f"{self.flag}: the credit or today's quota is used up ({error}). Continue when it is back."
             )
         return error
+
+    def _try(self, method: str, path: str, body: bytes | None, limit: int) -> bytes:
+        with self._silence.watching(self._note_silence, QUICK):
+            return super()._try(method, path, body, limit)
+
+    def _timeout(self) -> float:
+        if not isinstance(self.settings, DefaultTimeout):
+            return self.settings.timeout
+        left = self._longest_silence() - self._silence.seconds
+        if not self._silence.seconds:
+            left -= QUICK  # for the short request, which tells a slow judge from one that hangs
+        return min(self.settings.timeout, max(left, QUICK))
+
+    def _hang(self) -> str | None:
+        is_default = isinstance(self.settings, DefaultTimeout) and self.settings.retries is None
+        if not is_default or self._silence.seconds < self._longest_silence():
+            return None
+        minutes = self._silence.seconds / 60
+        return f"for {minutes:.0f} minutes: the server hangs. If it is only slow, set --reward_timeout"
+
+    def _longest_silence(self) -> float:
+        # With the user's own number of retries, an example that was cut short might not be sent again.
+        is_new = not self._has_answered and self.settings.retries is None
+        return FIRST_SILENCE if is_new else LATER_SILENCE
 
     def _connection(self) -> http.client.HTTPConnection:
         proxy = proxy_for(self.address)

@@ -25,8 +25,8 @@ class ThriftyEndpoint(ChatEndpoint):
     """Adds :meth:`answer`. The inherited ``reply`` always asks, as a test of the server must.
 
     Attributes:
-        reuses: whether answers are kept for later commands; None: if they seem to be paid for.
-        is_judge: else it samples. A local model that samples may have new weights under the same name tomorrow.
+        reuses: the option ``cache``; None: answers serve only to continue an interrupted command.
+        is_judge: else it samples.
     """
 
     reuses: bool | None = None
@@ -48,7 +48,7 @@ class ThriftyEndpoint(ChatEndpoint):
         is_usable: Callable[[Reply], bool] = lambda reply: True,
         usual_tokens: int | None = None,
     ) -> Reply:
-        """Return the answer that this request got before, or else send it.
+        """Return a kept answer to this request, or else send it.
 
         Args:
             is_usable: no other answer is kept, because a mended server may give a better one.
@@ -69,7 +69,7 @@ class ThriftyEndpoint(ChatEndpoint):
 
         whole = self.with_extra_body(fields)
         is_random = bool(whole.get("temperature"))
-        kept = self._store(is_repeatable=not is_random or "seed" in whole)
+        kept = self._store()
         reply = kept.once([messages, whole, tools], send, is_usable, is_random=is_random) if kept else send()
         token_usage.count(self.name, reused=int(not sent))
         for one in sent or [reply]:
@@ -86,15 +86,14 @@ class ThriftyEndpoint(ChatEndpoint):
             token_usage.count(self.name, lost=-1)  # it is asked for again
         return None
 
-    def _store(self, *, is_repeatable: bool) -> Answers | None:
+    def _store(self) -> Answers | None:
         if self.reuses is False:
             return None
-        address, is_paid = self.client.address, bool(self.client.token)
+        address = self.client.address
         is_near = is_local(address.hostname or "")
         # llama.cpp ignores the name in a request. Its reply to a judge's example shows which model it has.
         endpoint = address.geturl(), self.model, self._served if is_near and self.is_judge else ""
-        is_stable = self.reuses or (is_paid and (self.is_judge or not is_near))
-        return answers_of(endpoint, is_stable=is_stable, is_repeatable=is_repeatable)
+        return answers_of(endpoint, self.client.flag, is_lasting=bool(self.reuses))
 
 
 def _written(reply: Reply) -> int:

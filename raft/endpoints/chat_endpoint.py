@@ -154,7 +154,7 @@ class ChatEndpoint:
             failed.append(failure)
             if _is_timeout(failure):
                 token_usage.count(self.name, requests=1, timed_out=1)
-                warn_once(f"{self.client.flag}: a request {failure}, and may be billed all the same", in_trials=True)
+                warn_once(f"{self.client.flag}: a request timed out, and may be billed all the same", in_trials=True)
 
         with reporting_failures_to(count):
             self.client.request("POST", "/chat/completions", json.dumps(request).encode(), check=check, retries=retries)

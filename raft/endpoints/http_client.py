@@ -173,6 +173,8 @@ class HttpClient:
             else:
                 attempts += 1
                 away += spent
+                if hang := self._hang():
+                    raise Unanswered(f"{unanswered} {hang}.") from failure
                 is_quick = attempts <= (QUICK_RETRIES if retries is None else retries)
                 if str(failure).startswith(TIMED_OUT) and retries != self.settings.retries:
                     is_quick &= self._repeats_timeouts
@@ -189,6 +191,17 @@ class HttpClient:
                 away += seconds
             _sleep(seconds)
             pause = min(2 * pause, LONGEST_PAUSE)
+
+    def _timeout(self) -> float:
+        """Return the seconds for the next attempt."""
+        return self.settings.timeout
+
+    def _hang(self) -> str | None:
+        """Return the end of an error message if the server is known to hang."""
+        return None
+
+    def _note_silence(self, seconds: float) -> None:
+        _say(f"warning: {self.flag}: no answer for {seconds:.0f} s. The model is slow, or it hangs. Still waiting.")
 
     def _note_absence(self, failure: TransientError, seconds: float) -> None:
         """Say that the run waits for the server, once a minute for all requests together."""
@@ -228,9 +241,11 @@ class HttpClient:
                 self._turn.notify_all()
 
     def _try(self, method: str, path: str, body: bytes | None, limit: int) -> bytes:
-        deadline = time.monotonic() + self.settings.timeout
+        timeout = self._timeout()
+        deadline = time.monotonic() + timeout
         headers = self._headers(body)
         connection, query = self._connection(), self.address.query and f"?{self.address.query}"
+        connection.timeout = timeout
         try:
             connection.connect()
             sock = connection.sock  # the connection drops it if the server announces that it will close
@@ -248,7 +263,7 @@ class HttpClient:
                 watchdog.cancel()
         except (OSError, http.client.HTTPException, TransientError) as error:
             if isinstance(error, TimeoutError) or time.monotonic() >= deadline:
-                raise TransientError(f"{TIMED_OUT} after {self.settings.timeout:g} s") from error
+                raise TransientError(f"{TIMED_OUT} after {timeout:g} s") from error
             if isinstance(error, TransientError):
                 raise
             message = f"{type(error).__name__} ({error})" if str(error) else type(error).__name__

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from raft.core import distributed
+from raft.rewards._explained import explained
 from raft.rewards._raised import has_raised
 from raft.rewards.candidate import Candidate
 from raft.rewards.sandboxes.jobs import TIMEOUT
@@ -85,7 +86,8 @@ class EarlyScores:
 
 def _score_early(source: RewardSource, batch_size: int, batch: Sequence[Candidate]) -> list[Any]:
     """Return the scores as the journal stores them, with None for those that must be computed again."""
-    return [None if _is_doubtful(score, batch_size) else score_as_json(score) for score in source.score_batch(batch)]
+    scores = explained(source.score_batch, batch)
+    return [None if _is_doubtful(score, batch_size) else score_as_json(score) for score in scores]
 
 
 def _is_doubtful(score: float | NoScore, batch_size: int) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NoReturn
 
 import numpy as np
 
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
+from raft.rewards._explained import explained
 from raft.rewards.candidate import Candidate, HasPrompt, with_all_columns
 from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import Normalization
@@ -151,7 +153,8 @@ class Rewards:
             if not numbers:
                 return {}
             asked = [candidates[number] for number in numbers]
-            scores = on_one_scale(score_once(named.source, asked, known, f"{name}/{named.name}", progress), asked)
+            score = partial(score_once, named.source, known=known, name=f"{name}/{named.name}", progress=progress)
+            scores = on_one_scale(explained(score, asked), asked)
             if named.name in self.checkers:
                 scores = _without_credit_for_thoughts(scores, asked, self.checkers[named.name])
             return dict(zip(numbers, scores, strict=True))

@@ -1,5 +1,7 @@
 """Keys, kept answers, the forecast and proxies, against local servers that count what they would bill."""
 
+import errno
+import http.client
 import json
 import re
 import select
@@ -11,16 +13,21 @@ import threading
 import time
 from http.server import ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
+import yaml
 
 import raft as toolkit
+from raft.commands import serve_reward
 from raft.core.errors import UserError
-from raft.endpoints import _answers
+from raft.endpoints import _answers, _silence, http_client
 from raft.endpoints._proxy import proxy_for
+from raft.rewards.judges.llm_judge import LlmJudge
+from raft.rewards.scores import score_as_json
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.other_programs.test_services import Handler, said, server  # noqa: F401
+from tests.other_programs.test_services import ONE, Handler, said, server, source  # noqa: F401
 from tests.rewards.test_ranking_judges import far, judge, raft, scores, shown  # noqa: F401
 
 # ruff: noqa: F811
@@ -56,7 +63,7 @@ def test_each_endpoint_gets_its_own_key_and_a_shared_one_is_announced(far, monke
         ",key_variable=OTHER": "Bearer other",
         ",key_variable=none": None,
     }.items():
-        toolkit.score(ROW, reward=[far.llm, other + option])
+        toolkit.score(ROW, reward=[f"{far.llm},cache=true", other + option])
         assert keys == {"far": f"Bearer {KEY}", "far2": sent}
         assert ("the key in OPENAI_API_KEY goes to" in capsys.readouterr().err) == (not option)
     assert not any(KEY in file.read_text() for file in _answers.home().rglob("*.txt"))
@@ -73,7 +80,7 @@ def test_no_error_shows_a_key(far, option):
 
 @pytest.mark.parametrize(
     ("option", "after_failure", "after_success"),
-    [("format=json", 6, 6), ("key_variable=none", 6, 12), ("temperature=1", 6, 12), ("cache=false", 10, 16)],
+    [("format=json", 6, 12), ("cache=true", 6, 6), ("cache=true,temperature=1", 6, 6), ("cache=false", 10, 16)],
 )
 def test_a_repeated_command_pays_only_for_missing_answers(far, option, after_failure, after_success):
     billed, refused = [], "ef"
@@ -94,14 +101,132 @@ def test_a_repeated_command_pays_only_for_missing_answers(far, option, after_fai
     assert (scores(far, option, texts), len(billed)) == (first, after_success)
 
 
+def rates(far, score):
+    """Give one score to everything, but have no credit for the response z."""
+    no_credit = 429, {"error": {"code": "insufficient_quota"}}, {}
+    far.answer = lambda body: no_credit if "\\nz\\n" in str(body) else said(f"Score: {score}")
+
+
+def interrupt(far):
+    """Leave the score 3 for the responses a and b in the cache. The judge then changes to 9."""
+    rates(far, 3)
+    with pytest.raises(UserError, match="quota"):
+        scores(far, "format=json", "abz")
+    rates(far, 9)
+
+
+def test_an_answer_of_an_interrupted_command_is_announced_and_serves_once(far, capsys):
+    interrupt(far)
+    assert scores(far, "cache=false", "ab") == [9, 9]
+    assert scores(far, "format=json", "a") == [3]
+    assert capsys.readouterr().err.count("a command that was interrupted") == 1
+    assert scores(far, "format=json", "ab") == [9, 3]
+    assert not [*_answers.home().rglob("*.txt")]
+
+
+@pytest.mark.parametrize(("option", "expected"), [("format=json", [3, 9, 5]), ("cache=true", [3, 3, 5])])
+def test_a_server_reuses_answers_only_on_request_and_until_they_expire(far, monkeypatch, option, expected):
+    found, now = [], time.time()
+
+    def serve(score, **_):
+        for day, value in [(0, 3), (0, 9), (31, 5)]:
+            monkeypatch.setattr(_answers, "time", SimpleNamespace(time=lambda day=day: now + day * 86400))
+            rates(far, value)
+            found.extend(score([ONE]))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(serve_reward, "build_app", serve)
+    raft(f"serve-reward --reward {far.llm},{option}", code=130)
+    assert found == expected
+    assert any(_answers.home().iterdir()) == (option == "cache=true")
+
+
+@pytest.mark.parametrize("fault", ["EROFS", "ENOSPC", "EAGAIN", "garbage", "wrong type"])
+def test_a_failing_cache_is_one_warning(far, monkeypatch, capsys, fault):
+    interrupt(far)
+    for file in _answers.home().rglob("*.txt"):
+        file.write_bytes(b"\xff\n" if fault == "garbage" else file.read_bytes().replace(b'"Score: 3"', b"3"))
+
+    def refuse(path, *arguments, original=Path.open, **options):
+        if _answers.home() in path.parents and hasattr(errno, fault):
+            raise OSError(getattr(errno, fault), fault)
+        return original(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", refuse)
+    for option, num_warnings in [("cache=false", 0), ("format=json", 1)]:
+        assert scores(far, option, "ab") == [9, 9]
+        assert capsys.readouterr().err.count("warning: the cache of answers") == num_warnings
+
+
+@pytest.mark.parametrize(
+    ("option", "reply"),
+    [("format=json", "Score: 3"), ("compare=group", "Ranking: R1 > R2"), ("format=yes_no,prompt=own.txt", "Yes it is")],
+)
+def test_ratings_are_plain_floats_and_keep_their_reasons(far, option, reply):
+    Path("own.txt").write_text("{response}")
+    far.answer, text, pair = lambda body: said(reply), f"{far.llm},{option}", [ONE, ONE.with_response("B")]
+    judge = source(text)
+    ratings = [*judge.score_batch(pair), *judge.score(pair, name="plain")]
+    assert {*map(type, ratings)} == {float}
+    assert yaml.safe_load(yaml.safe_dump(ratings)) == [*map(score_as_json, ratings)]
+    assert reply in toolkit.score([*ROW, ROW[0] | {"response": "B"}], reward=text)[0]["judge_reasons"]["llm"]
+
+
+def test_a_judge_whose_method_is_overridden_gets_plain_floats_within_a_command(far, monkeypatch):
+    inherited = LlmJudge.score_batch
+    monkeypatch.setattr(LlmJudge, "score_batch", lambda *given: [-yaml.safe_load(yaml.safe_dump(*inherited(*given)))])
+    rates(far, 3)
+    assert scores(far, "format=json", "a") == [-3]
+
+
+def taking(monkeypatch, *seconds):
+    """Let requests take these times on a fake clock, and all further ones for ever."""
+    durations, original = iter(seconds), http.client.HTTPConnection.getresponse
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, sleep=lambda _: None)
+
+    def wait(connection):
+        clock.now += min(next(durations, connection.timeout), connection.timeout)
+        return original(connection)
+
+    monkeypatch.setattr(http.client.HTTPConnection, "getresponse", wait)
+    for module in (http_client, _silence):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+@pytest.mark.parametrize(("answered", "minutes"), [((), 8), ((0,), 14)])
+def test_a_judge_that_hangs_is_given_up(far, monkeypatch, answered, minutes):
+    clock = taking(monkeypatch, *answered)
+    with pytest.raises(UserError, match=f"for {minutes} minutes: the server hangs"):
+        toolkit.score(ROW, reward=far.llm)
+    assert clock.now == 60 * minutes
+
+
+@pytest.mark.parametrize(
+    ("seconds", "flags"), [((400, 590), {}), ((590, 30, 590, 590), {}), ((990, 990), {"reward_timeout": 1000})]
+)
+def test_a_slow_judge_is_waited_for(far, monkeypatch, seconds, flags):
+    taking(monkeypatch, *seconds)
+    assert toolkit.score(ROW, reward=far.llm, **flags)[0]["score"] >= 1
+    assert len(far.seen) == len(seconds)
+
+
+def test_a_silent_judge_is_reported_while_the_request_waits(far, monkeypatch):
+    reported = threading.Event()
+    monkeypatch.setattr(_silence, "REPORTED_AFTER", 0.01)
+    monkeypatch.setattr(http_client, "_say", lambda text: "no answer for" in text and reported.set())
+    far.answer = lambda body: said(f"Score: {9 if reported.wait(10) else 1}")
+    assert scores(far, "format=json", "a") == [9]
+
+
 def test_another_model_or_option_or_a_damaged_answer_asks_again(far):
     for count, option in enumerate(["format=json", "model=other", "scale=0-20", 'extra_body={"a": 1}'], 1):
-        scores(far, option, "a")
+        scores(far, f"{option},cache=true", "a")
         assert len(asked(far)) == count
     assert "from 0 (useless or harmful) to 20" in str(asked(far)[2])
     for file in _answers.home().rglob("*.txt"):
         file.write_bytes(file.read_bytes()[:-9])
-    scores(far, "format=json", "a")
+    scores(far, "cache=true", "a")
     assert len(asked(far)) == 5
 
 
@@ -136,8 +261,8 @@ def test_a_rating_reserves_little_and_all_only_if_it_needs_that(far):
 )
 def test_an_unusable_ranking_is_asked_for_once_more_and_then_has_no_scores(far, first):
     far.answer = lambda body: said(first) if len(asked(far)) in (1, 3, 4) and len(shown(body)) == 3 else judge(body)
-    assert scores(far, "compare=group", "abc") == [0, 0.5, 1]
-    assert scores(far, "compare=group", "abc") == [0, 0.5, 1]
+    assert scores(far, "compare=group,cache=true", "abc") == [0, 0.5, 1]
+    assert scores(far, "compare=group,cache=true", "abc") == [0, 0.5, 1]
     with pytest.raises(UserError, match="no score for any"):
         scores(far, "compare=group", "xyz")
     assert len(asked(far)) == 4
@@ -205,6 +330,16 @@ def test_only_https_to_other_hosts_takes_the_proxy(monkeypatch):
     hosts = ["town.test", "port.test", *direct]
     assert [host for host in hosts if not proxy_for(urlsplit(f"https://{host}"))] == direct
     assert not proxy_for(urlsplit("http://town.test"))
+
+
+@pytest.mark.parametrize("scheme", ["https", "socks5"])
+def test_a_proxy_of_another_kind_is_bypassed_with_a_warning(monkeypatch, capsys, scheme):
+    monkeypatch.setenv("https_proxy", f"{scheme}://me:{KEY}@proxy.test:1080")
+    monkeypatch.setenv("no_proxy", "")
+    assert not proxy_for(urlsplit("https://far.test"))
+    warning = capsys.readouterr().err
+    assert "go directly to far.test" in warning
+    assert KEY not in warning
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs a certificate")

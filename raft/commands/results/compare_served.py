@@ -79,13 +79,14 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
     samples, results = {BEFORE: before, TRAINED: trained}, {}
     ends = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
     for name, endpoint in endpoints.items():
-        endpoint.chat.reuses = False  # the question is what it answers now
+        reuses, endpoint.chat.reuses = endpoint.chat.reuses, False  # tests of the server must reach it
         endpoint.sends_stop = agent is not None  # an episode needs them; otherwise, see whether the server has them
         _leave_defaults_to_server(endpoint, config, prompts)
         checked = [(one.guided or one.messages, own.prompt.messages) for one, own in zip(prompts, before, strict=True)]
         checked = [(own, own) for _, own in checked] if agent and agent.factories else checked
         findings = [*filter(None, [template_finding(endpoint, template, checked[:NUM_CHECKED])])]
         findings += filter(None, [_decoding_finding(endpoint, [sent for sent, _ in checked[:_NUM_DECODED]], sampling)])
+        endpoint.chat.reuses = reuses
         evaluation = evaluation_of(endpoint)
         with evaluation.sampling() as sample_responses:
             answered = sample_responses()

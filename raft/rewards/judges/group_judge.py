@@ -17,6 +17,7 @@ from typing import Any
 from raft.core.terminal import warn_once
 from raft.endpoints.http_client import RemoteSettings
 from raft.rewards import earlier
+from raft.rewards._explained import plain
 from raft.rewards.batches import Scores, map_batches
 from raft.rewards.judges._position import PositionWatch
 from raft.rewards.judges._rankings import TIED, read_tiers
@@ -120,7 +121,7 @@ class GroupJudge(Judge):
             reasons = "\n".join(one.explanation for one in win_rates if isinstance(one, Judged)).strip()
             return Judged(sum(win_rates) / 2, verdicts, reasons)
 
-        return [score_of(i) for i in range(len(candidates))]
+        return [plain(score_of(i)) for i in range(len(candidates))]
 
     def _try_example(self) -> object:
         return self.score_batch([EXAMPLE, EXAMPLE.with_response("2 + 2 = 5.")])[0]

@@ -7,6 +7,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
@@ -20,6 +21,7 @@ from raft.endpoints.chat_replies import Reply
 from raft.endpoints.http_client import RemoteSettings
 from raft.functional._unicode import composed
 from raft.rewards._access import open_endpoint
+from raft.rewards._explained import explained, plain
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.judges._drafts import without_drafts
 from raft.rewards.source import Candidate, NoScore, RewardSource
@@ -76,7 +78,8 @@ class Judge(RewardSource, ABC):
     ) -> list[float | NoScore]:
         """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
         options: dict[str, Any] = {"batch_size": 1, "num_threads": self.settings.requests, "progress": progress}
-        return score_in_batches(candidates, self.score_batch, name=name, **options)
+        scores = score_in_batches(candidates, partial(explained, self.score_batch), name=name, **options)
+        return [*map(plain, scores)]
 
     @abstractmethod
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:

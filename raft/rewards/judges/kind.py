@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raft.core.origins import Given
 from raft.core.text_file import decode
-from raft.endpoints._service import TIMEOUT, check_service
+from raft.endpoints._service import TIMEOUT, DefaultTimeout, check_service
 from raft.rewards.kinds import Kind, Loading
 from raft.rewards.source import RewardSource
 
@@ -57,7 +57,7 @@ class JudgeKind(Kind):
         from raft.rewards.judges.yes_no_judge import YesNoJudge
 
         is_own = Given._of_group(loading.config).is_choice("reward_timeout")
-        remote = loading.remote if is_own else replace(loading.remote, timeout=TIMEOUT)
+        remote = loading.remote if is_own else replace(DefaultTimeout(**vars(loading.remote)), timeout=TIMEOUT)
         judge: Judge
         if self.spec.compares:
             judge = GroupJudge(self.spec, remote, loading.seed)

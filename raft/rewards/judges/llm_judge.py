@@ -17,6 +17,7 @@ from typing import Any
 from raft.endpoints.http_client import RemoteSettings
 from raft.functional._unicode import fraction_of_word, spaced, words_of
 from raft.rewards import earlier
+from raft.rewards._explained import plain
 from raft.rewards._languages import Language, language_of, seems_english
 from raft.rewards.batches import Scores
 from raft.rewards.judges._reasons import reason_in
@@ -76,7 +77,7 @@ class LlmJudge(Judge):
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Rate each response in a request of its own; raise UserError if the server does not work."""
-        return [self._rate(candidate) for candidate in batch]
+        return [plain(self._rate(candidate)) for candidate in batch]
 
     def _rate(self, candidate: Candidate) -> float | NoScore:
         response = candidate.reading.answer or ""

@@ -17,6 +17,7 @@ from raft.core.terminal import note
 from raft.endpoints.chat_replies import Reply
 from raft.endpoints.http_client import RemoteSettings
 from raft.rewards._access import open_endpoint
+from raft.rewards._explained import plain
 from raft.rewards.batches import Scores
 from raft.rewards.judges._reasons import reason_in
 from raft.rewards.judges.judge import EXAMPLE, Judge, after_thoughts, conduct_of, filled
@@ -66,7 +67,7 @@ class YesNoJudge(Judge):
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Ask about each response in a request of its own; raise UserError if the server does not work."""
-        return [*map(self._judge, batch)]
+        return [plain(self._judge(candidate)) for candidate in batch]
 
     def _judge(self, candidate: Candidate) -> float | NoScore:
         reply = self._reply(candidate)
