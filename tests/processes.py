@@ -31,6 +31,8 @@ GRACE = 15.0  # seconds for the other ranks to end after one has failed
 HAS_VLLM = find_spec("vllm") is not None
 PRELUDE = ""  # Python code that the ranks of run_forked run first; fixtures set it
 
+os.environ["RAFT_TEST_STRICT"] = "1"  # in all processes of the tests: see raft.core._extras
+
 _forkserver = multiprocessing.get_context("forkserver")
 _forkserver.set_forkserver_preload(["tests.preload"])
 

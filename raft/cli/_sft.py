@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +17,14 @@ from raft.cli.inputs import check_inputs
 from raft.commands.task import evaluate
 from raft.commands.task.evaluate_config import EvaluateConfig
 from raft.core import distributed, signals
+from raft.core._extras import extra
 from raft.core.errors import UserError
 from raft.core.terminal import note
 from raft.reports._verdict.offline import with_task_result
 from raft.reports.evaluation import conclusions, main_kind
 from raft.reports.page.records import read_records
-from raft.runs.files import write_json
 from raft.stages._offline.conclusion import print_verdict
+from raft.stages._reporting import write_reports
 from raft.stages.sft import _train
 from raft.stages.sft_config import SFTConfig
 
@@ -35,13 +37,14 @@ def main(config: SFTConfig) -> Path:
     The model is saved by then, so a reward that fails costs only the evaluation.
     """
     trained = _train(config)
-    if config.data.task and trained.has_held_out:
-        _evaluate(trained.path, is_whole=trained.is_whole)
+    if config.data.task and trained.has_held_out and "checks" not in config.run.skip:
+        with extra("measuring the responses", is_joint=True):
+            _evaluate(trained.path, config.run.skip, is_whole=trained.is_whole)
     print_verdict(trained.path)
     return trained.path
 
 
-def _evaluate(run: Path, *, is_whole: bool) -> None:
+def _evaluate(run: Path, skip: Sequence[str], *, is_whole: bool) -> None:
     command = f"raft evaluate {shlex.quote(str(run))}"
     if not is_whole:
         note(f"to measure its responses, on a device that holds the whole model: {command}")
@@ -56,22 +59,17 @@ def _evaluate(run: Path, *, is_whole: bool) -> None:
         note(f"warning: the model is saved, but its responses were not measured: {error}\nTo measure them: {command}")
     else:
         if distributed.is_main():
-            _add_to_run(run, report)
+            with extra("the verdict on the task"):
+                _add_to_run(run, report, skip)
 
 
-def _add_to_run(run: Path, report: dict[str, Any]) -> None:
+def _add_to_run(run: Path, report: dict[str, Any], skip: Sequence[str]) -> None:
     """Let the run's own summary, cards and page say what the evaluation found. Further training replaces them."""
-    from raft.reports.model_card import write_card
-    from raft.reports.page.page import write_page
-
     summary = {**read_records(run).summary, "evaluation": next(conclusions(report))}
     if changes := report["comparisons"]:
         are_new = not report["models"][-1]["metrics"].get("held_out/num_seen")
         summary["verdict"] = with_task_result(summary["verdict"], changes[0], main_kind(report), are_new=are_new)
-    write_json(run / "summary.json", summary)
-    for name in ("final", "best") if summary.get("best_step") else ("final",):
-        write_card(run, name)
-    write_page([run])
+    write_reports(run, summary, skip)
 
 
 def _evaluation_of(run: Path) -> EvaluateConfig:

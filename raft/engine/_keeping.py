@@ -1,4 +1,4 @@
-"""When a checkpoint is due by time, and how ``best/`` survives a resume. All commands that train share this.
+"""When default checkpoints and ``best/`` are written, and when they give way. All commands that train share this.
 
 A new best model replaces ``best/`` without waiting for a checkpoint. A run that resumes from a checkpoint expects the
 best model of that time, so ``checkpoints/NUMBER.best`` keeps it while a run may resume from there. The number is the
@@ -7,16 +7,27 @@ checkpoint's ``best_iteration``, which counts steps in the stages that have no i
 
 from __future__ import annotations
 
+import errno
 import shutil
 import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
-from raft.core import distributed
-from raft.engine.checkpoint import latest_states
+from raft.core import distributed, json_file
+from raft.core._extras import is_known_to_all
+from raft.core._rank_0 import from_rank_0
+from raft.core.errors import UserError
+from raft.core.terminal import warn_once
+from raft.engine._time_limit import BYTES_PER_SECOND, has_time
+from raft.engine.checkpoint import STATE, latest_states
 from raft.engine.export import export_again
 
 SAVED_PER_WEIGHT = 14  # bytes of a trained weight in a checkpoint: itself in bf16 and in fp32, and Adam's moments
 MAX_MINUTES = 30
+T = TypeVar("T")
 
 
 def usual_minutes(num_trained: int) -> int:
@@ -27,6 +38,62 @@ def usual_minutes(num_trained: int) -> int:
 def is_overdue(saved_at: float, minutes: float | None) -> bool:
     """Whether the last checkpoint is that old, by ``time.monotonic`` of rank 0. All ranks must ask together."""
     return minutes is not None and distributed.broadcast(time.monotonic() - saved_at >= 60 * minutes)
+
+
+def may_write(run: Path, name: str, size: int, *, final: int, room: int, minutes: float | None, taken: float) -> bool:
+    """Whether an extra of ``size`` bytes leaves enough for ``final/``; if not, warn. All ranks must ask together.
+
+    Args:
+        final: the bytes of ``final/``.
+        room: the bytes that must stay free.
+        minutes, taken: ``--max_minutes``, and the seconds so far.
+    """
+    if from_rank_0(lambda: shutil.disk_usage(run).free) < size + room:
+        warn_once(f"no new {name} is written, because --output_dir needs its free space for final/")
+        return False
+    if not has_time(minutes, taken=taken + final / BYTES_PER_SECOND, seconds=size / BYTES_PER_SECOND):
+        warn_once(f"no new {name} is written, because --max_minutes leaves only the time for final/")
+        return False
+    return True
+
+
+def delete_precautions(run: Path) -> str:
+    """Delete the checkpoints that nobody asked for, on rank 0. Name them; "" if there were none."""
+    deleted = ""
+    for file in [*run.glob(f"checkpoints/*[0-9]/{STATE}")]:
+        with suppress(UserError):  # a damaged one may have been asked for
+            if json_file.read_object(file).get("precaution"):
+                shutil.rmtree(file.parent.rename(f"{file.parent}.part"))
+                deleted = "the default checkpoints"
+    if deleted:
+        delete_earlier_best(run, 0)
+        with suppress(OSError):
+            (run / "checkpoints").rmdir()  # only if it is empty
+    return deleted
+
+
+def delete_best(run: Path) -> str:
+    """Do the same for ``best/``."""
+    if not (run / "best").is_dir():
+        return ""
+    shutil.rmtree(run / "best.part", ignore_errors=True)
+    shutil.rmtree((run / "best").rename(run / "best.part"))
+    return "best/"
+
+
+def with_first_claim(
+    run: Path, write: Callable[[], T], deletions: Sequence[Callable[[Path], str]] = (delete_precautions, delete_best)
+) -> T:
+    """Write a result, on all ranks together. While the disk or the quota is full, delete extras and try again."""
+    deleted = (from_rank_0(partial(delete, run)) for delete in deletions)
+    while True:
+        try:
+            return write()
+        except OSError as error:
+            lacks_room = error.errno in (errno.ENOSPC, errno.EDQUOT) and is_known_to_all(error)
+            if not lacks_room or not (name := next(filter(None, deleted), "")):
+                raise
+            warn_once(f"deleted {name}, because the run's result did not fit ({error.strerror})")
 
 
 def _earlier_best(run: Path, iteration: int) -> Path:

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import re
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core._extras import failing_together
 from raft.core.errors import AlreadyComplete, UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.engine.engine import Engine
@@ -54,39 +54,49 @@ def save_checkpoint(
     gather: Any = distributed.gather_aside() if files.defers else distributed.all_gather
 
     def complete() -> None:
-        mine: dict[str, Any] | OSError
-        try:
-            with disk_full_as_oserror(checkpoints):
-                mine = files.finish(temporary)
-        except (OSError, RuntimeError) as error:  # the other ranks must not wait for this one
-            mine = error if isinstance(error, OSError) else OSError(errno.EIO, str(error), str(temporary))
-        entries: dict[str, Any] = {}
-        for part in gather(mine):
-            if isinstance(part, OSError):
-                raise part
-            entries |= part
-        if run.writes and distributed.is_main():
-            position = {"number": number, "num_steps": num_steps, "log_length": run.log_length()}
-            write_json(temporary / STATE, position | state)
-            manifest.write_manifest(temporary, needs, entries)
-            shutil.rmtree(final, ignore_errors=True)
-            os.replace(temporary, final)
-            sync_directory(checkpoints)
-            _remove_old(checkpoints, final, keep)
+        with _deleted_after_error(temporary):
+            with failing_together(gather), disk_full_as_oserror(checkpoints):
+                own_entries = files.finish(temporary)
+            entries = {name: entry for part in gather(own_entries) for name, entry in part.items()}
+            with failing_together(gather):
+                if run.writes and distributed.is_main():
+                    move_into_place(entries)
+
+    def move_into_place(entries: Mapping[str, Any]) -> None:
+        position = {"number": number, "num_steps": num_steps, "log_length": run.log_length()}
+        write_json(temporary / STATE, position | state)
+        manifest.write_manifest(temporary, needs, entries)
+        shutil.rmtree(final, ignore_errors=True)
+        os.replace(temporary, final)
+        sync_directory(checkpoints)
+        _remove_old(checkpoints, final, keep)
 
     run.backlog.wait(until_mark=True)
-    if distributed.is_main():
-        for leftover in entries(checkpoints, "*.part"):
-            shutil.rmtree(leftover)
-        temporary.mkdir(parents=True)
-    distributed.barrier()
-    with disk_full_as_oserror(checkpoints), files.collecting():
-        for name, engine in engines.items():
-            (temporary / name).mkdir(exist_ok=True)
-            engine.save_state(temporary / name)
+    with _deleted_after_error(temporary):
+        with failing_together():
+            for leftover in entries(checkpoints, "*.part") if distributed.is_main() else ():
+                shutil.rmtree(leftover)
+        with failing_together():
+            for name in engines:
+                (temporary / name).mkdir(parents=True, exist_ok=True)
+        with files.collecting():
+            for name, engine in engines.items():
+                engine.save_state(temporary / name)
     run.backlog.add(complete)
     run.backlog.mark()
     distributed.barrier()
+
+
+@contextmanager
+def _deleted_after_error(temporary: Path) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        if distributed.is_main():
+            shutil.rmtree(temporary, ignore_errors=True)
+            with suppress(OSError):
+                temporary.parent.rmdir()  # only if it is empty
+        raise
 
 
 def _remove_old(checkpoints: Path, newest: Path, keep: int) -> None:

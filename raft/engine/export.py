@@ -8,7 +8,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from raft.core import distributed
+from raft.core._extras import failing_together
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.precision import EXACT
@@ -41,7 +42,7 @@ from raft.models.tokenizer_export import export_tokenizer
 from raft.models.usage import GENERATION, usage_card
 from raft.models.weights import shapes
 from raft.runs.backlog import Backlog
-from raft.runs.files import atomic_directory, write_json
+from raft.runs.files import atomic_directory, disk_full_as_oserror, write_json
 from raft.runs.run_directory import RunDirectory
 
 _GREEDY_IN_1_0_0 = 1e-6  # that release stored greedy decoding as this temperature, with which a model cannot sample
@@ -91,20 +92,24 @@ def export_module(
     """Do what :func:`export` does without an engine; ``rounding`` takes the place of ``Engine.as_exported``."""
 
     def write(target: Path) -> None:
-        with _full_state(model, directory.parent) as state:
+        with _full_state(model, directory.parent) as state, failing_together():
             if distributed.is_main():
-                _write(model, tokenizer, target, base_model=base_model, state=state)
-                complete(target)
+                with disk_full_as_oserror(directory.parent):
+                    _write(model, tokenizer, target, base_model=base_model, state=state)
+                    complete(target)
 
     model = _unwrap(module)
-    with atomic_directory(directory) if distributed.is_main() else nullcontext(directory) as temporary:
+    with ExitStack() as stack:
+        with failing_together():
+            temporary = stack.enter_context(atomic_directory(directory)) if distributed.is_main() else directory
         with rounding as is_rounded:
             write(temporary)
         if is_rounded:
             write(temporary / EXACT)
-        if distributed.is_main():
-            _write_card(card, model, temporary, directory)
-    distributed.barrier()
+        with failing_together():
+            if distributed.is_main():
+                _write_card(card, model, temporary, directory)
+            stack.close()
 
 
 def export_later(
@@ -181,9 +186,11 @@ def _full_state(model: Any, directory: Path) -> Iterator[Mapping[str, torch.Tens
         return
     state: dict[str, torch.Tensor] = {}
     copies: dict[int, torch.Tensor] = {}  # tied weights are one tensor
-    with tempfile.TemporaryDirectory(dir=directory if distributed.is_main() else None) as folder:
+    with ExitStack() as stack:
+        with failing_together():
+            folder = stack.enter_context(tempfile.TemporaryDirectory(dir=directory if distributed.is_main() else None))
         for name, tensor in model.state_dict(keep_vars=True).items():
-            with torch.no_grad(), full_weights([tensor]):
+            with torch.no_grad(), full_weights([tensor]), failing_together():
                 if distributed.is_main() and id(tensor) not in copies:
                     copies[id(tensor)] = _in_file(tensor, Path(folder, str(len(copies))))
             state[name] = copies.get(id(tensor), tensor)

@@ -18,10 +18,13 @@ import xxhash
 from safetensors.torch import load_file, save_file
 
 from raft.core import distributed
+from raft.core._extras import failing_together
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.memory import free_memory
+from raft.internals._saving import save_states
 from raft.internals.of_deepspeed import has_other_stage, ignore_warnings, load_other_stage, resharded_load, saving_by
+from raft.runs.files import disk_full_as_oserror
 from raft.runs.manifest import HashedFile
 
 SNAPSHOT = "snapshot.safetensors"
@@ -118,10 +121,25 @@ def _tensors(value: Any) -> Iterator[torch.Tensor]:
 def save(engine: Any, directory: Path) -> None:
     """Write an engine's state to ``directory``. This implements ``Engine.save_state``."""
     counters = {"skipped_in_a_row": engine.skipped_in_a_row}
-    with ignore_warnings(), saving_by(engine.deepspeed, write_state):
-        engine.deepspeed.save_checkpoint(
-            str(directory), tag="engine", client_state=counters, exclude_frozen_parameters=True
-        )
+    errors: list[Exception] = []
+
+    def write(state: Any, path: Path) -> None:
+        try:
+            if not errors:
+                write_state(state, path)
+        except Exception as error:  # the other ranks wait for this one inside DeepSpeed
+            errors.append(error)
+
+    with ignore_warnings(), saving_by(engine.deepspeed, write):
+        write_other_files = save_states(engine.deepspeed, directory, counters)
+    with failing_together(), disk_full_as_oserror(directory):
+        if errors:
+            raise errors.pop()
+        write_other_files()
+        _save_own_states(engine, directory)
+
+
+def _save_own_states(engine: Any, directory: Path) -> None:
     random_states: dict[str, torch.Tensor | None] = {"cpu": torch.get_rng_state(), "cuda": None}
     if torch.cuda.is_available():
         random_states["cuda"] = torch.cuda.get_rng_state()

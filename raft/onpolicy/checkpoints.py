@@ -18,16 +18,21 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed, signals
+from raft.core._extras import Extra, failing_together
 from raft.core.memory import device_memory
 from raft.data import _seen
 from raft.engine._keeping import (
     SAVED_PER_WEIGHT,
+    delete_best,
     delete_earlier_best,
     is_overdue,
+    may_write,
     restore_best,
     set_best_aside,
     usual_minutes,
+    with_first_claim,
 )
+from raft.engine._time_limit import seconds_to_write
 from raft.engine.checkpoint import load_latest, remove_unfinished, save_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.export import export_again, export_later
@@ -73,6 +78,7 @@ class Checkpoints:
         exported_best: the iteration of the policy in ``best/``; 0 if there is none.
         saved_at: the time of the last checkpoint between iterations, by ``time.monotonic``.
         exported: maps the name of each export that this process wrote to (iteration, optimizer steps) at that time.
+        sample_bytes: the disk space that the samples of all iterations need.
     """
 
     config: OnPolicyConfig
@@ -87,6 +93,8 @@ class Checkpoints:
     saved_at: float = field(default_factory=time.monotonic)
     exported: dict[str, tuple[int, int]] = field(default_factory=dict)
     seen: SeenInRun | None = None
+    sample_bytes: int = 0
+    _attempts: dict[str, Extra] = field(default_factory=dict, init=False)  # the latest of each export, and "checkpoint"
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
@@ -112,6 +120,37 @@ class Checkpoints:
     def _minutes(self) -> float | None:
         return minutes_between_checkpoints(self.config.raft, self._num_trained)
 
+    @property
+    def _is_asked(self) -> bool:
+        """Whether the user has asked for the checkpoints between iterations."""
+        return bool(self.config.raft.save_every_minutes or self.config.raft.save_every_n_iterations)
+
+    @property
+    def _export_bytes(self) -> int:
+        return sum(full_shape(weight).numel() * weight.element_size() for weight in self.engines["policy"].trained)
+
+    @property
+    def _ending_seconds(self) -> float:
+        """The part of ``--max_minutes`` for the last files. A last ``best/`` shares those of ``final/``."""
+        minutes, checkpoint = self.config.raft.max_minutes or 0.0, SAVED_PER_WEIGHT * self._num_trained
+        if self._is_asked:
+            return seconds_to_write(minutes, self._export_bytes + checkpoint, [])
+        return seconds_to_write(minutes, self._export_bytes, [] if self._minutes is None else [checkpoint])
+
+    def _may_write(self, name: str, size: int) -> bool:
+        flags, final, taken = self.config.raft, self._export_bytes, sum(self.progress.seconds.values())
+        share_left = 1 - self.progress.iteration / max(1, flags.num_raft_iteration)
+        room = 2 * final + int(share_left * self.sample_bytes)
+        path = self.directory.path
+        return may_write(path, name, size, final=final, room=room, minutes=flags.max_minutes, taken=taken)
+
+    def _has_failed(self, name: str) -> bool:
+        """Wait for the latest attempt at an extra, which may be in the backlog. All ranks must ask together."""
+        if name not in self._attempts:
+            return False
+        self.directory.backlog.wait()
+        return distributed.broadcast(bool(self._attempts[name].cause))
+
     def _writes_in_background(self) -> bool:
         device = distributed.device()
         num_weights = sum(full_shape(parameter).numel() for parameter in self.engines["policy"].trained)
@@ -126,7 +165,7 @@ class Checkpoints:
             yield
         except signals.Stopped:
             # A signal during training has already caused a checkpoint, so this is for sampling, scoring and evaluation.
-            if self.engines["policy"].num_steps > self.saved_steps:
+            if self.engines["policy"].num_steps > self.saved_steps or self._has_failed("checkpoint"):
                 self.save(self.recorded)
             raise
 
@@ -153,9 +192,17 @@ class Checkpoints:
     def after_iteration(self, is_last: bool) -> None:
         """Write a checkpoint if one is due, and export the policy if it is the best so far."""
         if self._is_due(is_last):
-            self.save(self.progress.iteration)
-            self._clear_journal()
+            self._save_after_iteration()
         self.keep_best()
+
+    def _save_after_iteration(self) -> None:
+        if self._is_asked or self._may_write("checkpoint", SAVED_PER_WEIGHT * self._num_trained):
+            saving = Extra("a default checkpoint", is_joint=True, is_asked=self._is_asked)
+            self._attempts["checkpoint"] = saving
+            with saving.attempt():
+                self.save(self.progress.iteration, is_precaution=not self._is_asked)
+                self._clear_journal()
+        self.saved_at = time.monotonic()
 
     def _is_due(self, is_last: bool) -> bool:
         """Whether to write a checkpoint after the current iteration. All ranks must call this together."""
@@ -169,16 +216,18 @@ class Checkpoints:
     def within_iteration(self) -> None:
         """Write a checkpoint during training. A run that resumes from it reads the samples from the journal."""
         self.save(self.progress.iteration - 1, within=True)
+        self._attempts.pop("checkpoint", None)
 
-    def save(self, number: int, *, within: bool = False) -> None:
+    def save(self, number: int, *, within: bool = False, is_precaution: bool = False) -> None:
         """Write the checkpoint after iteration ``number``. With ``within``, it includes steps of the next iteration."""
-        state = vars(self.progress) | {"iteration": number}
+        state = vars(self.progress) | {"iteration": number, "precaution": is_precaution}
         keep = self.config.raft.save_total_limit
         with self.progress.timed("checkpoints"):
             self.directory.backlog.wait(until_mark=True)  # the backlog may still be deleting old files of the journal
             journal_files = self.journal.files_in_use() if within else ()
-            if distributed.is_main():  # first, so that no checkpoint has seen more than the record says
-                self._seen_writer()(self.directory.path)
+            with failing_together():
+                if distributed.is_main():  # first, so that no checkpoint has seen more than the record says
+                    self._seen_writer()(self.directory.path)
             save_checkpoint(self.engines, self.directory, number, state, keep=keep, within=within, needs=journal_files)
         if distributed.is_main():
             self.directory.backlog.add(delete_earlier_best, self.directory.path, self.exported_best)
@@ -192,31 +241,60 @@ class Checkpoints:
         iteration = self.progress.iteration
         if iteration == 0 or iteration != self.progress.best_iteration:
             return
-        if self.exported_best not in (0, iteration) and distributed.is_main():
-            self.directory.backlog.add(set_best_aside, self.directory.path, self.exported_best)
-            self.directory.backlog.mark()
-        self.export("best")
-        self.exported_best = iteration
+        backlog, path = self.directory.backlog, self.directory.path
+        saving = Extra("best/", is_joint=True, clean_up=self._delete_outdated_best)
+        is_outdated = self.exported_best != iteration
+        with saving.attempt():
+            with failing_together():
+                if self.exported_best and is_outdated and distributed.is_main():
+                    backlog.add(set_best_aside, path, self.exported_best)
+                    backlog.mark()
+            if "best" not in self.config.run.skip and self._may_write("best/", self._export_bytes):
+                self.export("best")
+            elif is_outdated:
+                backlog.add(self._delete_outdated_best)
+        self._attempts["best"], self.exported_best = saving, iteration
+
+    def _delete_outdated_best(self) -> None:
+        """The run's records name the best iteration, so ``best/`` must have that policy or none."""
+        if distributed.is_main():
+            delete_best(self.directory.path)
 
     def export(self, name: str) -> None:
         """Save the policy for transformers, or its adapter for peft, to the folder ``name`` of the run directory.
 
         If another export already has the same weights, as ``best/`` and ``final/`` often do, its files are reused.
         """
+        if name != "final":
+            self._export(name)
+        elif self.directory.backlog.defers:  # the end of the run tries again
+            with Extra("writing final/ in the background", is_joint=True).attempt() as saving:
+                self._export(name)
+            self._attempts[name] = saving
+        else:
+            with_first_claim(self.directory.path, partial(self._export, name))
+
+    def _is_written(self, name: str) -> bool:
+        if name not in self._attempts:
+            return True
+        return not self._has_failed(name) and distributed.broadcast((self.directory.path / name).is_dir())
+
+    def _export(self, name: str) -> None:
         policy = self.engines["policy"]
         backlog = self.directory.backlog
         path = self.directory.path / name
         version = (self.progress.iteration, policy.num_steps)
         equal_exports = [other for other, other_version in self.exported.items() if other_version == version]
         with self.progress.timed("saving"):
+            equal_exports = [*filter(self._is_written, equal_exports)]
             if not equal_exports:
                 base_model = self.config.model.model_name_or_path
                 complete = self._seen_writer()
                 export_later(backlog, policy, self.tokenizer, path, base_model=base_model, complete=complete)
             elif name not in equal_exports:
-                if distributed.is_main():
-                    backlog.add(export_again, self.directory.path / equal_exports[0], path)
-                distributed.barrier()
+                with failing_together():
+                    if distributed.is_main():
+                        backlog.add(export_again, self.directory.path / equal_exports[0], path)
         self.exported[name] = version
 
     def _seen_writer(self) -> Callable[[Path], None]:
@@ -239,8 +317,8 @@ class Checkpoints:
         # They must be deleted before it does, and not at some later time by the thread.
         may_have_later_files = self.directory.resumes and not self.journal.was_cleared
         if may_have_later_files or not backlog.defers:
-            backlog.wait()
-            self.journal.clear()
+            if not self._has_failed("checkpoint"):
+                self.journal.clear()
             return
         if distributed.is_main():
             for path in self.journal.files():

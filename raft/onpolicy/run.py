@@ -252,7 +252,7 @@ class OnPolicyRun(Released):
         progress.cursor += num_prompts_used
         progress.training_reward = mean_reward(samples)
         self.checkpoints.recorded = progress.iteration
-        estimate_last_iteration(self.config, progress)
+        self._estimate_last_iteration()
 
         with growing_heap():
             self._report(samples, metrics)
@@ -264,6 +264,9 @@ class OnPolicyRun(Released):
         for line in (try_announcement, switch_announcement, budget):
             if line:
                 self.say(line)
+
+    def _estimate_last_iteration(self) -> None:
+        estimate_last_iteration(self.config, self.progress, ending=self.checkpoints._ending_seconds)
 
     def _report(self, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> None:
         """Let the backlog add the statistics of the samples to ``metrics``, and log, print and plot the result.
@@ -341,7 +344,7 @@ class OnPolicyRun(Released):
         self.checkpoints.resume()
         if self.progress.steps_taken or self.progress.at_the_start:
             return  # the run continues inside an iteration or from its start, so there is nothing to catch up on
-        estimate_last_iteration(self.config, self.progress)  # --max_minutes may have changed
+        self._estimate_last_iteration()  # --max_minutes may have changed
         if self.is_last and self.config.raft.max_minutes is not None:
             self.say(why_nothing_to_train(self.config, self.progress, self.engine.num_steps))
         self.metrics = read_metrics_of(self.directory, self.progress.iteration)

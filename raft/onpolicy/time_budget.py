@@ -18,8 +18,12 @@ def last_iteration(config: OnPolicyConfig, progress: Progress) -> int:
     return int(min(planned, progress.memory.get(_MEMORY, planned)))
 
 
-def estimate_last_iteration(config: OnPolicyConfig, progress: Progress) -> None:
-    """Update :func:`last_iteration` from the seconds of the iterations and evaluations so far, on all ranks."""
+def estimate_last_iteration(config: OnPolicyConfig, progress: Progress, *, ending: float = 0.0) -> None:
+    """Update :func:`last_iteration` from the seconds of the iterations and evaluations so far, on all ranks.
+
+    Args:
+        ending: the seconds that the run needs after its last evaluation.
+    """
     minutes, seconds = config.raft.max_minutes, progress.seconds
     if minutes is None or not progress.iteration:
         return
@@ -30,7 +34,7 @@ def estimate_last_iteration(config: OnPolicyConfig, progress: Progress) -> None:
     if every := config.held_out.eval_every_n_iterations:
         per_iteration += per_evaluation / every
 
-    num_more = num_that_fit(minutes, taken=used + per_evaluation, each=per_iteration)  # it ends with an evaluation
+    num_more = num_that_fit(minutes, taken=used + per_evaluation + ending, each=per_iteration)
     progress.memory[_MEMORY] = distributed.broadcast(progress.iteration + num_more)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from raft.onpolicy.checkpoints import minutes_between_checkpoints
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.rounds import max_samples
+from raft.planning._offline import has_default_checkpoints, may_keep_best
 from raft.planning.parts import Model, numel
 
 BYTES_PER_TOKEN = 10
@@ -19,21 +20,29 @@ REPORTS = 5 << 20
 """Metrics, plots and the HTML report."""
 
 
-def training_disk(config: Any, *modules: Any) -> dict[str, int]:
-    """Files of ``raft sft``, ``raft reward`` or ``raft dpo``, except those that it skips on a full disk.
+def training_disk(config: Any, *modules: Any, with_extras: bool = False) -> dict[str, int]:
+    """Files of ``raft sft``, ``raft reward`` or ``raft dpo``.
 
     Args:
         modules: the trained models, on the meta device or in their engines.
+        with_extras: also count default checkpoints and ``best/``, which a run omits on a full disk.
     """
     minutes = getattr(getattr(config, "stopping", None), "save_every_minutes", None)
-    return _models(config, modules, num_checkpoints=int(bool(config.data.save_steps or minutes)), num_exports=1)
+    saves = config.data.save_steps or minutes or (with_extras and has_default_checkpoints(config))
+    num_exports = 1
+    if with_extras and may_keep_best(config):
+        num_exports += 2 if saves else 1  # a checkpoint keeps the best model of its time
+    return _models(config, modules, num_checkpoints=1 if saves else 0, num_exports=num_exports)
 
 
-def on_policy_disk(config: OnPolicyConfig, *modules: Any, num_held_out: int, num_rows: int) -> dict[str, int]:
+def on_policy_disk(
+    config: OnPolicyConfig, *modules: Any, num_held_out: int, num_rows: int, with_extras: bool = True
+) -> dict[str, int]:
     """Files of an on-policy run, whose ``best/`` and ``final/`` hold the first of its trained models.
 
     Args:
         num_rows: responses trained on per iteration, which ``selected.jsonl`` repeats.
+        with_extras: see :func:`training_disk`.
     """
     raft, every = config.raft, config.held_out.eval_every_n_iterations
     num_evaluations = 2 + (raft.num_raft_iteration // every if every else 0)
@@ -42,9 +51,11 @@ def on_policy_disk(config: OnPolicyConfig, *modules: Any, num_held_out: int, num
     size = BYTES_PER_SAMPLE + BYTES_PER_TOKEN * config.sampling.output_max_length
     exports = raft.num_raft_iteration // raft.export_every_n_iterations if raft.export_every_n_iterations else 0
     minutes = minutes_between_checkpoints(raft, sum(Model("", module).num_trained for module in modules))
-    keep = raft.save_total_limit if raft.save_every_n_iterations or minutes is not None else 0
-    exports += max(0, keep - 1) + bool(minutes)  # the best policy of each checkpoint, if best/ is a later one
-    return _models(config, modules, num_checkpoints=keep, num_exports=2 + exports) | {"samples": num_samples * size}
+    saves = raft.save_every_n_iterations or raft.save_every_minutes or (with_extras and minutes is not None)
+    keep = raft.save_total_limit if saves else 0
+    if with_extras and "best" not in config.run.skip:
+        exports += 1 + keep if minutes else max(1, keep)  # with that of each checkpoint, if best/ is a later one
+    return _models(config, modules, num_checkpoints=keep, num_exports=1 + exports) | {"samples": num_samples * size}
 
 
 def _models(config: Any, modules: Sequence[Any], *, num_checkpoints: int, num_exports: int) -> dict[str, int]:

@@ -134,6 +134,16 @@ def _step_size(metrics: Mapping[str, Any]) -> str | None:
     return f"moved {moved:.2f} nats" + ("" if math.isnan(justified) else f" ({justified:.2f} justified)")
 
 
+def _verdict(run: Path, ending: dict[str, Any], *, lacks_best: bool) -> dict[str, Any] | None:
+    """Decide among the models that the run has saved."""
+    best = ending["best_iteration"]
+    if not lacks_best or best in (0, ending["num_iterations"]):
+        return verdict_of_run(run, ending)
+    if verdict := verdict_of_run(run, ending | {"best_iteration": 0}):
+        verdict["notes"].append(f"Iteration {best} had a higher held-out reward, but the run has no best/.")
+    return verdict
+
+
 def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful") -> dict[str, Any]:
     """Summarise a finished run from its files: the content of ``summary.json``.
 
@@ -178,7 +188,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     balance = Balance(pairs, Sources.of(settings_and_sources(run)), group_by, (initial, final))
     return {
         **ending,
-        "verdict": verdict_of_run(run, ending),
+        "verdict": _verdict(run, ending, lacks_best=progress.get("lacks_best", False)),
         "comparison": [*balance.as_json(), *skill_rows(skills)],
         "held_out_reward": {
             **(reward if has_other_prompts or 0 < num_unscored < len(before) else change("reward_mean")),

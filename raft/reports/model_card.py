@@ -52,7 +52,11 @@ def write_card(run: Path, name: str = "final", *, published_as: str | None = Non
     directory = run / name
     figure = next((run / "plots" / figure for figure in FIGURES if (run / "plots" / figure).is_file()), None)
     if figure:
-        shutil.copyfile(figure, directory / figure.name)
+        try:
+            shutil.copyfile(figure, directory / figure.name)
+        except OSError:
+            (directory / figure.name).unlink(missing_ok=True)
+            raise
     published_as = published_as or public(str(directory))
     text = model_card(run, name, published_as=published_as, figure=figure.name if figure else None)
     write_text(directory / "README.md", text)

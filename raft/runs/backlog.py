@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from typing import Any
 
+from raft.core._extras import run_job
+
 SWITCH_SECONDS = 1e-4
 """Each call of torch gives up the GIL; by default, the loop would wait 5 ms to get it back from a job."""
 _is_job = ContextVar("is_job", default=False)
@@ -66,7 +68,7 @@ class Backlog:
         _is_job.set(True)
         try:
             if self._error is None:
-                job(*arguments)
+                run_job(job, *arguments)
         except BaseException as error:
             self._error = error
 

@@ -33,11 +33,16 @@ def _write_pieces(path: Path, pieces: Iterable[str]) -> None:
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(path.name + ".part")
-    with naming(path), open(temporary, "w", encoding="utf-8") as file:
-        file.writelines(pieces)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(temporary, path)
+    try:
+        with naming(path), open(temporary, "w", encoding="utf-8") as file:
+            file.writelines(pieces)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(temporary, path)
+    except Exception:
+        with suppress(OSError):
+            temporary.unlink()
+        raise
     sync_directory(path.parent)
 
 
@@ -109,14 +114,17 @@ def naming(path: Path) -> Iterator[None]:
 
 @contextmanager
 def disk_full_as_oserror(path: Path) -> Iterator[None]:
-    """Convert a library's own error for a full disk into an OSError."""
+    """Convert a library's own error for a full disk, a quota or a limit on file sizes into an OSError."""
     try:
         with naming(path):
             yield
     except OSError:
         raise
     except Exception as error:
-        # torch.save reports "unexpected pos 704 vs 598".
+        # torch.save reports "unexpected pos 704 vs 598", while it handles the system's error.
+        for number in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+            if os.strerror(number) in f"{error} {error.__context__}":
+                raise OSError(number, os.strerror(number), str(path)) from error
         if "no space left" in str(error).lower() or shutil.disk_usage(path).free < 1 << 20:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error
         raise
@@ -175,21 +183,25 @@ def atomic_directory(directory: Path) -> Iterator[Path]:
     try:
         with disk_full_as_oserror(directory.parent):
             yield temporary
+            _flush_files(temporary)  # NFS may report a quota only now
     except BaseException:
         shutil.rmtree(temporary, ignore_errors=True)
         raise
-    for path in temporary.rglob("*"):
-        if path.is_file():
-            with suppress(OSError):  # some file systems have no modes
-                path.chmod(temporary.stat().st_mode & 0o666)  # safetensors ignores the umask
-            with open(path, "rb") as file:
-                os.fsync(file.fileno())
-    sync_directory(temporary)
     if directory.exists():
         os.replace(directory, old)
     os.replace(temporary, directory)
     sync_directory(directory.parent)
     shutil.rmtree(old, ignore_errors=True)
+
+
+def _flush_files(directory: Path) -> None:
+    for path in directory.rglob("*"):
+        if path.is_file():
+            with suppress(OSError):  # some file systems have no modes
+                path.chmod(directory.stat().st_mode & 0o666)  # safetensors ignores the umask
+            with open(path, "rb") as file:
+                os.fsync(file.fileno())
+    sync_directory(directory)
 
 
 def check_output_dir(output: Path, *, overwrite: bool, inputs: Sequence[str]) -> None:

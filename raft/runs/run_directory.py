@@ -121,8 +121,11 @@ class RunDirectory:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the run has ended and written its summary and, last, its page."""
-        return all((self.path / name).is_file() for name in ("summary.json", "report.html"))
+        """Whether the run has ended and written its summary and, last, its page or why it has none."""
+        summary = self.path / "summary.json"
+        if not summary.is_file():
+            return False
+        return (self.path / "report.html").is_file() or "no_report" in json_file.read_object(summary)
 
     def _has_environment(self) -> bool:
         """Whether a run recorded its environment here. Many projects have a config.yaml, but not this file."""

@@ -45,6 +45,7 @@ from raft.runs._stored_run import as_written
 from raft.runs.nodes import other_input, refuse_difference
 from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
 from raft.runs.trackers import check_trackers_installed, open_trackers
+from raft.stages._reporting import write_reports
 
 C = TypeVar("C", bound=StageConfig)
 # The flags whose value may change on resume if a model has moved: paths of models, and reward sources that have one.
@@ -335,23 +336,24 @@ def _digests_of_rank_0(config: StageConfig, made_from: Mapping[str, str]) -> dic
     return first
 
 
-def finish_run(run: RunDirectory, engine: Engine, summary: dict[str, Any], *, has_card: bool = False) -> None:
+def finish_run(
+    run: RunDirectory, engine: Engine, summary: dict[str, Any], *, has_card: bool = False, skip: Sequence[str] = ()
+) -> None:
     """Write summary.json, the curves, the model card and the report. Print where the model is.
 
     Args:
         has_card: the exported model already has a card, which is kept.
+        skip: the values of ``--skip``.
     """
-    from raft.reports.curves import draw_training_curves
-    from raft.reports.model_card import write_card
-    from raft.reports.page.page import write_page
+
+    def draw() -> None:
+        from raft.reports.curves import draw_training_curves
+
+        draw_training_curves(run.path)
 
     if distributed.is_main():
-        run.write_json("summary.json", {"num_steps": engine.num_steps, **summary})
-        draw_training_curves(run.path)
-        if not has_card:
-            for name in ("final", "best") if summary.get("best_step") else ("final",):
-                write_card(run.path, name)
-        print(f"done: {run.path}/final   report: {write_page([run.path])}")
+        page = write_reports(run.path, {"num_steps": engine.num_steps, **summary}, skip, draw=draw, has_card=has_card)
+        print(f"done: {run.path}/final   report: {page}")
     run.close()
     distributed.barrier()
 

@@ -15,6 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core._extras import extra, failing_together
+from raft.core.origins import given_settings
+from raft.core.terminal import warn_once
 from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
@@ -23,6 +26,7 @@ from raft.data.rows import Row
 from raft.data.tokens.batching import padded
 from raft.data.tokens.encoding import refuse_unknown_ids
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
+from raft.engine._keeping import with_first_claim
 from raft.engine.build import Tokens, build_policy, load_frozen, num_embeddings
 from raft.engine.engine import Engine
 from raft.engine.export import adopt_template, export
@@ -44,6 +48,7 @@ from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
 from raft.stages._learning_rate import with_learning_rate
+from raft.stages._offline.checks import TOO_LARGE, Checks, fits_whole
 from raft.stages._offline.conclusion import conclude, print_verdict
 from raft.stages._offline.data_length import with_length_of_data
 from raft.stages._offline.data_set import encode_split, load_data_set, seen_in_run, within_context
@@ -93,36 +98,40 @@ def main(config: DPOConfig) -> Path:
     seen, overlap = seen_in_run(config, run, *rows)
     write_seen = partial(_seen.save, seen)
     trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe, write_seen, seen=seen)
-    trainer = replace(trainer, held_out_loss=loss)
+    checks = Checks(engine, config.run.skip)
+    trainer = replace(trainer, held_out_loss=loss, checks=checks)
     trainer.claim(run, config, engine, tokenizer)
     new.save(run)
     journal = Journal(run.path / "journal")
     with use_journal(journal), naming(journal.directory):
         trainer = with_reference(trainer, config, engine, run.inputs)
-    check = _check_of_writing(config, engine, template, train, held_out)  # before a checkpoint is loaded
+    check = _check_of_writing(config, checks, template, train, held_out)  # before a checkpoint is loaded
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
-    export(engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path, complete=write_seen)
+    save = partial(export, engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
+    with_first_claim(run.path, partial(save, complete=write_seen))
+    if measure_kl is not dict and "kl" not in metrics:
+        checks.omitted["the KL"] = "it could not be measured"
     journal.clear()
     counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)} | overlap
     results = {name: metrics.get(name) for name in ("accuracy", "margin", "loss", "kl")}
     evidence = held_out_pairs(config, held_out, data.rows, seen, starts_at_chance=uses_reference(config.loss))
-    conclude(run, config, engine, trainer.held_out_history, evidence, results | counts | {"check": check.results()})
+    conclude(run, config, checks, trainer.held_out_history, evidence, results | counts | {"check": check.results()})
     print_verdict(run.path)
     return run.path
 
 
 def _check_of_writing(
     config: DPOConfig,
-    engine: Engine,
+    checks: Checks,
     template: ConversationTemplate,
     train: Sequence[PreferencePair],
     held_out: Sequence[PreferencePair],
 ) -> WritingCheck:
-    batching = split_at_rope_switch(padded(0), engine.module)
+    batching = split_at_rope_switch(padded(0), checks.engine.module)
     trained, evaluated = ([pair.chosen for pair in pairs] for pairs in (train, held_out))
     rows = [pair.row for pair in held_out or train if pair.row]
     limit = config.kl.output_max_length
-    return WritingCheck(engine, template, batching, trained, evaluated, rows, are_chosen=True, max_tokens=limit)
+    return WritingCheck(checks, template, batching, trained, evaluated, rows, are_chosen=True, max_tokens=limit)
 
 
 def load_pairs(
@@ -199,11 +208,21 @@ def kl_metrics(
     if not config.lora.use_lora and (distributed.is_main() or engine.zero_stage == 3):
         reference = load_frozen(config.model, config.training)
 
+    is_asked = given_settings(config).is_choice("kl_num_responses")
+
     def measure() -> Sums:
-        with engine.generating(by_layer=True) as policy, layer_by_layer(reference):
-            found = {}
+        is_whole, found = fits_whole(engine), {}
+        if not (is_whole or is_asked):
+            warn_once(f"the KL is not measured, because {TOO_LARGE}. --kl_num_responses measures it, slowly")
+            return {}
+        with (
+            extra("measuring the KL", is_joint=True, is_asked=is_asked),
+            engine.generating(by_layer=not is_whole) as policy,
+            layer_by_layer(reference),
+            failing_together(),
+        ):
             if distributed.is_main():  # a few rows would not keep several ranks busy
                 found = sampled_kl(policy, reference, prompts, tokenizer, max_tokens=max_tokens, seed=config.run.seed)
-            return distributed.broadcast(found)
+        return distributed.broadcast(found)
 
     return measure

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import importlib
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core._extras import extra
 from raft.core.config import StageConfig
 from raft.core.errors import UserError
 from raft.core.requirements import install_libraries
@@ -68,7 +70,11 @@ def _try_writing(run: RunDirectory, engine: Engine, tokenizer: Any, config: Stag
     try:
         with tempfile.TemporaryDirectory(prefix=TRIAL, dir=place) as directory, disk_full_as_oserror(place):
             remarks = try_saving(engine.module, tokenizer, Path(directory), where=where)
-            _try_reporting(Path(directory))
+            with _advising_repair("TensorBoard's files"):
+                importlib.import_module("tensorboard.summary.writer.event_file_writer")
+            if "report" not in config.run.skip:
+                with extra("a trial of the report"), _advising_repair("plots and report"):
+                    _try_reporting(Path(directory))
     except OSError as error:
         reason = error.strerror or error
         raise UserError(f"--output_dir: models and plots cannot be saved in {run.path} ({reason}).") from error
@@ -76,25 +82,26 @@ def _try_writing(run: RunDirectory, engine: Engine, tokenizer: Any, config: Stag
 
 
 def _try_reporting(directory: Path) -> None:
-    """Draw a tiny plot, render an empty report, and import TensorBoard.
+    """Draw a tiny plot, and render an empty report."""
+    from matplotlib.figure import Figure
 
-    Raises:
-        UserError: if one of the packages is missing or broken.
-    """
+    from raft.reports import canvas, curves  # noqa: F401
+    from raft.reports.page import page
+
+    figure = Figure(figsize=(1, 1))
+    figure.text(0, 0, "1")
+    canvas.save(figure, directory / "plot.png")
+    page.render({"title": ""})
+
+
+@contextmanager
+def _advising_repair(files: str) -> Iterator[None]:
+    """Raise UserError if a package that writes these files is missing or broken."""
     try:
-        from matplotlib.figure import Figure
-
-        from raft.reports import canvas, curves  # noqa: F401
-        from raft.reports.page import page
-
-        figure = Figure(figsize=(1, 1))
-        figure.text(0, 0, "1")
-        canvas.save(figure, directory / "plot.png")
-        page.render({"title": ""})
-        importlib.import_module("tensorboard.summary.writer.event_file_writer")
+        yield
     except (OSError, MemoryError):
         raise
     except Exception as error:  # a missing, incompatible or corrupt package can raise anything
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
         remedy = f"Repair the installation with `{install_libraries('matplotlib', 'tensorboard')}`."
-        raise UserError(f"plots and report cannot be written ({reason}). {remedy}") from error
+        raise UserError(f"{files} cannot be written ({reason}). {remedy}") from error

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.analysis.drift.run import RunDriftDetector, samples_file
+from raft.core._extras import extra
 from raft.core.errors import UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.core.progress import tqdm
@@ -32,12 +33,12 @@ from raft.reports.changes import paired
 from raft.reports.decline import held_out_warning, prompt_metrics, training_warning
 from raft.reports.metrics_log import read_metrics
 from raft.reports.page.index import write_index
-from raft.reports.verdict_text import screen_verdict
 from raft.rewards._learned import learned_sources
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import naming
 from raft.runs.journal import use_journal
 from raft.runs.run_directory import RunDirectory
+from raft.stages._reporting import last_lines, write_reports
 from raft.stages.common import claim_run_directory
 from raft.stages.ending import try_ending
 from raft.stages.fitting import fit
@@ -73,14 +74,17 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     directory = run.directory
     modules = [engine.module for engine in run.engines.values()]
     num_rows = max(phase.algorithm.num_rows for phase in run.phases.all)
-    disk_space = on_policy_disk(run.config, *modules, num_held_out=len(run.evaluator.prompts), num_rows=num_rows)
+    num_held_out = len(run.evaluator.prompts)
+    disk_space = on_policy_disk(run.config, *modules, num_held_out=num_held_out, num_rows=num_rows, with_extras=False)
+    run.checkpoints.sample_bytes = disk_space["samples"]
     try_ending(directory, run.engine, run.template.tokenizer, run.config, disk_space)
     if earlier.parts().records_learned:
         directory.learned = learned_sources(vars(run.config.reward) | vars(run.config.held_out))
     claim_run_directory(directory, run.config, run.made_from)
-    run.evaluator.on_recorded = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
+    warn = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
+    run.evaluator.on_recorded = partial(_try_comparing, warn)
     if earlier.parts().compares_best:
-        run.evaluator.why_worse = WhyWorse(directory.path)
+        run.evaluator.why_worse = partial(_try_comparing, WhyWorse(directory.path))
     with use_journal(run.checkpoints.journal), naming(directory.path):
         try:
             yield run
@@ -91,6 +95,12 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
             if run.progress.at_the_start:
                 advice = f"For other settings: --overwrite_output_dir. {advice}"
             raise UserError(f"{error} {advice}") from error
+
+
+def _try_comparing(compare: Callable[..., Any], *arguments: Any) -> Any:
+    with extra("a comparison with the initial model"):
+        return compare(*arguments)
+    return None
 
 
 def _warn_of_held_out_fall(run: Path, num_iterations: int, iteration: int) -> None:
@@ -121,6 +131,11 @@ class RunReporter:
 
     def iteration(self, iteration: int, metrics: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
         """Run the drift watch and index the samples. Return further metrics, and the line and warnings to print."""
+        with extra("the analysis of an iteration"):
+            return self._analyse(iteration, metrics)
+        return {}, f"iteration {iteration}"
+
+    def _analyse(self, iteration: int, metrics: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
         if iteration == self.config.raft.num_raft_iteration:
             self.all_plots_from = 0.0
         drift_metrics, alarms = self.drift_watch.metrics_and_text(iteration)
@@ -171,6 +186,11 @@ class RunReporter:
 
     def draw(self) -> None:
         """Draw the curves of all metrics so far, unless the plots are up to date."""
+        if "report" not in self.config.run.skip:
+            with extra("plotting"):
+                self._draw()
+
+    def _draw(self) -> None:
         from raft.reports.curves import draw_align_curves
 
         start = time.monotonic()
@@ -190,9 +210,6 @@ class RunReporter:
         Args:
             progress: the fields of the run's ``Progress``, and the ``num_prompts`` that it could train on.
         """
-        from raft.reports.model_card import write_card
-        from raft.reports.page.page import write_page
-
         path = self.directory.path
         start = time.monotonic()
         self.all_plots_from = 0.0
@@ -201,15 +218,16 @@ class RunReporter:
         seconds["plots"] = seconds.get("plots", 0.0) + time.monotonic() - start
 
         group_column = self.config.held_out.group_by or "harmful"
-        summary = summarize(path, {**progress, "seconds": seconds}, group_column)
-        if (num_unsolved := write_unsolved(path)) is not None:
-            summary["num_unsolved"] = num_unsolved
-        self.directory.write_json("summary.json", summary)
-        write_before_after(path, summary)
-        if line := describe_unsolved(path, num_unsolved):
-            print(line)
-        for name in ("final", "best"):
-            if (path / name).is_dir():
-                write_card(path, name)
-        print(f"report: {write_page([path])}")
-        print(f"\n{screen_verdict(path, summary)}")
+        summary = {"num_iterations": progress["iteration"], "best_iteration": progress["best_iteration"]}
+        with extra("the verdict"):
+            ending = {"seconds": seconds, "lacks_best": not (path / "best").is_dir()}
+            summary = summarize(path, {**progress, **ending}, group_column)
+        with extra("unsolved.jsonl"):
+            if (num_unsolved := write_unsolved(path)) is not None:
+                summary["num_unsolved"] = num_unsolved
+            if line := describe_unsolved(path, num_unsolved):
+                print(line)
+        with extra("before_after.md"):
+            write_before_after(path, summary)
+        print(f"report: {write_reports(path, summary, self.config.run.skip)}")
+        print(f"\n{last_lines(path, summary)}")

@@ -70,6 +70,7 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Prompt
+from raft.stages._offline.check_plan import with_checks
 from raft.stages._offline.data_set import load_data_set
 from raft.stages._reward.spoiled_pairs import with_spoiled
 from raft.stages.dpo_config import DPOConfig
@@ -89,14 +90,18 @@ def parts_of(config: Any, machine: Machine, data: Any = None, *, only_training: 
         only_training: skip sampling, scoring and measuring, but keep their models.
     """
     if isinstance(config, SFTConfig):
-        return sft_parts(config, machine, data)
-    if isinstance(config, RewardModelingConfig):
-        return reward_parts(config, machine, data)
-    if isinstance(config, DPOConfig):
-        return dpo_parts(config, machine, data)
-    if isinstance(config, PpoRunConfig):
+        parts = sft_parts(config, machine, data)
+    elif isinstance(config, RewardModelingConfig):
+        parts = reward_parts(config, machine, data)
+    elif isinstance(config, DPOConfig):
+        parts = dpo_parts(config, machine, data)
+    elif isinstance(config, PpoRunConfig):
         return ppo_parts(config, machine, data, only_training=only_training)
-    return align_parts(config, machine, data, only_training=only_training)
+    else:
+        return align_parts(config, machine, data, only_training=only_training)
+    if only_training or "checks" in config.run.skip:
+        return parts
+    return with_checks(parts, machine, decodes=not isinstance(config, RewardModelingConfig))
 
 
 def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] | None = None) -> RunParts:
@@ -111,7 +116,7 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
 
     batch = _micro_batch(encoded or remembered(("rows", data.max_length), encode), policy, machine)
     passes = [Pass("training", "policy", batch, next_token_loss, trains=True)]
-    return RunParts([policy], passes, training_disk(config, policy.module))
+    return RunParts([policy], passes, training_disk(config, policy.module, with_extras=True))
 
 
 def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[Row] | None = None) -> RunParts:
@@ -131,7 +136,7 @@ def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[
     may_share = data.share_prompts and has_score_head(model.module.classifier)
     batch = _longest(pairs, of_pairs(_batching(model.module.classifier, machine, may_share)), model)
     passes = [Pass("training", "reward model", batch, score, trains=True)]
-    return RunParts([model], passes, training_disk(config, model.module))
+    return RunParts([model], passes, training_disk(config, model.module, with_extras=True))
 
 
 def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferencePair] | None = None) -> RunParts:
@@ -150,7 +155,7 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
         reference = Model("reference policy", language_model(config.model), is_offloaded=True, is_streamed=True)
         models.append(replace(reference, is_sharded=policy.zero_stage == 3))
         passes.append(_halving("measuring", models[-1], _rows(1, 1, config.kl.output_max_length), _statistics))
-    return RunParts(models, passes, training_disk(config, policy.module))
+    return RunParts(models, passes, training_disk(config, policy.module, with_extras=True))
 
 
 def _longest_pairs(pairs: Sequence[PreferencePair], model: Model) -> list[PreferencePair]:

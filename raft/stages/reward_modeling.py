@@ -17,9 +17,10 @@ from typing import Any
 from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.terminal import warn_once
+from raft.engine._keeping import with_first_claim
 from raft.engine.build import reads_trees
 from raft.engine.engine import Engine
-from raft.engine.loop import count_steps, rows_per_step
+from raft.engine.loop import count_steps
 from raft.engine.sums import Sums
 from raft.functional._outcome import BETTER, UNKNOWN
 from raft.internals.of_deepspeed import full_shape
@@ -34,8 +35,10 @@ from raft.rewards.models._reading import described
 from raft.rewards.models.compatibility import second_text_after
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
+from raft.rewards.models.reward_model import RewardModel
 from raft.runs.formats import follows_its_rules
 from raft.stages._learning_rate import with_learning_rate
+from raft.stages._offline.checks import Checks
 from raft.stages._offline.conclusion import conclude, print_verdict
 from raft.stages._offline.data_length import with_length_of_data
 from raft.stages._offline.data_set import load_data_set, seen_in_run
@@ -43,7 +46,7 @@ from raft.stages._offline.evidence import held_out_pairs
 from raft.stages._offline.new_tokens import warn_of_unreadable
 from raft.stages._offline.progress import Progress
 from raft.stages._reward import spoiled_pairs, weaknesses
-from raft.stages._reward.export import RewardExport, scoring
+from raft.stages._reward.export import RewardExport
 from raft.stages._reward.fitted_head import FittedHead, is_fitted, with_default_head
 from raft.stages._reward.loss import preference_loss
 from raft.stages._reward.pairs import check_margins, encode_pairs, pair_batching, within_context_of
@@ -94,7 +97,8 @@ def main(config: RewardModelingConfig) -> Path:
     batching = pair_batching(config, train, reader, classifier, sharing=sharing)
 
     training = SupervisedTrainer("reward", train, held_out, loss_fn, batching, _described, seen=seen)
-    training = replace(training, held_out_loss=loss_fn)
+    checks = Checks(engine, config.run.skip)
+    training = replace(training, held_out_loss=loss_fn, checks=checks)
     evidence = held_out_pairs(config, held_out, data.rows, seen, starts_at_chance=reader.saved is None)
     doubts = seen_caveat(overlap), partial(_is_unproven, evidence, training.held_out_history, engine, overlap)
     saving = RewardExport(config, engine, tokenizer, classifier, contract, held_out, base, seen, *doubts)
@@ -106,23 +110,40 @@ def main(config: RewardModelingConfig) -> Path:
         run.write_json(spoiled_pairs.FILE, dict(spoiled))
     metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     with training.as_finished():
-        contract = saving.save(run.path / "final", metrics)
-        with scoring(engine, tokenizer, contract) as scorer:
-            weak_spots = weaknesses.find(scorer, [pair.row for pair in held_out if pair.row])
-            worst = worst_pairs(scorer, held_out, engine.num_steps * rows_per_step(config.training))
+        contract = with_first_claim(run.path, partial(saving.save, run.path / "final", metrics))
+        found = _check(checks, training, tokenizer, contract)
     summary: dict[str, Any] = {"accuracy": contract.accuracy, "loss": metrics.get("loss")}
     summary |= {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
     summary |= {"num_trained_parameters": num_trained_parameters(engine), "num_spoiled": spoiled.total()}
-    summary["weaknesses"] = None if weak_spots is None else [asdict(one) for one in weak_spots]
-    summary |= {"worst_pairs": worst, "has_new_head": reader.saved is None}
-    if held_out and distributed.is_main():
-        print(weaknesses.described(weak_spots))
-    conclude(run, config, engine, training.held_out_history, evidence, summary | overlap)
+    summary |= found | {"has_new_head": reader.saved is None}
+    conclude(run, config, checks, training.held_out_history, evidence, summary | overlap)
     if caveat := seen_caveat(overlap):
         warn_once(caveat)
     _warn_of_chance(contract)
     print_verdict(run.path)
     return run.path
+
+
+def _check(checks: Checks, training: SupervisedTrainer, tokenizer: Any, contract: RewardContract) -> dict[str, Any]:
+    """Find the model's weaknesses and its worst pairs. Return their entries of summary.json, on rank 0."""
+    engine, found = checks.engine, dict[str, Any](weaknesses=None, worst_pairs=[])
+
+    def scorer(model: Any) -> RewardModel:
+        return RewardModel(model, tokenizer, contract, batch_size=engine.training.per_device_train_batch_size)
+
+    def probe(model: Any) -> None:
+        weak_spots = weaknesses.find(scorer(model), [pair.row for pair in training.held_out if pair.row])
+        found["weaknesses"] = None if weak_spots is None else [asdict(one) for one in weak_spots]
+        print(weaknesses.described(weak_spots))
+
+    def rank(model: Any) -> None:
+        margins = training.held_out_history.by_row[engine.num_steps]["margin"]
+        found["worst_pairs"] = worst_pairs(scorer(model), training.held_out, margins)
+
+    if training.held_out:
+        checks.run("the search for weaknesses", probe, needs_whole=True)
+        checks.run("the list of the worst pairs", rank)
+    return found
 
 
 def _is_unproven(rows: HeldOutRows, progress: Progress, engine: Engine, overlap: dict[str, Any]) -> bool:
@@ -145,6 +166,7 @@ def _with_fitted_head(training: SupervisedTrainer, config: RewardModelingConfig,
     head = FittedHead(engine, training.rows, config.data)
     disable_dropout(engine.module, keep_lora=True)  # the fit needs the states that scoring will see
     loss_fn, batching = head.recording(training.loss_fn), head.numbering(training.batching)
+    training = replace(training, before_checkpoint=head.update_snapshot, finishing_seconds=head.seconds_to_fit)
     return replace(training, loss_fn=loss_fn, batching=batching, after_step=head.end_step, as_finished=head.applied)
 
 

@@ -22,6 +22,7 @@ from raft.data.split import spread
 from raft.data.tokens._packed_chats import packed_chats
 from raft.data.tokens.encoding import TokenRow, refuse_unknown_ids
 from raft.engine._by_row import itemised_token_loss
+from raft.engine._keeping import with_first_claim
 from raft.engine.build import build_policy, num_embeddings, text_batching
 from raft.engine.engine import Engine
 from raft.engine.export import export
@@ -35,12 +36,14 @@ from raft.onpolicy.task_file import _decoding_in
 from raft.runs.formats import follows_its_rules
 from raft.runs.run_directory import RunDirectory
 from raft.stages._learning_rate import with_learning_rate
+from raft.stages._offline.checks import Checks
 from raft.stages._offline.conclusion import conclude, print_verdict
 from raft.stages._offline.data_length import with_length_of_data
 from raft.stages._offline.data_set import load_data_set, seen_in_run, within_context
 from raft.stages._offline.evidence import held_out_texts
+from raft.stages._offline.general_texts import Forgetting
 from raft.stages._offline.new_tokens import NewTokens
-from raft.stages._offline.writing_check import NUM_SURVEYED, WritingCheck
+from raft.stages._offline.writing_check import NUM_SURVEYED, WritingCheck, is_free_text
 from raft.stages._sft.anchor import SftAnchor, with_default_anchor
 from raft.stages._sft.enough_steps import with_enough_steps
 from raft.stages._sft.kept_tokens import KeptTokens
@@ -99,25 +102,25 @@ def _train(config: SFTConfig) -> _Trained:
     config, data = _read(config, run)
     config = _with_steps(config, run, data)
     engine, tokenizer = _build_engine(config, run, data), data.template.tokenizer
-    training = _trainer(config, run, engine, data)
+    checks = Checks(engine, config.run.skip)
+    training = replace(_trainer(config, run, engine, data), checks=checks)
     training.claim(run, config, engine, tokenizer)
     data.new.save(run)
     # Before a resumed run loads its checkpoint.
-    rows = data.surveyed, data.held_out, data.shown
-    check = WritingCheck(engine, data.template, training.batching, *rows, named=config.data.add_tokens)
-    del rows
+    batching, named = training.batching, config.data.add_tokens
+    check = WritingCheck(checks, data.template, batching, data.surveyed, data.held_out, data.shown, named=named)
     evidence = held_out_texts(config, data.held_out, data.shown if data.held_out else [], data.template, data.seen)
     data.shown = []  # they can take much memory
     if config.data.kl_loss_coefficient:
-        anchor = SftAnchor(config, engine, data.template, check.forgetting)
+        anchor = SftAnchor(config, engine, data.template, Forgetting(engine, data.template, batching))
         training = replace(training, second_loss=anchor, after_step=anchor.after_step)
     metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
-    name = config.model.model_name_or_path
-    export(engine, tokenizer, run.path / "final", base_model=name, complete=training.complete_export)
+    save = partial(export, engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
+    with_first_claim(run.path, partial(save, complete=training.complete_export))
     summary: dict[str, Any] = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity")}
     summary |= {"num_train_rows": len(data.train), "num_held_out_rows": len(data.held_out)} | data.overlap
-    summary["check"] = check.results() | {"is_chat_on_free_text": data.is_chat_model and check.is_free_text}
-    conclude(run, config, engine, training.held_out_history, evidence, summary)
+    summary["check"] = check.results() | {"is_chat_on_free_text": data.is_chat_model and is_free_text(data.surveyed)}
+    conclude(run, config, checks, training.held_out_history, evidence, summary)
     data.kept.delete_if_useless()
     if data.doubt:  # again, where the terminal stops
         note(data.doubt)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import KW_ONLY, dataclass, field
+from functools import cache
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -33,6 +34,7 @@ from raft.reports._supervised import steps_to_average
 from raft.runs import provenance
 from raft.runs.run_directory import RunDirectory
 from raft.stages._offline.checkpoints import Checkpoints
+from raft.stages._offline.checks import Checks
 from raft.stages._offline.progress import Clock, Interval, Progress, stopping_flags
 from raft.stages.common import claim_run_directory
 from raft.stages.ending import try_ending
@@ -58,6 +60,9 @@ class SupervisedTrainer:
         after_checkpoint: called on all ranks after each checkpoint.
         second_loss: added to the steps.
         held_out_loss: replaces ``loss_fn`` in evaluations, and returns ``ItemisedSums``, which a verdict needs.
+        before_checkpoint: called on all ranks before each checkpoint.
+        finishing_seconds: an estimate of the time that ``as_finished`` takes after training.
+        checks: those that follow training, and so need a part of ``--max_minutes``.
     """
 
     name: str
@@ -77,6 +82,9 @@ class SupervisedTrainer:
     after_checkpoint: Callable[[], None] = lambda: None
     second_loss: SecondLoss | None = None
     held_out_loss: LossFn | None = None
+    before_checkpoint: Callable[[], None] = lambda: None
+    finishing_seconds: float = 0.0
+    checks: Checks | None = None
 
     def run(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any, *, save_steps: int) -> Sums:
         """Claim the run directory and train."""
@@ -100,19 +108,12 @@ class SupervisedTrainer:
             The metrics of the last evaluation, or {} without held-out rows.
         """
         flags, progress = stopping_flags(config), self.held_out_history
-        clock = Clock(engine, flags.max_minutes, engine.total_steps, run.opened_at)
-        checkpoints = Checkpoints(
-            run,
-            config,
-            engine,
-            progress,
-            clock,
-            len(self.held_out),
-            _digest(self.held_out),
-            after_save=self.after_checkpoint,
-        )
         interval = Interval.of(config, len(self.rows), len(self.held_out))
-        has_choice = any(0 < every < clock.planned for every in (interval.steps, config.data.export_steps))
+        clock = Clock(engine, flags.max_minutes, engine.total_steps, run.opened_at, finishing=self.finishing_seconds)
+        checkpoints = self._checkpoints(run, config, clock, interval)
+        if self.checks:
+            clock.of_first_checks = self.checks.seconds if self.checks.are_on else None
+            self.checks.has_time = cache(clock.has_time_for_checks)  # one decision for all
         progress.restore({})
         if run.resumes:
             self._resume(checkpoints, engine)
@@ -123,7 +124,7 @@ class SupervisedTrainer:
                 start = clock.seconds
                 progress.evaluations[engine.num_steps] = self.evaluate(run, engine)
                 clock.per_evaluation = clock.seconds - start
-            if has_choice and engine.num_steps in progress.evaluations:
+            if engine.num_steps in progress.evaluations:
                 checkpoints.keep_best(lambda folder: self._export(folder, config, engine, tokenizer, progress.latest))
             progress.stopped = clock.stopped
             if not engine.is_done and engine.num_steps in progress.evaluations:
@@ -140,21 +141,41 @@ class SupervisedTrainer:
         self._complete_rows(engine)
         if progress.stopped and distributed.is_main():
             remedy = "a higher --max_minutes" if clock.stopped else "--early_stopping none"
-            print(f"stopping: {progress.stopped['reason']}. To continue: --resume with {remedy}")
+            advice = f" To continue: --resume with {remedy}" if (run.path / "checkpoints").is_dir() else ""
+            print(f"stopping: {progress.stopped['reason']}.{advice}")
         return progress.latest
 
-    def _resume(self, checkpoints: Checkpoints, engine: Engine) -> None:
-        if checkpoints.lack_first_rows():
-            self._complete_rows(engine)
-        of_initial_model = self.held_out_history.by_row
-        checkpoints.resume()
-        self.held_out_history.by_row |= of_initial_model
+    def _checkpoints(self, run: RunDirectory, config: Any, clock: Clock, interval: Interval) -> Checkpoints:
+        has_choice = any(0 < every < clock.planned for every in (interval.steps, config.data.export_steps))
+        return Checkpoints(
+            run,
+            config,
+            clock.engine,
+            self.held_out_history,
+            clock,
+            len(self.held_out),
+            _digest(self.held_out),
+            after_save=self.after_checkpoint,
+            before_save=self.before_checkpoint,
+            keeps_best=has_choice and bool(self.held_out) and "best" not in config.run.skip,
+        )
 
-    def _complete_rows(self, engine: Engine) -> None:
+    def _resume(self, checkpoints: Checkpoints, engine: Engine) -> None:
+        """Load the last checkpoint. If it lacks the results of the initial model, measure them first."""
+        progress = self.held_out_history
+        initial = self._complete_rows(engine) if checkpoints.lack_first_rows() else {}
+        of_initial_model = progress.by_row
+        checkpoints.resume()
+        progress.by_row |= of_initial_model
+        if initial and engine.num_steps:  # best/ must beat it
+            progress.evaluations = {0: initial} | progress.evaluations
+
+    def _complete_rows(self, engine: Engine) -> Sums:
         """Measure each held-out row at this step, unless an evaluation has. Those of earlier releases have not."""
-        if self.held_out and self.held_out_loss and engine.num_steps not in self.held_out_history.by_row:
-            with self.as_finished(), engine.as_exported():
-                self._measure(engine)
+        if not (self.held_out and self.held_out_loss) or engine.num_steps in self.held_out_history.by_row:
+            return {}
+        with self.as_finished(), engine.as_exported():
+            return self._measure(engine)
 
     def _measure(self, engine: Engine) -> Sums:
         if self.held_out_loss is None:

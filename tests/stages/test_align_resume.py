@@ -194,7 +194,7 @@ def test_a_run_resumes_exactly_after_a_full_disk(settings: dict[str, Any], whole
     disk = tmp_path / "disk"
     disk.mkdir()
     flags = [text for name, value in settings.items() for text in (f"--{name}", str(value))]
-    done = run_forked(("-c", FULL), disk, *flags)
+    done = run_forked(("-c", FULL), disk, *flags, "--save_every_n_iterations", "1")
     assert done.returncode == 0, done.stderr[-3000:]
     errors = [line for line in done.stderr.splitlines() if "error:" in line]
     run = disk / "run"

@@ -40,7 +40,7 @@ def contents(run):
     "flags", ["--dtype bf16 --export_every_n_iterations 1", "--deepspeed raft:zero3 --save_steps 1"]
 )
 def test_a_full_disk_stops_the_run_and_it_resumes_from_the_copy(flags, monkeypatch, capsys):
-    flags += " --output_max_length 4 --num_eval_prompts 2"
+    flags += " --output_max_length 4 --num_eval_prompts 2 --save_every_n_iterations 1"
     align(flags, 3, out="plain")
     write = manifest.write_manifest
 

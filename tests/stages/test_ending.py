@@ -127,8 +127,9 @@ def test_a_disk_that_is_too_small(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """The run needs what its plan says; files of an earlier start count as free space."""
-    assert cli.main(["plan", command, *flags[command], "--json"]) == 0
+    """The run needs what its plan says without extras; files of an earlier start count as free space."""
+    off = ["--skip=best", "--save_every_n_iterations=0" if command == "align" else "--save_steps=0"]
+    assert cli.main(["plan", command, *flags[command], *off, "--json"]) == 0
     planned = sum(json.loads(capsys.readouterr().out.splitlines()[-1])["disk"].values())
     free = [planned - 1]
     monkeypatch.setattr(shutil, "disk_usage", lambda path: PassMemory(2 * planned, 0, free[0]))
@@ -162,10 +163,9 @@ def test_reports_that_cannot_be_written(
         return real(name, *arguments, **options)
 
     monkeypatch.setattr(builtins, "__import__", without_matplotlib)
-    line = refused(["sft", *flags["sft"]], capsys)
-    assert "plots and report cannot be written (ModuleNotFoundError: No module named 'matplotlib" in line
-    assert not steps
-    assert no_trace(tmp_path)
+    monkeypatch.delenv("RAFT_TEST_STRICT")
+    assert cli.main(["sft", *flags["sft"]]) == 0
+    assert "plots and report cannot be written (ModuleNotFoundError: No module named" in capsys.readouterr().err
 
 
 RANKS = """
@@ -204,11 +204,11 @@ def test_the_trial_is_quick_and_leaves_nothing(tiny_model: str, tmp_path: Path) 
     import time
     from types import SimpleNamespace
 
-    from raft.core.config import ModelConfig
+    from raft.core.config import ModelConfig, RunConfig
     from raft.models.auto import load_causal_lm
     from raft.models.pretrained import load_tokenizer
 
-    config: Any = SimpleNamespace(model=ModelConfig(model_name_or_path=tiny_model))
+    config: Any = SimpleNamespace(model=ModelConfig(model_name_or_path=tiny_model), run=RunConfig())
     model, run = load_causal_lm(config.model), RunDirectory(tmp_path / "runs/run")
     engine: Any = SimpleNamespace(module=model)
     ending.try_ending(run, engine, load_tokenizer(config.model), config, {})  # imports

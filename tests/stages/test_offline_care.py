@@ -117,7 +117,7 @@ def test_a_crash_loses_only_minutes(train, clock, flags, kept):
 
 
 def test_a_full_disk_costs_only_what_nobody_asked_for(train, clock, monkeypatch, capsys):
-    monkeypatch.setattr("raft.stages._offline.checkpoints.free_disk", lambda path: 0)
+    monkeypatch.setattr("raft.engine._keeping.shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=0)))
     assert train(f"sft {OVERFITS}")["verdict"]["use"] == "final"
     assert not Path("run/best").exists()
     assert "no new checkpoint is written" in capsys.readouterr().err

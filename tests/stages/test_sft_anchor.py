@@ -81,8 +81,11 @@ def test_tuned_runs_plain_texts_and_earlier_configs_get_no_anchor(train):
 
 def test_a_model_that_cannot_be_sampled_trains_without_it(train, monkeypatch, capsys):
     monkeypatch.setattr("raft.stages._sft.anchor.generate", lambda *_: 1 / 0)
-    assert train(HELD, data="labels")["num_steps"] == 30
-    assert "this run has no anchor" in capsys.readouterr().err
+    monkeypatch.delenv("RAFT_TEST_STRICT")
+    train("sft", data="labels")
+    assert "the anchor failed (ZeroDivisionError" in capsys.readouterr().err
+    with pytest.raises(ZeroDivisionError):
+        train(HELD, "asked", data="labels")
 
 
 def test_two_ranks_under_zero_3_are_held_alike(train, tiny_model):

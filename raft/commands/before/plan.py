@@ -151,6 +151,7 @@ def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] =
     lines[-1] += f": {format_bytes(disk)} of {format_bytes(machine.free_disk)} free"
     if disk > machine.free_disk:
         lines.append("to get room: an --output_dir on another disk" + ", or --use_lora" * (not has_lora))
+        lines.append("the run omits default checkpoints and best/ if only they do not fit")
     return "\n".join(lines)
 
 

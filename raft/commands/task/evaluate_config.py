@@ -255,6 +255,7 @@ def _derived_limits(files: Sequence[str | Path]) -> dict[str, Any]:
 def _warn_of_unused(flags: Mapping[str, Any]) -> None:
     """Name the flags of training on the command line. A config file is expected to have some."""
     unused = {name for group, name in flags_of(EvaluateConfig) if group not in (*_GROUPS, "run")} - {*_FLAGS}
+    unused.add("skip")
     if names := ", ".join(f"--{name}" for name in flags if name in unused):
         warn_once(f"raft evaluate ignores {names}, which only a training run uses")
 

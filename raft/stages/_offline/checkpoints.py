@@ -10,13 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
-from raft.core.origins import given_settings
-from raft.core.terminal import warn_once
+from raft.core._extras import extra, failing_together
 from raft.engine import _keeping
 from raft.engine.checkpoint import latest_states, load_latest, save_checkpoint
 from raft.engine.engine import Engine
+from raft.planning._offline import has_default_checkpoints
 from raft.planning.disk import checkpoint_bytes, training_disk
-from raft.planning.machine import format_bytes, free_disk
 from raft.planning.parts import Model
 from raft.runs.run_directory import RunDirectory
 from raft.stages._offline.progress import Clock, Progress, stopping_flags
@@ -28,7 +27,7 @@ LEAST_MINUTES = 5  # between two checkpoints that nobody asked for
 class Checkpoints:
     """The part of a run that saves and restores it. All ranks call its methods together.
 
-    What the user has not asked for is written only if the disk then still has room for ``final/``.
+    What the user has not asked for is written only if ``final/`` then still has room and time.
 
     Attributes:
         saved_step, saved_at: those of the last checkpoint, the latter by ``time.monotonic``.
@@ -42,6 +41,8 @@ class Checkpoints:
     num_held_out: int
     held_out_digest: str
     after_save: Callable[[], None]
+    before_save: Callable[[], None]
+    keeps_best: bool
     saved_step: int = 0
     saved_at: float = field(init=False)
 
@@ -51,8 +52,12 @@ class Checkpoints:
         self._checkpoint_bytes = checkpoint_bytes(model)
         self._export_bytes = training_disk(self.config, self.engine.module)["models"]
         self._asked_minutes = stopping_flags(self.config).save_every_minutes
-        is_open = self._asked_minutes is None and not given_settings(self.config).is_choice("save_steps")
+        self._is_asked = bool(self._asked_minutes or self.config.data.save_steps)
+        is_open = has_default_checkpoints(self.config)
         self._usual_minutes = max(LEAST_MINUTES, _keeping.usual_minutes(model.num_trained)) if is_open else None
+        self.clock.needed_bytes = self._export_bytes + (self._checkpoint_bytes if self._is_asked else 0)
+        extras = (self._export_bytes, self.keeps_best), (self._checkpoint_bytes, is_open)
+        self.clock.extra_bytes = [size for size, is_written in extras if is_written]
 
     def lack_first_rows(self) -> bool:
         """Whether a checkpoint does not say how the initial model did on each of today's held-out rows."""
@@ -77,40 +82,50 @@ class Checkpoints:
             return
         state = self.progress.as_state() | self.clock.as_state() | {"held_out_digest": self.held_out_digest}
         state |= {"num_held_out": self.num_held_out, "precaution": is_precaution}
+        self.before_save()
         save_checkpoint({"model": self.engine}, self.run, step, state)
-        if distributed.is_main():
-            _keeping.delete_earlier_best(self.run.path, self.progress.exported_best)
+        with failing_together():
+            if distributed.is_main():
+                _keeping.delete_earlier_best(self.run.path, self.progress.exported_best)
         self.after_save()
         self.saved_step, self.saved_at = step, time.monotonic()
 
     def save_if_due(self) -> None:
         """Write a checkpoint by the time, or so that a run that ends here can be continued."""
-        if self.progress.stopped or self.engine.is_done:
-            if self._asked_minutes or (self.progress.stopped and self._has_room("checkpoint", self._checkpoint_bytes)):
-                self.save(is_precaution=not (self._asked_minutes or self.config.data.save_steps))
-        elif _keeping.is_overdue(self.saved_at, self._asked_minutes or self._usual_minutes):
-            self.saved_at = time.monotonic()
-            if self._asked_minutes or self._has_room("checkpoint", self._checkpoint_bytes):
-                self.save(is_precaution=not self._asked_minutes)
+        if not self._is_due():
+            return
+        if self._asked_minutes:
+            self.save()
+        elif self._may_write("checkpoint", self._checkpoint_bytes, is_timed=not self._is_asked):
+            with extra("a default checkpoint", is_joint=True):
+                self.save(is_precaution=not self._is_asked)
+        self.saved_at = time.monotonic()
+
+    def _is_due(self) -> bool:
+        if self.progress.stopped:
+            return self._is_asked or self._usual_minutes is not None
+        if self.engine.is_done:
+            return bool(self._asked_minutes)
+        return _keeping.is_overdue(self.saved_at, self._asked_minutes or self._usual_minutes)
 
     def keep_best(self, export: Callable[[Path], object]) -> None:
         """Save the model to ``best/`` if it has been trained, and is the best so far."""
         step = self.engine.num_steps
-        if not 0 < step == self.progress.best_step != self.progress.exported_best:
+        is_new_best = 0 < step == self.progress.best_step != self.progress.exported_best
+        if not (self.keeps_best and is_new_best and self._may_write("best/", self._export_bytes)):
             return
-        if self._has_room("best/", self._export_bytes):
-            if distributed.is_main():
-                (self.run.path / "summary.json").unlink(missing_ok=True)  # of an earlier end, with its best_step
-                _keeping.set_best_aside(self.run.path, self.progress.exported_best)
+        with extra("a new best/", is_joint=True):
+            with failing_together():
+                if distributed.is_main():
+                    (self.run.path / "summary.json").unlink(missing_ok=True)  # of an earlier end, with its best_step
+                    _keeping.set_best_aside(self.run.path, self.progress.exported_best)
             export(self.run.path / "best")
             self.progress.exported_best = step
 
-    def _has_room(self, name: str, size: int) -> bool:
-        needed = size + 2 * self._export_bytes
-        free = distributed.broadcast(free_disk(self.run.path) if distributed.is_main() else 0)
-        if free < needed:
-            warn_once(f"no new {name} is written, because --output_dir has less than {format_bytes(needed)} free")
-        return free >= needed
+    def _may_write(self, name: str, size: int, *, is_timed: bool = True) -> bool:
+        final, taken = self._export_bytes, self.clock.seconds
+        minutes = self.clock.minutes if is_timed else None
+        return _keeping.may_write(self.run.path, name, size, final=final, room=2 * final, minutes=minutes, taken=taken)
 
 
 def delete_precaution(run: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.batching import Batching
@@ -25,21 +26,31 @@ GENERAL_TEXTS = (
 )
 
 
+def general_rows(model: Any, template: ConversationTemplate) -> list[TokenRow]:
+    """Encode the texts that a model can read."""
+    context, limit = max_context_length(model.config), num_embeddings(model)
+    texts = (template.encode_document(text)[:-1][:context] for text in GENERAL_TEXTS)
+    return [TokenRow(ids, [True] * len(ids)) for ids in texts if len(ids) > 1 and max(ids) < limit]
+
+
+def perplexity_factor(loss_before: float, loss_after: float) -> float:
+    """Compute by how much the perplexity has grown."""
+    return math.exp(min(loss_after - loss_before, 50.0))
+
+
 class Forgetting:
     """A comparison with the model that the engine has when this is built. All ranks use it together."""
 
     def __init__(self, engine: Engine, template: ConversationTemplate, batching: Batching) -> None:
         self.engine, self.batching = engine, batching
-        context, limit = max_context_length(engine.module.config), num_embeddings(engine.module)
-        texts = (template.encode_document(text)[:-1][:context] for text in GENERAL_TEXTS)
-        self.rows = [TokenRow(ids, [True] * len(ids)) for ids in texts if len(ids) > 1 and max(ids) < limit]
+        self.rows = general_rows(engine.module, template)
         self.initial_loss = self._loss() if self.rows else math.nan
 
     def factor(self) -> float | None:
         """Measure the factor on the perplexity; None if the model cannot read the texts."""
         if not self.rows:
             return None
-        return math.exp(min(self._loss() - self.initial_loss, 50.0))
+        return perplexity_factor(self.initial_loss, self._loss())
 
     def _loss(self) -> float:
         batches = evaluation_batches(self.rows, self.batching, **self.engine.batch_limits)

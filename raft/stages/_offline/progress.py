@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,7 +12,7 @@ from raft.core import distributed
 from raft.core.config import require
 from raft.core.origins import given_settings
 from raft.core.terminal import warn_once
-from raft.engine._time_limit import num_that_fit, place_on_schedule
+from raft.engine._time_limit import has_time, num_that_fit, place_on_schedule, seconds_to_write
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
 from raft.engine.sums import Sums
@@ -143,6 +143,9 @@ class Clock:
         planned: the steps without a time limit, which the engine's schedule spans.
         start: when the run would have started if nothing had interrupted it, by ``time.monotonic``.
         per_evaluation: the seconds of the last one.
+        finishing: the seconds that the last evaluation takes in addition.
+        of_first_checks: the seconds of the checks before training; None if the run has no checks at all.
+        needed_bytes, extra_bytes: what the end of the run must write, and the size of each of its extras.
     """
 
     engine: Engine
@@ -150,6 +153,11 @@ class Clock:
     planned: int
     start: float
     per_evaluation: float = 0.0
+    finishing: float = 0.0
+    of_first_checks: float | None = 0.0
+    needed_bytes: int = 0
+    extra_bytes: Sequence[int] = ()
+    _of_last_checks: float = 0.0
     _first: tuple[int, float] | None = None  # the steps and the seconds after the first step of this process
 
     @property
@@ -164,9 +172,17 @@ class Clock:
             return
         self._first = steps_before, seconds_before = self._first or (engine.num_steps, seconds)  # that step is slow
         per_step = (seconds - seconds_before) / max(1, engine.num_steps - steps_before)
-        ending = min(ENDING_ROWS / rows_per_step(engine.training) * per_step, ENDING_SHARE * 60 * self.minutes)
+        if self.of_first_checks is not None:
+            of_rows = min(ENDING_ROWS / rows_per_step(engine.training) * per_step, ENDING_SHARE * 60 * self.minutes)
+            self._of_last_checks = max(of_rows, self.of_first_checks)
+        ending = self.finishing + min(self._of_last_checks, ENDING_SHARE * 60 * self.minutes)
+        ending += seconds_to_write(self.minutes, self.needed_bytes, self.extra_bytes)
         num_more = num_that_fit(self.minutes, taken=seconds + self.per_evaluation + ending, each=per_step)
         self.end_at(distributed.broadcast(engine.num_steps + num_more))
+
+    def has_time_for_checks(self) -> bool:
+        """Whether the checks after training still fit; on all ranks together."""
+        return has_time(self.minutes, taken=self.seconds, seconds=self._of_last_checks)
 
     def end_at(self, step: int) -> None:
         """Shorten the run and its schedule."""

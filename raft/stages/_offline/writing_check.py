@@ -16,8 +16,9 @@ from typing import Any
 import torch
 
 from raft.core import distributed
-from raft.core.errors import reason_of
-from raft.core.terminal import warn_once
+from raft.core._extras import Extra
+from raft.core.errors import UserError
+from raft.core.memory import halve_on_oom
 from raft.data.chat._own_tokens import own_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens
@@ -26,11 +27,10 @@ from raft.data.split import spread
 from raft.data.tokens._loss_mask import last_span
 from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.encoding import TokenRow
-from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
 from raft.engine.losses import next_token_loss
 from raft.engine.micro_batches import evaluation_batches
-from raft.engine.sums import LossFn, LossSums, Sums
+from raft.engine.sums import LossFn, LossSums, Sums, Totals, total_weight
 from raft.models.forward import target_logits
 from raft.models.loading import max_context_length
 from raft.reports._supervised import shortened
@@ -38,7 +38,8 @@ from raft.reports._verdict.loops import is_stuck_text
 from raft.reports._verdict.measures import repeats_itself
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
-from raft.stages._offline.general_texts import Forgetting
+from raft.stages._offline.checks import TOO_LARGE, Checks
+from raft.stages._offline.general_texts import general_rows, perplexity_factor
 from raft.stages._sft.enough_steps import LONGEST_LABEL, SHORT, are_labels
 
 NUM_EXAMPLES, NUM_DECODED, EXAMPLE_TOKENS = 3, 16, 32
@@ -46,10 +47,37 @@ LEAST_ROWS, MOST_ROWS, SHARE = 24, 200, 1 / 10  # short responses that are check
 MOST_ENDS = 16  # long responses, of which only the end is checked
 NUM_LABELS = 100  # that are checked before and after DPO
 NUM_SURVEYED = 2000  # rows that show which kind of responses the data has
+NAME, RESPONSES = "the writing check", "the check of responses"
 
 
 class WritingCheck:
     """Measures the initial model when it is built, and the trained one in :meth:`results`; on all ranks together.
+
+    The other arguments are those of :class:`_Comparison`.
+    """
+
+    def __init__(self, checks: Checks, *arguments: Any, **options: Any) -> None:
+        def measure(_: Any) -> None:
+            self._comparison = _Comparison(checks, *arguments, **options)
+
+        self.checks = checks
+        checks.run(NAME, measure)
+
+    def results(self) -> dict[str, Any]:
+        """Return the entry ``check`` of summary.json, on rank 0: see docs/run_directory.md."""
+        found: dict[str, Any] = {}
+        self.checks.run(NAME, lambda _: found.update(self._comparison.results()))
+        return found
+
+
+def is_free_text(trained: Sequence[TokenRow]) -> bool:
+    """Whether rows have responses, and those are not labels."""
+    responses = _last_responses(trained)
+    return bool(responses) and not are_labels(responses)
+
+
+class _Comparison:
+    """The measurements, on one rank. A model that is gathered for each pass reads only the general texts.
 
     Args:
         trained, held_out: the token rows of the wanted responses.
@@ -61,7 +89,7 @@ class WritingCheck:
 
     def __init__(
         self,
-        engine: Engine,
+        checks: Checks,
         template: ConversationTemplate,
         batching: Batching,
         trained: Sequence[TokenRow],
@@ -72,6 +100,7 @@ class WritingCheck:
         are_chosen: bool = False,
         max_tokens: int = EXAMPLE_TOKENS,
     ) -> None:
+        self.checks, engine = checks, checks.engine
         self.engine, self.batching, self.tokenizer, self.are_chosen = engine, batching, template.tokenizer, are_chosen
         self.context, self.ends = max_context_length(engine.module.config), end_tokens(self.tokenizer, engine.module)
         self.trained, self.part = _last_responses(trained), "held-out" if held_out else "training"
@@ -85,19 +114,28 @@ class WritingCheck:
         self.decoded = self.examples + (self._more_prompts() if self.is_free_text else [])
         self.limit = self._limit(max_tokens)
         self.labels = spread(self.trained, NUM_LABELS) if are_chosen and are_labels(self.trained) else []
-        self.forgetting = Forgetting(engine, template, batching)
+        self.general = general_rows(engine.module, template)
+        self.general_loss = self._general_loss() if self.general else math.nan
         self.added = {*own_tokens(self.tokenizer).values(), *self.tokenizer.convert_tokens_to_ids([*named])}
         self.added -= {*self.ends}
-        self.before = self._responses()
-        self.chosen_before = self._read_chosen() if are_chosen and self.decoded else {}
+        if checks.is_whole:
+            self.before = self._responses()
+            self.chosen_before = self._read_chosen() if are_chosen and self.decoded else {}
 
     def results(self) -> dict[str, Any]:
-        """Return the entry ``check`` of summary.json: see docs/run_directory.md."""
-        with self.engine.as_exported():
-            forgetting, responses = self.forgetting.factor(), self._responses()
-            found = self._change_of_chosen() if self.chosen_before else self._matches()
-        if forgetting is not None:
-            found["forgetting"] = forgetting
+        """Measure the trained model."""
+        found = {"forgetting": perplexity_factor(self.general_loss, self._general_loss())} if self.general else {}
+        if self.checks.is_whole:
+            return found | self._of_responses()
+        self.checks.omitted[RESPONSES] = TOO_LARGE
+        return found
+
+    def _general_loss(self) -> float:
+        return self._evaluate(self.general, next_token_loss)["loss"]
+
+    def _of_responses(self) -> dict[str, Any]:
+        responses = self._responses() if self.before else []
+        found = self._change_of_chosen() if self.chosen_before else self._matches()
         if self.before and responses:
             found |= self._habits(self.before, responses)
         found["examples"] = [
@@ -155,8 +193,14 @@ class WritingCheck:
         return {**counts, **labels, "chosen_loss": [before["loss"], after["loss"]]}
 
     def _evaluate(self, rows: Sequence[TokenRow], loss_fn: LossFn) -> Sums:
-        batches = evaluation_batches(rows, self.batching, **self.engine.batch_limits)
-        return self.engine.evaluate(batches, loss_fn)
+        with distributed.alone():
+            batches = evaluation_batches(rows, self.batching, **self.engine.batch_limits)
+        totals = Totals()
+        for batch in batches:  # the other ranks may contribute their layers
+            totals.add(loss_fn(self.engine.module, batch.to(distributed.device())), counts=True)
+        with distributed.alone():
+            sums, _, (weight,) = totals.read(total_weight(batches))
+        return {name: value / weight for name, value in sums.items()}
 
     def _matches(self) -> dict[str, Any]:
         """Count the responses that end where they should, and the short ones that are exactly right."""
@@ -196,19 +240,19 @@ class WritingCheck:
         return LossSums(exact.float(), {"exact": exact, "ends": is_end.sum(), "stops": stops.sum()} | counts)
 
     def _responses(self) -> list[dict[str, Any]]:
-        """Decode the examples on rank 0."""
-        if not (prompts := [[*_prompt(row)] for row in self.decoded]):
+        """Decode the examples. A model may be trainable, and yet unfit for the sampler or its memory."""
+        if not self.decoded:
             return []
-        greedy, found = SamplingParams(temperature=0.0, max_tokens=self.limit), []
-        with self.engine.generating(by_layer=True) as model:
-            if distributed.is_main():
-                try:
-                    uniforms = torch.zeros(len(prompts), self.limit)
-                    found = generate(model, prompts, range(len(prompts)), uniforms, greedy, self.tokenizer)
-                except Exception as error:  # a model may be trainable, and yet unfit for the sampler or its memory
-                    warn_once(f"no example responses are shown or checked, because decoding failed: {reason_of(error)}")
-            responses = [{"text": self._text(one.tokens), "stops": one.finish_reason != "length"} for one in found]
-            return distributed.broadcast(responses)
+        with Extra(RESPONSES, expected=(UserError,)).attempt() as attempt:  # a ruined model has no finite logits
+            return halve_on_oom(self._decode, len(self.decoded), what="examples")
+        self.checks.omitted[RESPONSES] = f"it failed with {attempt.cause}"
+        return []
+
+    def _decode(self, indices: range) -> list[dict[str, Any]]:
+        prompts = [[*_prompt(self.decoded[i])] for i in indices]
+        greedy, uniforms = SamplingParams(temperature=0.0, max_tokens=self.limit), torch.zeros(len(prompts), self.limit)
+        found = generate(self.engine.module, prompts, range(len(prompts)), uniforms, greedy, self.tokenizer)
+        return [{"text": self._text(one.tokens), "stops": one.finish_reason != "length"} for one in found]
 
     def _text(self, tokens: Sequence[int]) -> str:
         return shortened(self.tokenizer.decode([token for token in tokens if token not in self.ends]))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from raft.core._extras import failing_together
 from raft.data import _seen
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.engine import Engine
@@ -100,6 +101,6 @@ def measured_contract(
 @contextmanager
 def scoring(engine: Engine, tokenizer: Any, contract: RewardContract) -> Iterator[RewardModel]:
     """Score with the weights as they are exported, on all ranks together."""
-    with engine.as_exported(), engine.generating(by_layer=True) as module:
+    with engine.as_exported(), engine.generating(by_layer=True) as module, failing_together():
         assert isinstance(module, ScoringModel)
         yield RewardModel(module, tokenizer, contract, batch_size=engine.training.per_device_train_batch_size)

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from raft.core import distributed
+from raft.core._extras import is_known_to_all
 from raft.core._open_defaults import is_open
 from raft.core.origins import with_derived
 from raft.data.tokens.batching import Batch, Batching
@@ -31,6 +32,7 @@ from raft.models.sharding import full_weights
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
 
 NUM_PAIRS = 1024  # the latest ones: this bounds the work, and the model has changed least since it read them
+SECONDS_PER_FEATURE = 0.003  # of a fit to that many pairs, on one core
 Records = Mapping[str, torch.Tensor]
 """A table with a row for each of P pairs, as a checkpoint stores it.
 
@@ -48,6 +50,12 @@ class FittedHead:
         self.layer = head_of(engine.module)
         self._of_step: list[tuple[torch.Tensor, torch.Tensor]] = []  # the pairs and states of each micro-batch
         self._fitted: tuple[int, torch.Tensor] | None = None  # with its step
+        self._recent: dict[int, torch.Tensor] = {}  # the states that the snapshot lacks, by pair, the oldest first
+
+    @property
+    def seconds_to_fit(self) -> float:
+        """An estimate for ``--max_minutes``, since the evaluation before training has nothing to fit."""
+        return SECONDS_PER_FEATURE * self.layer.in_features * min(1.0, len(self.pairs) / NUM_PAIRS)
 
     def numbering(self, batching: Batching) -> Batching:
         """Make batches say which training pairs they have."""
@@ -74,11 +82,20 @@ class FittedHead:
         return with_states
 
     def end_step(self) -> None:
-        """Add the states of all ranks to the engine's snapshot, which its checkpoints have."""
+        """Collect the states of all ranks."""
         own, self._of_step = [(numbers.tolist(), states.cpu()) for numbers, states in self._of_step], []
         parts = (part for of_rank in distributed.all_gather(own) for part in of_rank)
         states = {i: one for part in parts for i, one in zip(*part, strict=True)}  # an OOM repeats some pairs
-        if not (numbers := sorted(states)):
+        for number in sorted(states):
+            self._recent.pop(number, None)
+            self._recent[number] = states[number]
+        while len(self._recent) > NUM_PAIRS:
+            del self._recent[next(iter(self._recent))]
+
+    def update_snapshot(self) -> None:
+        """Add the collected states to the engine's snapshot, for a fit or a checkpoint. This copies the whole table."""
+        states, self._recent = self._recent, {}
+        if not (numbers := [*states]):
             return
         pairs = [self.pairs[i] for i in numbers]
         records = {
@@ -100,11 +117,17 @@ class FittedHead:
         with full_weights([self.layer.weight]):
             trained = self.layer.weight.detach().to("cpu", copy=True)
         if self._fitted is None or self._fitted[0] != self.engine.num_steps:
+            self.update_snapshot()
             weight = fitted(trained, self.engine.snapshot, self.config) if distributed.is_main() else trained
             self._fitted = self.engine.num_steps, distributed.broadcast(weight)
         self._set(self._fitted[1])
-        yield
-        self._set(trained)  # not after an error, which ends the run, and which other ranks may not have
+        try:
+            yield
+        except Exception as error:
+            if is_known_to_all(error):  # any other error ends the run
+                self._set(trained)
+            raise
+        self._set(trained)
 
     def _set(self, weight: torch.Tensor) -> None:
         if self.engine.zero_stage == 3:

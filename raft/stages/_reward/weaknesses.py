@@ -31,7 +31,7 @@ class Weakness:
 
 
 def find(model: RewardModel, held_out: Sequence[Row]) -> list[Weakness] | None:
-    """List the weaknesses, the worst first; None if too few prompts are held out. Every rank scores the same texts."""
+    """List the weaknesses, the worst first; None if too few prompts are held out."""
     rows = [*{repr(row.messages): row for row in held_out}.values()]
     rows = rows[:: max(1, len(rows) // NUM_ROWS)][:NUM_ROWS]
     if len(rows) < MIN_CASES:

@@ -17,9 +17,9 @@ import torch
 
 from raft.algorithms._anchored_loss import kl_loss, predictions, with_predictions
 from raft.core import distributed
+from raft.core._extras import extra, failing_together
 from raft.core._open_defaults import is_open
-from raft.core.errors import reason_of
-from raft.core.origins import with_derived
+from raft.core.origins import given_settings, with_derived
 from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
@@ -33,6 +33,7 @@ from raft.models.loading import max_context_length
 from raft.onpolicy._anchoring import SFT_COEFFICIENT
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
+from raft.stages._offline.checks import TOO_LARGE, fits_whole
 from raft.stages._offline.general_texts import Forgetting
 from raft.stages._sft.enough_steps import tuned_flags
 from raft.stages.sft_config import SFTConfig
@@ -79,9 +80,15 @@ class SftAnchor:
         self.engine, self.forgetting, self.batching = engine, forgetting, forgetting.batching
         self.coefficient, self.seed = config.data.kl_loss_coefficient, config.run.seed
         self.num_per_step = math.ceil(rows_per_step(engine.training) / ROWS_PER_TEXT)
-        with engine.generating(by_layer=True) as model:
-            tables = distributed.broadcast(self._try_writing(model, template) if distributed.is_main() else {})
-        engine.snapshot |= {name: torch.from_numpy(table) for name, table in tables.items()}
+        is_asked, is_whole = given_settings(config).is_choice("kl_loss_coefficient"), fits_whole(engine)
+        if not (is_whole or is_asked):
+            remedy = f"--kl_loss_coefficient {self.coefficient:g} writes its texts layer by layer, which is slow"
+            warn_once(f"this run has no anchor, because {TOO_LARGE}. {remedy}")
+            return
+        with extra("the anchor", is_joint=True, is_asked=is_asked):
+            with engine.generating(by_layer=not is_whole) as model, failing_together():
+                tables = self._write_texts(model, template) if distributed.is_main() else {}
+            engine.snapshot |= {name: torch.from_numpy(table) for name, table in distributed.broadcast(tables).items()}
 
     @property
     def start(self) -> int | None:
@@ -122,18 +129,14 @@ class SftAnchor:
         totals, weight = engine.backward(batches, kl_loss, factor=self.coefficient)
         return _Held(distributed.reduce_sum(totals.sums["loss"]) / weight[0])
 
-    def _try_writing(self, model: Any, template: ConversationTemplate) -> dict[str, np.ndarray]:
+    def _write_texts(self, model: Any, template: ConversationTemplate) -> dict[str, np.ndarray]:
         num_uses = self.engine.total_steps // STEPS_PER_TEXT * self.num_per_step
         count = min(max(num_uses // USES_PER_TEXT, FEWEST_TEXTS), MOST_TEXTS)
         note(f"anchor: the model writes {count} texts, to be held to if it forgets (--kl_loss_coefficient 0: never)")
-        try:
-            rows = [*map(_as_row, _own_texts(model, template, count, self.seed))]
-            parts = (range(count)[at : at + _READ_TOGETHER] for at in range(0, count, _READ_TOGETHER))
-            sketches = [sketch for part in parts for sketch in predictions(model, self.batching, rows, part)]
-            return {_TOKENS: np.array([row.tokens for row in rows]), _SKETCHES: np.stack(sketches)}
-        except Exception as error:  # a model may be trainable, and yet unfit for the sampler or its memory
-            warn_once(f"this run has no anchor, because sampling failed: {reason_of(error)}")
-            return {}
+        rows = [*map(_as_row, _own_texts(model, template, count, self.seed))]
+        parts = (range(count)[at : at + _READ_TOGETHER] for at in range(0, count, _READ_TOGETHER))
+        sketches = [sketch for part in parts for sketch in predictions(model, self.batching, rows, part)]
+        return {_TOKENS: np.array([row.tokens for row in rows]), _SKETCHES: np.stack(sketches)}
 
 
 def _is_look_due(step: int) -> bool:

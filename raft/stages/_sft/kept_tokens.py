@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any
 
 from raft import __version__
+from raft.core._extras import extra
 from raft.core.environment import growing_heap
 from raft.core.terminal import note
 from raft.data.chat.templates import ConversationTemplate
@@ -55,7 +56,8 @@ class KeptTokens:
             return
         key, (rows, counts) = unsaved
         if _BYTES_PER_TOKEN * sum(len(row.tokens) for row in rows) < free_disk(self.run.path) / 10:
-            write_jsonl(self.path, _lines(key, rows, counts))
+            with extra(FILE):
+                write_jsonl(self.path, _lines(key, rows, counts))
         else:
             note(f"{FILE} would take over a tenth of the free disk, so a resumed run encodes its rows again")
 

@@ -1,0 +1,129 @@
+"""Work that the user has not asked for, such as a default checkpoint or a plot. Its failure is only a warning.
+
+Several ranks can continue only after an error that all of them know. So joint work encloses each rank's own part in
+:func:`failing_together`. Any other error ends the run, because the other ranks may wait in a collective operation.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from raft.core.errors import UserError, reason_of
+from raft.core.signals import Stopped
+from raft.core.terminal import warn_once
+
+STRICT = "RAFT_TEST_STRICT"  # the tests set this variable, so that a warning cannot hide a bug
+_current: ContextVar[Extra | None] = ContextVar("extra", default=None)
+
+
+@dataclass
+class Extra:
+    """One attempt at such work, including the jobs that it adds to a backlog.
+
+    Attributes:
+        is_joint: all ranks do it together.
+        is_asked: the user has asked for it after all, so errors are raised.
+        clean_up: called after a failure.
+        expected: errors that never mean a bug, and so are warnings in the tests too.
+        cause: of the failure; "" without one.
+    """
+
+    name: str
+    is_joint: bool = False
+    is_asked: bool = False
+    clean_up: Callable[[], object] = lambda: None
+    expected: tuple[type[Exception], ...] = ()
+    cause: str = ""
+
+    @contextmanager
+    def attempt(self, *, is_job: bool = False) -> Iterator[Extra]:
+        """Turn an error inside the ``with`` block into a warning."""
+        token = _current.set(self)
+        try:
+            yield self
+        except Stopped:
+            raise
+        except Exception as error:
+            others_may_wait = self.is_joint and not is_job and not is_known_to_all(error)
+            fails_test = STRICT in os.environ and not isinstance(error, self.expected)
+            if self.is_asked or others_may_wait or fails_test or hasattr(error, "ends_run"):
+                raise
+            self.cause = cause_of(error)
+            warn_once(f"{self.name} failed ({self.cause}); the run continues without it")
+            self.clean_up()
+        finally:
+            _current.reset(token)
+
+
+def extra(name: str, *, is_joint: bool = False, is_asked: bool = False) -> AbstractContextManager[Extra]:
+    """Attempt some work: see :class:`Extra`."""
+    return Extra(name, is_joint, is_asked).attempt()
+
+
+def run_job(job: Callable[..., object], *arguments: Any) -> None:
+    """Run a background job. If an extra has added it, a failure cancels only the later jobs of that extra."""
+    owner = _current.get()
+    try:
+        if owner is None:
+            job(*arguments)
+        elif not owner.cause:
+            with owner.attempt(is_job=True):
+                job(*arguments)
+    except Exception as error:
+        vars(error)["ends_run"] = True  # the backlog may raise it inside an extra
+        raise
+
+
+@contextmanager
+def failing_together(gather: Callable[[Any], list[Any]] | None = None) -> Iterator[None]:
+    """Raise an error on all ranks if one has any. The block must not wait for other ranks, except for their layers.
+
+    Args:
+        gather: replaces ``all_gather`` in a background thread.
+    """
+    from raft.core import distributed  # reading a run directory needs no torch
+
+    def first_error(own: Exception | None) -> Exception | None:
+        if gather is None and not distributed.all_reduce_max(0 if own is None else 1):
+            return None
+        return next(filter(None, (gather or distributed.all_gather)(own)), None)
+
+    if gather is None and distributed.world_size() == 1:
+        yield
+        return
+    try:
+        yield
+    except Exception as error:
+        first_error(_picklable(error))
+        vars(error)["is_known_to_all"] = True
+        raise
+    if other := first_error(None):
+        vars(other)["is_known_to_all"] = True
+        raise other
+
+
+def is_known_to_all(error: BaseException | None) -> bool:
+    """Whether all ranks raise an error at this point."""
+    from raft.core import distributed
+
+    if error is None:
+        return False
+    return distributed.world_size() == 1 or hasattr(error, "is_known_to_all") or is_known_to_all(error.__cause__)
+
+
+def cause_of(error: Exception) -> str:
+    """Describe an error. Paths are omitted, so that a repeated failure gives the same warning."""
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return reason_of(error) if isinstance(error, UserError) else f"{type(error).__name__}: {reason_of(error)}"
+
+
+def _picklable(error: Exception) -> Exception:
+    if isinstance(error, OSError):
+        return OSError(error.errno, cause_of(error), error.filename)
+    return UserError(str(error)) if isinstance(error, UserError) else RuntimeError(cause_of(error))

@@ -1,0 +1,266 @@
+"""Work that nobody asked for can fail or be skipped, and final/ has the first claim on the disk and on the time."""
+
+import errno
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from raft.cli.main import main
+from raft.core._extras import STRICT
+from raft.runs.manifest import write_manifest
+from tests.conftest import run_ranks
+from tests.stages.test_offline_care import assert_same_weights, crash, logged
+from tests.stages.test_offline_care import clock as clock
+from tests.stages.test_offline_care import train as train
+
+pytestmark = pytest.mark.usefixtures("no_curves")
+LEARNS = "--eval_dataset_path pairs.jsonl --num_train_epochs 2 --max_steps 6 --eval_steps 3 --learning_rate 1e-3"
+SAMPLES = "--reward peak.py:score --num_raft_iteration 2 --raft_batch_size 2 --output_max_length 4 --num_eval_prompts 2"
+SAMPLES += " --eval_every_n_iterations 1 --kl_num_responses 0 --no_discard_unfinished --no_reward_self_test"
+LINES = {
+    "sft": f"sft {LEARNS}",
+    "reward": f"reward {LEARNS} --spoiled_pairs false",
+    "dpo": f"dpo {LEARNS} --output_max_length 2",
+    "align": f"align {SAMPLES}",
+    "background": f"align {SAMPLES} --write_in_background true --use_lora false",
+    "ppo": f"ppo {SAMPLES}",
+}
+CHECKPOINT, EXPORT = "raft.runs.manifest.HashedFile.write", "raft.engine.export._check_weights_written"
+QUOTA = os.strerror(errno.EDQUOT)
+
+
+@pytest.fixture(autouse=True)
+def as_for_users(monkeypatch, train):
+    monkeypatch.delenv(STRICT)
+    Path("peak.py").write_text(  # the first of two iterations is the best
+        "def score(responses, trainer_state):\n"
+        "    return [99 * (trainer_state.global_step == 1) + len(one) / 99 for one in responses]"
+    )
+
+
+def quota(*_):
+    raise OSError(errno.EDQUOT, QUOTA)
+
+
+def bug(*_, **__):
+    raise KeyError("oops")
+
+
+def names():
+    assert not [*Path("run").rglob("*.part")]
+    return {*os.listdir("run")}
+
+
+@pytest.mark.parametrize("stage", LINES)
+def test_a_quota_costs_only_checkpoints_and_best(train, clock, monkeypatch, capsys, stage):
+    monkeypatch.setattr(CHECKPOINT, quota)
+    monkeypatch.setattr(EXPORT, lambda folder: "best.part" in folder.parts and quota())
+    monkeypatch.setattr("raft.onpolicy.checkpoints.is_overdue", lambda _, minutes: minutes is not None)
+    summary, said = train(f"{LINES[stage]} --skip checks report"), capsys.readouterr().err
+    assert f"a default checkpoint failed ({QUOTA})" in said
+    assert f"best/ failed ({QUOTA})" in said
+    assert names() & {"final", "best", "checkpoints"} == {"final"}
+    assert summary["verdict"]["use"] != "best"
+    if stage == "align":
+        assert "the run has no best/" in summary["verdict"]["notes"][-1]
+    if stage == "reward":  # the failed export had the fitted head
+        train(f"{LINES[stage]} --skip best checks report --save_steps 0", "plain")
+        assert logged("train/loss") == logged("train/loss", "plain")
+        assert_same_weights("run/final", "plain/final")
+
+
+@pytest.mark.parametrize(("stage", "flag"), [("sft", "save_steps"), ("background", "save_every_n_iterations")])
+def test_a_checkpoint_that_was_asked_for_ends_the_run(train, monkeypatch, capsys, stage, flag):
+    monkeypatch.setattr(CHECKPOINT, quota)
+    train(f"{LINES[stage]} --{flag} 1 --skip checks", code=2)
+    assert f"error: {QUOTA}" in capsys.readouterr().err
+    assert "checkpoints" not in names()
+
+
+@pytest.mark.parametrize("stage", ["align", "background"])
+def test_the_journal_outlasts_a_failed_checkpoint(train, monkeypatch, stage):
+    monkeypatch.setattr(CHECKPOINT, quota)
+    monkeypatch.setattr("raft.onpolicy.run.OnPolicyRun.finish", lambda run: crash())
+    train(f"{LINES[stage]} --num_raft_iteration 1", code=130)
+    assert any(Path("run").glob("journal/*"))
+
+
+@pytest.mark.parametrize(
+    ("stage", "rival"), [("sft", "best"), ("reward", "checkpoints"), ("dpo", "checkpoints"), ("background", "best")]
+)
+def test_extras_give_way_to_final(train, clock, monkeypatch, capsys, stage, rival):
+    monkeypatch.setattr("raft.onpolicy.checkpoints.is_overdue", lambda *_: True)
+    monkeypatch.setattr(EXPORT, lambda folder: "final.part" in folder.parts and Path("run", rival).exists() and quota())
+    summary = train(f"{LINES[stage]} --skip checks report")
+    assert "deleted the default checkpoints" in capsys.readouterr().err
+    assert "final" in names()
+    assert ("best" in names()) == ("best_step" in summary or rival != "best")
+
+
+def test_a_checkpoint_that_was_asked_for_does_not_give_way(train, monkeypatch):
+    monkeypatch.setattr(EXPORT, lambda folder: "final.part" in folder.parts and quota())
+    train("sft --max_steps 1 --save_steps 1 --skip checks", code=2)
+    assert "checkpoints" in names()
+
+
+@pytest.mark.parametrize(
+    ("stage", "place", "name"),
+    [
+        ("sft", "stages._offline.writing_check.general_rows", "the writing check"),
+        ("sft", "stages._offline.writing_check.generate", "the check of responses"),
+        ("dpo", "stages._offline.writing_check.perplexity_factor", "the writing check"),
+        ("dpo", "stages.dpo.sampled_kl", "the KL"),
+        ("reward", "stages._reward.weaknesses.find", "the search for weaknesses"),
+        ("reward", "stages.reward_modeling.worst_pairs", "the list of the worst pairs"),
+    ],
+)
+def test_the_verdict_names_a_failed_check(train, monkeypatch, capsys, stage, place, name):
+    monkeypatch.setattr(f"raft.{place}", bug)
+    summary, said = train(f"{stage} --max_steps 1"), capsys.readouterr().err
+    assert f"{name} failed (KeyError: 'oops')" in said
+    assert said.count(" failed (") == 1
+    assert f"lacks {name}" in summary["verdict"]["notes"][-1]
+
+
+@pytest.mark.parametrize("line", ["sft --max_steps 1 --save_steps 1 --skip checks", LINES["background"]])
+def test_a_run_ends_without_any_of_its_reports(train, monkeypatch, capsys, line):
+    places = "curves.draw_training_curves curves.draw_align_curves page.page.write_page model_card.write_card"
+    for place in [*places.split(), "alignment.verdict_of_run", "_verdict.offline.OfflineRun.verdict"]:
+        monkeypatch.setattr(f"raft.reports.{place}", bug)
+    monkeypatch.setattr("raft.stages._sft.kept_tokens.MIN_ROWS", 1)
+    monkeypatch.setattr("raft.stages._sft.kept_tokens._lines", lambda *_: map(bug, "a"))
+    train(line)
+    said, kept = capsys.readouterr(), ["token_rows.jsonl"] if line.startswith("sft") else []
+    for name in ("plotting", "report.html", "the model card of final/", "the verdict", *kept):
+        assert f"{name} failed (KeyError: 'oops')" in said.err
+    assert said.out.endswith("The last model is run/final\n")
+    assert "final" in names()
+
+
+def test_other_tests_see_such_a_bug(train, monkeypatch):
+    monkeypatch.setenv(STRICT, "1")
+    monkeypatch.setattr("raft.stages._offline.writing_check.general_rows", bug)
+    with pytest.raises(KeyError, match="oops"):
+        train("sft --max_steps 1")
+
+
+@pytest.mark.parametrize("stage", ["sft", "reward", "align"])
+def test_off_means_off(train, clock, monkeypatch, stage):
+    monkeypatch.setenv(STRICT, "1")
+    for place in ("stages._offline.checks.fits_whole", "reports.canvas.save", "reports.curves.draw_align_curves"):
+        monkeypatch.setattr(f"raft.{place}", bug)
+    off = "--save_every_n_iterations 0" if stage == "align" else "--save_every_minutes 0 --max_minutes 5"
+    summary = train(f"{LINES[stage]} --skip best checks report {off}")
+    assert not names() & {"best", "checkpoints", "plots", "report.html"}
+    assert stage == "align" or summary["verdict"]["notes"][-1].endswith("--skip checks.")
+    monkeypatch.setattr("raft.engine.engine.Engine.train_step", bug)
+    assert train(f"{stage} --resume") == summary  # it is complete without a page
+
+
+def test_the_time_for_writing_is_reserved_and_extras_are_dropped(train, clock, monkeypatch, capsys):
+    line = "sft --num_train_epochs 9 --max_minutes 10 --dtype fp32 --export_rounding none --skip report"
+    for module in ("_time_limit", "_keeping"):  # final/ takes two minutes, and a checkpoint five
+        monkeypatch.setattr(f"raft.engine.{module}.BYTES_PER_SECOND", 850)
+    monkeypatch.setattr(EXPORT, lambda folder: "final.part" in folder.parts and setattr(clock, "now", 590))
+    summary, said = train(line), capsys.readouterr()
+    assert summary["num_steps"] == 6  # of 8 on a fast disk
+    assert "no new checkpoint is written, because --max_minutes" in said.err
+    assert "To continue" not in said.out
+    assert summary["omitted_checks"] == {"the writing check": "--max_minutes left no time"}
+
+
+def test_iterations_leave_the_time_for_final(train, monkeypatch):
+    for module in ("_time_limit", "_keeping"):
+        monkeypatch.setattr(f"raft.engine.{module}.BYTES_PER_SECOND", 1)
+    assert train(f"{LINES['align']} --max_minutes 60 --skip report")["num_iterations"] == 1
+    assert names() & {"final", "best", "checkpoints"} == {"final"}
+
+
+def test_the_plan_counts_them(tiny_model, capsys):
+    def plan(flags=""):
+        line = f"plan {LINES['sft']} --model_name_or_path {tiny_model} --dataset_path pairs.jsonl --json {flags}"
+        assert main(line.split()) == 0
+        return json.loads(capsys.readouterr().out)
+
+    usual, lean = plan(), plan("--skip best checks --save_steps 0")
+    assert usual["disk"]["checkpoints"] > lean["disk"]["checkpoints"] == 0
+    assert usual["disk"]["models"] == 3 * lean["disk"]["models"]
+    assert usual["peaks"]["checks"] > sum(usual["held"].values())
+    assert "checks" not in lean["peaks"]
+
+
+def test_best_must_beat_the_initial_model_after_a_checkpoint_of_1_2_0(train):
+    line = "sft --validation_split_percentage 50 --num_train_epochs 2 --eval_steps 3 --learning_rate 2"
+    train(f"{line} --max_steps 3 --save_steps 3 --skip checks report")
+    folder = Path("run/checkpoints/000003")
+    state = json.loads((folder / "state.json").read_text())
+    kept = ("number", "num_steps", "log_length", "held_out", "evaluated_step", "num_held_out")
+    (folder / "state.json").write_text(json.dumps({key: state[key] for key in kept}))
+    (folder / "manifest.json").unlink()
+    write_manifest(folder)
+    assert train("sft --resume --max_steps 4")["verdict"]["use"] == "initial"
+    assert "best" not in names()
+
+
+RANKS = """
+import errno, json, os, sys
+from pathlib import Path
+from raft.cli.main import main
+from raft.core import distributed
+from raft.engine import _keeping, export
+from raft.engine.engine import Engine
+from raft.models import sharding
+from raft.runs.manifest import HashedFile
+from raft.stages._offline import checks, writing_check
+from raft.stages._sft.anchor import SftAnchor
+
+os.chdir(sys.argv[1])
+lines, gathers, counts = json.loads(sys.argv[3]), [], {}
+gathered, gather = Engine.gathered, sharding.gather
+Engine.gathered = lambda engine: gathers.append("whole") or gathered(engine)
+sharding.gather = lambda layer: layer is sharding._layers[1] and gathers.append("pass") or gather(layer)
+
+def counted(function):
+    def call(*arguments, **options):
+        gathers.clear()
+        function(*arguments, **options)
+        counts[[*counts][-1]] += gathers
+    return call
+
+def quota(*_):
+    raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+def run(name, line):
+    counts[name] = []
+    files = f"--model_name_or_path {sys.argv[2]} --dataset_path pairs.jsonl --output_dir {name}"
+    assert main(f"{line} {files} --deepspeed raft:zero3 --skip report".split()) == 0
+
+checks.Checks.run, SftAnchor.__init__ = counted(checks.Checks.run), counted(SftAnchor.__init__)
+short = "--max_steps 2 --eval_steps 1"
+_keeping.is_overdue = lambda *_: True
+export._check_weights_written = lambda folder: "best.part" in folder.parts and quota()
+if distributed.rank() == 1:
+    HashedFile.write = quota
+run("sft", f"{lines['sft']} {short} --kl_loss_coefficient 1")
+run("reward", f"{lines['reward']} {short}")
+run("align", lines["background"])
+checks.gathers_whole = lambda *_: distributed.is_main()
+run("large", "reward --max_steps 1")
+writing_check.perplexity_factor = lambda *_: 1 / 0
+run("failing", "dpo --max_steps 1")
+print(json.dumps(counts))
+"""
+
+
+def test_two_ranks_agree_on_failures_and_gather_the_model_a_few_times(tiny_model):
+    counts = json.loads(run_ranks(RANKS, 2, Path.cwd(), tiny_model, json.dumps(LINES)).splitlines()[-1])
+    assert (counts["sft"], counts["reward"]) == (["whole"] * 3, ["whole"] * 2)
+    assert (counts["large"], counts["failing"]) == (["pass"], ["pass"] * 2)
+    for run in counts:
+        assert {*os.listdir(run)} & {"final", "best", "best.part", "checkpoints"} == {"final"}
+    omitted = {run: json.loads(Path(run, "summary.json").read_text()).get("omitted_checks") for run in counts}
+    assert omitted["sft"] is omitted["reward"] is None
+    assert "does not fit" in omitted["large"]["the search for weaknesses"]
+    assert "ZeroDivisionError" in omitted["failing"]["the writing check"]
