@@ -366,6 +366,9 @@ launch() {
     if [ "$num_processes" -gt 1 ]; then
         shift
         set -- "$PYTHON" -m torch.distributed.run --standalone --nproc_per_node "$num_processes" "$@"
+        # These are variables, because a torchrun that lacks one of the flags would refuse it.
+        export TORCH_ELASTIC_SHUTDOWN_TIMEOUT="${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-600}" # seconds to save after a signal
+        if ignores_hangup; then export PET_SIGNALS_TO_HANDLE="${PET_SIGNALS_TO_HANDLE:-SIGTERM,SIGINT,SIGQUIT}"; fi
         # torchrun would limit every process to one thread.
         if [ "$ACCELERATOR" = cpu ] && [ -z "${OMP_NUM_THREADS:-}" ]; then
             OMP_NUM_THREADS=$(($(getconf _NPROCESSORS_ONLN) / num_processes))
@@ -379,6 +382,11 @@ launch() {
         export RAFT_CALLER_DIR # for the paths in --config files
         exec "$@"
     fi
+}
+
+# True under nohup, which torchrun would override. `trap -p` does not show that in the bash of macOS.
+ignores_hangup() {
+    { "$BASH" -c 'kill -HUP $$'; } 2>/dev/null
 }
 
 # Set NPROC from --nproc; copy the other arguments to ARGUMENTS, with the caller's paths made absolute.

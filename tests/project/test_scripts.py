@@ -8,6 +8,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import time
 import venv
@@ -57,6 +58,7 @@ case "$1 $2 $3" in
         echo "threads ${OMP_NUM_THREADS:-unset}" >>"$LOG" ;;
     "-m torch.distributed.run "*)
         echo "torchrun ${*:3}" >>"$LOG"
+        echo "signals ${PET_SIGNALS_TO_HANDLE:-all} $TORCH_ELASTIC_SHUTDOWN_TIMEOUT" >>"$LOG"
         echo "threads ${OMP_NUM_THREADS:-unset}" >>"$LOG" ;;
     *) echo "${*:2}" >>"$LOG"; [ "$2" != "${FAILING:-}" ] ;;
 esac
@@ -233,6 +235,17 @@ def test_number_of_processes(
     repository: Repository, arguments: list[str], env: dict[str, str], expected: list[str]
 ) -> None:
     assert repository.dry("run_finetune.sh", *arguments, **env) == expected
+
+
+@pytest.mark.parametrize(("hangup", "handled"), [(signal.SIG_DFL, "all"), (signal.SIG_IGN, "SIGTERM,SIGINT,SIGQUIT")])
+def test_torchrun_respects_nohup_and_waits_for_a_checkpoint(ready: Repository, hangup: int, handled: str) -> None:
+    before = signal.signal(signal.SIGHUP, hangup)
+    try:
+        result = ready.run("run_finetune.sh", "--model_name_or_path", "m", "--nproc", "2")
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    assert ready.done("signals") == [f"signals {handled} 600"]
+    assert "Hangup" not in result.stderr
 
 
 @pytest.mark.parametrize("number", ["0", "two", "-1", "", "1.5"])
