@@ -10,8 +10,7 @@ from torch import nn
 
 from raft.functional.frozen_linear import frozen_linear
 from raft.models._merged_update import Factors
-
-BLOCK_SIZE = 64
+from raft.models._nf4 import BLOCK_SIZE, to_nf4
 
 
 def quantized_layer(layer: nn.Linear, bits: int, update: Factors | None = None) -> nn.Module:
@@ -32,9 +31,11 @@ def _to_4bit(layer: nn.Linear) -> nn.Module:
     quantized = bitsandbytes.nn.Linear4bit(
         layer.in_features, layer.out_features, bias=False, compute_dtype=dtype, quant_type="nf4", device="meta"
     )
+    codes, scales = to_nf4(layer.weight)
     quantized.weight = bitsandbytes.nn.Params4bit(
-        layer.weight.detach(), requires_grad=False, quant_type="nf4", module=quantized
-    ).to("cpu")
+        codes, requires_grad=False, quant_state=scales, quant_type="nf4", module=quantized, bnb_quantized=True
+    )
+    quantized.quant_state = scales
     quantized.bias = layer.bias
     keep_4bit_layout(quantized)
     return quantized
@@ -80,13 +81,11 @@ class Ragged4bit(nn.Module):
     """
 
     def __init__(self, layer: nn.Linear) -> None:
-        from bitsandbytes.functional import quantize_4bit
-
         super().__init__()
         self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
         flat = layer.weight.detach().flatten()
         blocks = nn.functional.pad(flat, (0, -len(flat) % BLOCK_SIZE)).view(-1, BLOCK_SIZE)
-        values, self.scales = quantize_4bit(blocks, blocksize=BLOCK_SIZE, compress_statistics=True, quant_type="nf4")
+        values, self.scales = to_nf4(blocks)
         self.values = nn.Parameter(values, requires_grad=False)
 
     @property

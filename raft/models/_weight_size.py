@@ -68,7 +68,10 @@ def _matrices(file: Path) -> Iterator[_Matrix]:
     for name, shape in by_name.items():
         if len(shape) in (2, 3) and all(shape) and re.search(r"\.\d+\.", name):
             entry = header[name]
-            yield _Matrix(name, file, start + entry["data_offsets"][0], str(entry.get("dtype")), math.prod(shape))
+            dtype, length = str(entry.get("dtype")), math.prod(shape)
+            if dtype in _FLOATS and f"{name}.absmax" in header:  # bnb_4bit_quant_storage: the bytes are codes
+                dtype, length = "U8", length * _FLOATS[dtype].itemsize
+            yield _Matrix(name, file, start + entry["data_offsets"][0], dtype, length)
 
 
 def _root_mean_square(matrix: _Matrix) -> float:

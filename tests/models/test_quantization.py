@@ -9,11 +9,14 @@ import pytest
 import torch
 from peft.utils.integrations import dequantize_module_weight
 from torch import nn
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.engine.export import save_pretrained
+from raft.internals.of_peft import matrix_of
 from raft.models._quantized_layer import Linear8bit
+from raft.models._weight_size import weight_size
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach
 from raft.models.quantization import BYTES, quantizable_layers, quantize
@@ -134,9 +137,9 @@ def test_dora_reads_quantised_weights(tiny_model: str, bits: int) -> None:
 def test_the_4_bit_kernel_gets_only_rows_of_full_blocks(width, monkeypatch):
     """Its AVX-512 version restores other rows wrongly."""
     functional = pytest.importorskip("bitsandbytes.functional", reason=NEEDS_BITSANDBYTES)
-    shapes, original = [], functional.quantize_4bit
+    shapes, original = [], functional.dequantize_4bit
     monkeypatch.setattr(
-        functional, "quantize_4bit", lambda x, **options: shapes.append(x.shape) or original(x, **options)
+        functional, "dequantize_4bit", lambda x, state: shapes.append(state.shape) or original(x, state)
     )
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(width, 50)).requires_grad_(False)
@@ -144,5 +147,28 @@ def test_the_4_bit_kernel_gets_only_rows_of_full_blocks(width, monkeypatch):
     inputs = torch.randn(20, width)
     expected = model(inputs)
     quantize(model, 4)
+    matrix_of(model[0])
     assert [shape[1] % 64 for shape in shapes] == [0]
     assert (model(inputs) - expected).norm() < 0.12 * expected.norm()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_4_bits_have_exactly_the_values_of_bitsandbytes_without_its_slow_search(dtype, monkeypatch):
+    functional = pytest.importorskip("bitsandbytes.functional", reason=NEEDS_BITSANDBYTES)
+    model = nn.Sequential(nn.Linear(128, 1100, dtype=dtype)).requires_grad_(False)
+    model.get_output_embeddings = lambda: None
+    weight, levels = model[0].weight, functional.get_4bit_type("nf4", device="cpu")
+    weight[:100, :15], weight[:100, 15] = (levels[1:] + levels[:-1]) / 2, 1  # ties
+    weight[:100] *= torch.arange(100)[:, None]
+    expected = functional.dequantize_4bit(*functional.quantize_4bit(weight, compress_statistics=True, quant_type="nf4"))
+    monkeypatch.delattr(functional, "quantize_4bit")
+    quantize(model, 4)
+    assert torch.equal(matrix_of(model.to("cpu")[0]), expected)
+
+
+@pytest.mark.parametrize("storage", ["bfloat16", "float32"])
+def test_4_bit_files_are_measured_whichever_dtype_holds_their_codes(storage, tiny_model, tmp_path):
+    pytest.importorskip("bitsandbytes", reason=NEEDS_BITSANDBYTES)
+    settings = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_quant_storage=storage)
+    AutoModelForCausalLM.from_pretrained(tiny_model, quantization_config=settings).save_pretrained(tmp_path)
+    assert weight_size(str(tmp_path)) == pytest.approx(weight_size(tiny_model), rel=0.1)
