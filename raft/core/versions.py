@@ -51,6 +51,7 @@ class Since(Enum):
     NAMED_WEIGHTS = 10, "a name in --lora_target_modules reaches every weight of the experts that has it"
     WHOLE_MERGE = 10, "an adapter of the text part is merged into the whole vision-language model"
     SAMPLED_WINDOWS = 10, "sampling ignores a window that no text reaches, and always reads a common beginning once"
+    ROWS_APART = 10, "trained rows of tokens need no copy of their matrix, and work with ZeRO-3 and a bias"
     FUSED_ADAPTERS = 9, "in fp32, training adds an adapter's output within one product"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"

@@ -18,3 +18,8 @@ def merges_whole() -> bool:
 def samples_windows_fast() -> bool:
     """Whether windows and hybrids have the faster ways of sampling. Up to format 9, a journal has other batches."""
     return Since.SAMPLED_WINDOWS.applies()
+
+
+def keeps_rows_apart() -> bool:
+    """Whether trained rows of tokens get their own product. Up to format 9, peft ran them, which rounds otherwise."""
+    return Since.ROWS_APART.applies()

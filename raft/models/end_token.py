@@ -11,7 +11,7 @@ from typing import Any
 from raft.core.config import LoraConfig
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
-from raft.models._untrained_tokens import is_frozen, remedy_for_frozen_rows, untrained
+from raft.models._untrained_tokens import WAY_OUT, is_frozen, remedy_for_frozen_rows, untrained
 
 PROBLEM = "the base model never learned the end token {}, and LoRA cannot teach it"
 
@@ -28,7 +28,7 @@ def end_to_train(model: Any, lora: LoraConfig, template: ConversationTemplate, *
         warn_once(f"{PROBLEM.format(text)}, so the result may not stop. Use {remedy}, or --template human_assistant.")
         return []
     if tokens:
-        note(f"{PROBLEM.format(text)}: its embedding is trained too. For vLLM, merge the adapter with raft merge.")
+        note(f"{PROBLEM.format(text)}: its embedding is trained too. {WAY_OUT}")
     return tokens
 
 

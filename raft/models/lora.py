@@ -23,11 +23,12 @@ from raft.core.terminal import note, warn_once
 from raft.functional.rounding import narrow
 from raft.internals._experts import spell_out_all_linear, wrapped_parameters
 from raft.internals._on_demand import postpone
+from raft.internals._token_rows import keep_rows_apart, without_gathering
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
-from raft.models._earlier import reaches_named_weights
+from raft.models._earlier import keeps_rows_apart, reaches_named_weights
 from raft.models._on_disk import is_on_demand
 from raft.models._targets import (
     ALL_LINEAR,
@@ -137,7 +138,7 @@ def adapt(
     embedding = model.get_input_embeddings().weight
     tied = [name for name, module in model.named_modules() if getattr(module, "weight", None) is embedding]
     try:
-        with ignore_corrected_settings():
+        with ignore_corrected_settings(), _initial_rows(model, settings):
             warnings.filterwarnings("ignore", message="Model has `tie_word_embeddings=True`")  # checked below
             adapted: Any = peft.get_peft_model(model, settings)
     except ValueError as error:
@@ -158,7 +159,20 @@ def adapt(
             f"--lora_target_modules: got {target}, which shares its weights with {other} (tied embeddings), so merging "
             "would change both. Remove it from the list."
         )
+    if keeps_rows_apart() or is_sharded(adapted):
+        keep_rows_apart(adapted)
     return adapted
+
+
+@contextmanager
+def _initial_rows(model: Any, settings: Any) -> Iterator[None]:
+    """Gather the embeddings and the output layer, if peft will copy the rows of trained tokens from them."""
+    if not settings.trainable_token_indices:
+        yield
+        return
+    layers = filter(None, (model.get_input_embeddings(), model.get_output_embeddings()))
+    with full_weights(dict.fromkeys(layer.weight for layer in layers)), without_gathering():
+        yield
 
 
 def _settings(

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from raft.core import distributed
+from raft.internals._token_rows import has_rows_apart
 from raft.internals.of_deepspeed import full_shape, gather, is_partitioned, release, shard_of
 from raft.internals.of_transformers import deepspeed_settings
 
@@ -106,7 +107,8 @@ def layer_by_layer(model: nn.Module | None) -> Iterator[None]:
 def _layers_of(module: nn.Module) -> Iterator[nn.Module]:
     """Divide a module into transformer layers, which are in a list, and other modules with parameters of their own."""
     lists = [child for child in module.children() if isinstance(child, nn.ParameterList | nn.ParameterDict)]
-    if any(next(part.parameters(recurse=False), None) is not None for part in (module, *lists)):
+    has_own = any(next(part.parameters(recurse=False), None) is not None for part in (module, *lists))
+    if has_own or has_rows_apart(module):
         yield module
         return
     for child in module.children():

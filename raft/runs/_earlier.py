@@ -14,6 +14,7 @@ _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("the rate of RAFT with LoRA and checkers", "align", "RATE_BY_RULE"),
     ("named experts and merged vision-language models", _ALL, "NAMED_WEIGHTS WHOLE_MERGE"),
+    ("new tokens under ZeRO-3", "sft dpo", "ROWS_APART"),
     ("typed end tokens and votes in the data", _ALL, "PAIRS_AS_MEANT"),
     ("the KL budget of long responses", "align", "FIXED_BUDGET"),
     ("declared learned rewards", _SAMPLING, "DECLARED_REWARDS"),

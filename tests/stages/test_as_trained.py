@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -187,6 +188,7 @@ def test_an_adapter_stops_at_the_end_of_a_turn(is_untrained, is_tied, capsys):
         ("dpo --dataset_path pairs.jsonl --output_max_length 2", 1),
         ("sft --dataset_path qa.jsonl --load_in_8bit --gradient_checkpointing", 1),
         ("sft --dataset_path qa.jsonl --deepspeed raft:zero2 --dtype bf16", 2),
+        ("dpo --dataset_path pairs.jsonl --output_max_length 2 --deepspeed raft:zero3 --dtype bf16", 2),
     ],
 )
 def test_an_untrained_end_token_is_trained_in_every_setting(flags, num_processes):
@@ -199,13 +201,12 @@ def test_an_untrained_end_token_is_trained_in_every_setting(flags, num_processes
     assert 0.005 < (before - after).abs().max() < 0.03
 
 
-@pytest.mark.parametrize(
-    "line", [f"{ALIGN} --reward rule:length,max=3", f"{LEARN} --max_steps 1 --deepspeed raft:zero3"]
-)
+@pytest.mark.parametrize("line", [f"{ALIGN} --reward rule:length,max=3", f"{LEARN} --max_steps 1 --skip token_rows"])
 def test_an_end_token_that_cannot_be_trained_is_named(line):
     as_base_model(is_untrained=True)
     printed = published.in_processes(f"{line} --model_name_or_path base --use_lora --output_dir run", 1)
-    assert "warning: the base model never learned the end token <|im_end|>" in printed
+    assert re.search("warning: .*the base model never learned the end token <.im_end.>", printed)
+    assert not json.loads(Path("run/final/adapter_config.json").read_text())["trainable_token_indices"]
 
 
 def test_a_raw_reward_model_reads_sampled_texts_as_its_pairs():

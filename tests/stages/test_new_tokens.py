@@ -1,15 +1,20 @@
 """Tokens that were added to a model are learned, merged, and written in the responses of plain transformers."""
 
 import json
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
 import torch
+from peft import PeftModel
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, AutoTokenizer, pipeline
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, pipeline
 
 from raft.cli.main import main
+from raft.core.config import LoraConfig
+from raft.models.lora import attach
 from raft.runs.files import write_jsonl
+from tests.conftest import run_ranks
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 # The second half differs only in the new tokens of its prompts.
@@ -121,3 +126,93 @@ def test_the_verdict_names_tokens_that_are_never_written_and_advises_the_usual_r
     verdict = json.loads(Path("run/summary.json").read_text())["verdict"]
     assert verdict["finding"] == "The model has not learned to write the added tokens."
     assert verdict["flags"]["learning_rate"] == 2e-4
+
+
+def trained_rows():
+    return json.loads(Path("run/final/adapter_config.json").read_text())["trainable_token_indices"]
+
+
+@pytest.mark.parametrize("start", ["learned", "noise", "noisy mean", "noisy copy", "pieces"])
+def test_an_adapter_stays_plain_only_if_the_tokens_look_learned(start, base, capsys):
+    base(["<pet>"])
+    model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained("base", hidden_size=512, num_hidden_layers=1))
+    rows, noise = model.lm_head.weight.data, torch.randn(512)
+    rows[:] = 1 + torch.randn(55, 512).repeat(7, 1) + 0.8 * torch.randn(385, 512)  # learned tokens have relatives
+    starts = {
+        "noise": 2 * noise,
+        "noisy mean": 1 + noise,
+        "noisy copy": rows[9] + 0.7 * noise,
+        "pieces": rows[5:8].mean(0),
+    }
+    rows[-1] = starts.get(start, rows[-1])
+    model.save_pretrained("base")
+    raft(f"sft --model_name_or_path base {RUN} --use_lora --skip checks")
+    expected, way_out = (None, "name them in --add_tokens") if start == "learned" else ([384], "--skip token_rows")
+    assert trained_rows() == expected
+    assert way_out in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"), [("sft --add_tokens <plant>", [385]), ("dpo --kl_num_responses 0", None)]
+)
+def test_skipping_leaves_only_the_named_rows_for_the_whole_run(command, expected, base):
+    end = base().convert_tokens_to_ids("<|im_end|>")
+    model = AutoModelForCausalLM.from_pretrained("base")
+    model.lm_head.weight.data[end] = model.lm_head.weight.data[9]
+    model.save_pretrained("base")
+    line = f"{command} --model_name_or_path base {RUN} --use_lora --save_steps 1 --validation_split_percentage 0"
+    raft(f"{line} --max_steps 1 --skip checks token_rows")
+    assert trained_rows() == expected
+    raft(f"{line} --max_steps 2 --skip checks --resume")
+    assert trained_rows() == expected
+
+
+@pytest.mark.parametrize("family", ["gemma", "llama"])  # tied and scaled, or neither
+def test_trained_rows_compute_what_peft_does_without_a_copy_of_their_matrix(family, tmp_path):
+    sizes = {"hidden_size": 32, "intermediate_size": 8, "num_attention_heads": 1, "num_key_value_heads": 1}
+    model = AutoModelForCausalLM.from_config(
+        AutoConfig.for_model(family, vocab_size=9000, num_hidden_layers=1, **sizes)
+    )
+    ours = attach(deepcopy(model), LoraConfig(use_lora=True), task="CAUSAL_LM", tokens=[7, 3]).eval()
+
+    def rows(adapted):
+        return [weight for name, weight in adapted.named_parameters() if "trainable_tokens" in name]
+
+    for weight in rows(ours):
+        weight.data.normal_()
+    ours.save_pretrained(tmp_path, save_embedding_layers=False)
+    ids = torch.tensor([[3, 5, 7, 3]])
+    with ours.disable_adapter():
+        assert torch.equal(ours(ids).logits, model(ids).logits)
+    plain = PeftModel.from_pretrained(model, tmp_path, is_trainable=True).eval()
+    with torch.autograd.profiler.profile(profile_memory=True) as profile:
+        gradients = torch.autograd.grad(ours(ids, labels=ids).loss, rows(ours))
+    assert max(event.self_cpu_memory_usage for event in profile.function_events) < 9000 * 32 * 4
+    torch.testing.assert_close(gradients, torch.autograd.grad(plain(ids, labels=ids).loss, rows(plain)))
+
+
+IN_CHUNKS = """
+import os, sys
+from raft.cli.main import main
+from raft.engine import losses
+os.chdir(sys.argv[1])
+losses.MAX_LOGITS = 800
+assert main(sys.argv[2].split()) == 0
+"""
+
+
+@pytest.mark.parametrize(("is_tied", "resumes"), [(True, True), (False, False)])
+def test_two_ranks_under_zero3_train_the_rows_as_one_process_does(is_tied, resumes, base):
+    base(is_tied=is_tied)
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "<plant>", "completion": "a<pet>" * 2**i} for i in range(4)])
+    line = (
+        f"sft --model_name_or_path base {RUN} --use_lora --lora_dropout 0 --lr_scheduler_type constant --save_steps 1"
+    )
+    raft(f"{line} --max_steps 3 --output_dir whole --skip checks")
+    if resumes:
+        raft(f"{line} --max_steps 1 --skip checks")
+    Path("zero.json").write_text('{"zero_optimization": {"stage": 3, "stage3_param_persistence_threshold": 0}}')
+    sharded = "--max_steps 3 --per_device_train_batch_size 2 --deepspeed zero.json --resume auto"
+    run_ranks(IN_CHUNKS, 2, Path.cwd(), f"{line} {sharded}")
+    adapters = (load_file(f"{name}/final/adapter_model.safetensors") for name in ("run", "whole"))
+    torch.testing.assert_close(*adapters, rtol=0, atol=1e-3)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import asdict, dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import compress
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile, ZipFile
 
 from raft.core import json_file
 from raft.core.config import LoraConfig
@@ -17,9 +19,11 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.encoding import TokenRow
 from raft.internals.of_deepspeed import full_shape
+from raft.models._earlier import keeps_rows_apart
 from raft.models._ordinary_tokens import special_in_messages
-from raft.models._untrained_tokens import is_frozen, remedy_for_frozen_rows, untrained
-from raft.models.end_token import end_to_train
+from raft.models._untrained_tokens import WAY_OUT, is_frozen, look_learned, remedy_for_frozen_rows, untrained
+from raft.models.end_token import PROBLEM, end_to_train
+from raft.models.sharding import is_sharded
 from raft.runs.run_directory import RunDirectory
 
 FILE = "new_tokens.json"
@@ -32,22 +36,30 @@ class NewTokens:
     Attributes:
         ordinary: special tokens that the run's tokenizer has as ordinary ones.
         trained: IDs whose embeddings LoRA trains too, apart from the end token; None until they are chosen.
+        only_named: whether the run began with ``--skip token_rows``.
+        stored_in: the run that these choices were read from.
     """
 
     ordinary: list[str] = field(default_factory=list)
     trained: list[int] | None = field(default_factory=list)
+    only_named: bool = False
+    stored_in: Path | None = None
 
     @classmethod
     def of_run(cls, run: Path) -> NewTokens:
         """Read the choices of a stored run; most have no file, because they have no such tokens."""
         stored = json_file.read_object(run / FILE) if (run / FILE).is_file() else {}
-        return cls(stored.get("ordinary", []), stored.get("trained", []))
+        return cls(stored.get("ordinary", []), stored.get("trained", []), stored.get("only_named", False), run)
 
     @classmethod
     def find(cls, config: Any, run: RunDirectory, tokenizer: Any, rows: Iterable[Row]) -> NewTokens:
         """Begin the choices of a new run, or read those of a resumed one."""
+        only_named = config.lora.use_lora and "token_rows" in config.run.skip
         if run.resumes:
-            return cls.of_run(run.path)
+            stored = cls.of_run(run.path)
+            if only_named and not stored.only_named:
+                warn_once("--skip token_rows applies only to a new run. This one keeps the adapter that it began with.")
+            return stored
         named = getattr(config.data, "add_tokens", ())
         if named and (missing := sorted({*named} - tokenizer.get_vocab().keys())):
             raise UserError(f"--add_tokens: the model lacks {_listed(missing)}. Use raft.sft(), which adds them.")
@@ -56,7 +68,7 @@ class NewTokens:
                 f"the data has the special tokens {_listed(ordinary)}. They are trained as single tokens, and saved as "
                 "ordinary ones, so that decoding keeps them."
             )
-        return cls(ordinary, None)
+        return cls(ordinary, None, only_named)
 
     def to_train(
         self,
@@ -73,39 +85,90 @@ class NewTokens:
         Args:
             named: the values of ``--add_tokens``. None: only tokens that look untrained count, as suits a later stage.
         """
-        end = end_to_train(model, lora, template, has_turns=has_turns)
+        tokenizer, head = template.tokenizer, model.get_output_embeddings()
+        markup = [text for text in named or () if text in template.texts.control_tokens]
+        if markup and self.trained is None:
+            warn_once(f"--add_tokens: in a message, {_listed(markup)} stays text, as all markup of the chat does")
+        if not (lora.use_lora and is_frozen(model, head, lora)):
+            return []
+        last = tokenizer.convert_tokens_to_ids(text := (template.end if has_turns else template.eos).strip())
+        is_end_frozen = self.only_named or self._began_plain(model)
+        end = [] if is_end_frozen else end_to_train(model, lora, template, has_turns=has_turns)
+        if is_end_frozen and text not in (named or ()) and untrained(head, [last]):
+            remedy = "A new run without --skip token_rows trains its embedding."
+            warn_once(f"{PROBLEM.format(text)}, so the result may not stop. {remedy}")
         if self.trained is None:
-            if markup := [text for text in named or () if text in template.texts.control_tokens]:
-                warn_once(f"--add_tokens: in a message, {_listed(markup)} stays text, as all markup of the chat does")
-            is_needed = lora.use_lora and is_frozen(model, model.get_output_embeddings(), lora)
-            last = template.tokenizer.convert_tokens_to_ids((template.end if has_turns else template.eos).strip())
-            self.trained = _choose(model, template.tokenizer, rows, named, last) if is_needed else []
+            asked, unasked = _needed(model, tokenizer, rows, named, last, trains_end=bool(end))
+            self.trained = self._choose(model, tokenizer, asked, unasked)
         return [*dict.fromkeys([*end, *self.trained])]
+
+    def _began_plain(self, model: Any) -> bool:
+        """Whether a stored run trains no rows. Up to format 9, that depended on the ZeRO stage of its first start."""
+        if self.stored_in is None or self.trained:
+            return False
+        if states := [*self.stored_in.glob("checkpoints/*[0-9]/**/*_model_states.pt")]:
+            return not any(map(_names_rows, states))
+        has_bias = getattr(model.get_output_embeddings(), "bias", None) is not None
+        return not keeps_rows_apart() and (is_sharded(model) or has_bias)
+
+    def _choose(self, model: Any, tokenizer: Any, asked: set[int], unasked: set[int]) -> list[int]:
+        """Choose those of the needed tokens that can be trained, and print the consequences."""
+
+        def listed(tokens: set[int]) -> str:
+            return _listed(tokenizer.convert_ids_to_tokens(sorted(tokens)))
+
+        if self.only_named and unasked:
+            warn_once(f"--skip token_rows: LoRA alone may not teach the added tokens {listed(unasked)}.")
+        if not (chosen := asked if self.only_named else asked | unasked):
+            return []
+        problem = f"LoRA alone cannot teach the added tokens {listed(chosen)}"
+        if remedy := remedy_for_frozen_rows(model):
+            problem += f", and their embeddings cannot be trained here. Use {remedy}."
+            if asked:
+                raise UserError(f"--add_tokens: {problem}")
+            warn_once(problem)
+            return []
+        advice = "For vLLM, merge the adapter with raft merge." if asked else WAY_OUT
+        note(f"{problem}: their embeddings are trained too. {advice}")
+        return sorted(chosen)
 
     def save(self, run: RunDirectory) -> None:
         """Record the choices, if there are any."""
-        if self.ordinary or self.trained:
-            run.write_json(FILE, asdict(self))
+        choices = {"ordinary": self.ordinary, "trained": self.trained or [], "only_named": self.only_named}
+        if any(choices.values()):
+            run.write_json(FILE, choices)
 
 
-def _choose(model: Any, tokenizer: Any, rows: Iterable[TokenRow], named: Collection[str] | None, end: int) -> list[int]:
-    """Choose the user's tokens wherever they occur, and other added tokens if the model must write them but cannot."""
+def _names_rows(state: Path) -> bool:
+    """Whether a file of ``torch.save`` has trained rows. This reads only its names, and no tensor."""
+    with suppress(BadZipFile), ZipFile(state) as file:  # loading reports a corrupt checkpoint
+        return any(b"trainable_tokens" in file.read(name) for name in file.namelist() if name.endswith("data.pkl"))
+    return False
+
+
+def _needed(
+    model: Any, tokenizer: Any, rows: Iterable[TokenRow], named: Collection[str] | None, end: int, *, trains_end: bool
+) -> tuple[set[int], set[int]]:
+    """Find the data's tokens that ``--add_tokens`` names, and the other added ones that need trained embeddings."""
     head, read, written = model.get_output_embeddings(), set[int](), set[int]()
     for row in rows:
         read.update(tokens := row.tokens)
         written.update(compress(tokens, row.loss_mask))
-    given = {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
-    own = read & (given | {*own_tokens(tokenizer).values()} - {end}) if named is not None else set()
-    others = (written & _added(tokenizer)) - own - {end, tokenizer.bos_token_id}
-    chosen = sorted(token for token in {*own, *untrained(head, others)} if token < full_shape(head.weight)[0])
-    if not chosen:
-        return []
-    problem = f"LoRA alone cannot teach the added tokens {_listed(tokenizer.convert_ids_to_tokens(chosen))}"
-    if remedy := remedy_for_frozen_rows(model):
-        warn_once(f"{problem}, and their embeddings cannot be trained here. If they are new, use one of: {remedy}.")
-        return []
-    note(f"{problem}: their embeddings are trained too. For vLLM, merge the adapter with raft merge.")
-    return chosen
+    num_rows = full_shape(head.weight)[0]
+    read = {token for token in read if token < num_rows}
+    asked = read & {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
+    own = set() if named is None else (read & {*own_tokens(tokenizer).values()}) - asked - {end}
+    others = {*untrained(head, (written & _added(tokenizer)) - asked - own - {end, tokenizer.bos_token_id})}
+    if trains_end or asked or others or not own:  # more rows cost nothing once the adapter has some
+        return asked, own | others
+    are_known = look_learned(head, own & written) and not untrained(model.get_input_embeddings(), own)
+    if not are_known:
+        return asked, own
+    note(
+        f"the model seems to know the added tokens {_listed(tokenizer.convert_ids_to_tokens(sorted(own)))}, so the "
+        "adapter stays plain. To train their embeddings too, name them in --add_tokens."
+    )
+    return asked, set()
 
 
 def warn_of_unreadable(classifier: Any, lora: LoraConfig, tokenizer: Any, rows: Iterable[TokenRow]) -> None:
