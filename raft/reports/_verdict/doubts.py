@@ -15,17 +15,24 @@ def doubts_about_gain(result: Balance, final: Sequence[Sample], last: Mapping[st
     """Yield a sentence for each reason. ``final`` and ``last`` are the samples and metrics of the last evaluation."""
     if result.outcome != BETTER:
         return
-    if _rests_on(result, str(last.get("held_out/rewards_at_chance") or "").splitlines()):
+    rewards_at_chance = str(last.get("held_out/rewards_at_chance") or "").splitlines()
+    if rewards_at_chance and _rests_on_rewards(result, rewards_at_chance):
         yield "Nothing else shows a gain."
     indices = {*str(last.get("held_out/seen_prompts") or "").split()}
-    if seen := {repr(sample.prompt.messages) for i, sample in enumerate(final) if str(i) in indices}:
-        unseen = [(old, new) for old, new in result.pairs if repr(new.prompt.messages) not in seen]
-        if not unseen or replace(result, pairs=unseen).main.sign <= 0:
-            yield "Without those prompts, no gain is measurable."
+    seen_prompts = {repr(sample.prompt.messages) for i, sample in enumerate(final) if str(i) in indices}
+    if seen_prompts and _rests_on_prompts(result, seen_prompts):
+        yield "Without those prompts, no gain is measurable."
 
 
-def _rests_on(result: Balance, rewards: list[str]) -> bool:
+def _rests_on_rewards(result: Balance, rewards: list[str]) -> bool:
     """Whether no checker, no judge and no other reward has improved."""
     doubted = {"reward", *(f"reward/{name}" for name in rewards)}
-    improved = {measure.key for measure in result.measures if measure.direction == BETTER and not measure.part}
-    return bool(rewards) and improved <= doubted
+    of_all_prompts = (measure for measure in result.measures if not measure.part)
+    improved = {measure.key for measure in of_all_prompts if measure.direction == BETTER}
+    return improved <= doubted
+
+
+def _rests_on_prompts(result: Balance, prompts: set[str]) -> bool:
+    """Whether the other prompts show no measurable gain."""
+    others = [(before, after) for before, after in result.pairs if repr(after.prompt.messages) not in prompts]
+    return not others or not replace(result, pairs=others).main.rose

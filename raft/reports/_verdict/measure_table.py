@@ -10,6 +10,7 @@ from raft.core.terminal import table
 from raft.functional.statistics import MIN_PAIRS
 from raft.onpolicy.metrics import skill_format
 from raft.reports._verdict.measures import AT_EQUAL_LENGTH, UNCLEAR, Measure
+from raft.reports.changes import Change, describe_course
 from raft.reports.metrics_log import number
 
 Row = Mapping[str, Any]
@@ -17,9 +18,22 @@ Row = Mapping[str, Any]
 
 def number_format(row: Row) -> str:
     """Choose the format of a row's values before and after."""
-    if row.get("is_fraction") or row["key"] == "length":
-        return ".1%" if row.get("is_fraction") else ".1f"
-    return ".2e" if 0 < max(abs(number(row.get(key))) for key in ("initial", "final")) < 0.01 else ".3f"
+    if row.get("is_fraction"):
+        return ".1%"
+    if row["key"] == "length":
+        return ".1f"
+    largest = max(abs(number(row.get(key))) for key in ("initial", "final"))
+    return ".2e" if 0 < largest < 0.01 else ".3f"
+
+
+def change_of(measure: Measure) -> Change:
+    """Convert a row to the form of ``raft.reports.changes``."""
+    return {key: getattr(measure, key) for key in ("initial", "final", "difference", "ci95", "num_prompts")}
+
+
+def course(measure: Measure, form: str | None = None) -> str:
+    """Say how a row went, as in ``rose from 0.100 to 0.300``."""
+    return describe_course(change_of(measure), form or number_format(vars(measure)))
 
 
 def skill_rows(skills: Mapping[str, Mapping[str, float]]) -> list[dict[str, Any]]:
@@ -44,21 +58,43 @@ def laid_out(formatted: Sequence[Sequence[str]]) -> str:
 
 
 def _cells(row: Row) -> list[str]:
-    form, is_fraction = number_format(row), bool(row.get("is_fraction"))
-    initial, final, difference = (number(row.get(key)) for key in ("initial", "final", "difference"))
-    scale, signed = (100, "+.1f") if is_fraction else (1, f"+{form}")
-    if not is_fraction and 0 < abs(difference) < 0.001 and row.get("direction") != UNCLEAR:
-        signed = "+.2e"  # a small but certain change
-    change = "-" if math.isnan(difference) else f"{scale * difference:{signed}}" + " points" * is_fraction
-    direction, count = row.get("direction"), row.get("num_prompts", 0)
-    if row.get("ci95"):
-        interval = " to ".join(format(scale * bound, signed) for bound in row["ci95"])
-    else:
-        interval = "all alike" if direction else "-"
-    if direction is None and row.get("part") == AT_EQUAL_LENGTH and row["key"] != "distinct_2":
-        direction = "these prompts cannot tell"
-    elif direction is None and 0 < count < MIN_PAIRS:
-        direction = f"too few prompts ({count})"
     label = f"  {row['part']}" if row.get("part") else row["label"]
-    values = ("-" if math.isnan(value) else format(value, form) for value in (initial, final))
-    return [label, *values, change, interval, direction or ""]
+    return [label, _value(row, "initial"), _value(row, "final"), _change(row), _interval(row), _direction(row)]
+
+
+def _value(row: Row, key: str) -> str:
+    value = number(row.get(key))
+    return "-" if math.isnan(value) else format(value, number_format(row))
+
+
+def _change(row: Row) -> str:
+    difference = number(row.get("difference"))
+    if math.isnan(difference):
+        return "-"
+    unit = " points" if row.get("is_fraction") else ""
+    return _signed(row, difference) + unit
+
+
+def _interval(row: Row) -> str:
+    if row.get("ci95"):
+        return " to ".join(_signed(row, bound) for bound in row["ci95"])
+    return "all alike" if row.get("direction") else "-"
+
+
+def _signed(row: Row, difference: float) -> str:
+    if row.get("is_fraction"):
+        return f"{100 * difference:+.1f}"
+    is_tiny = 0 < abs(number(row.get("difference"))) < 0.001
+    if is_tiny and row.get("direction") != UNCLEAR:
+        return f"{difference:+.2e}"
+    return f"{difference:+{number_format(row)}}"
+
+
+def _direction(row: Row) -> str:
+    if row.get("direction") is not None:
+        return str(row["direction"])
+    if row.get("part") == AT_EQUAL_LENGTH and row["key"] != "distinct_2":
+        return "these prompts cannot tell"
+    if 0 < row.get("num_prompts", 0) < MIN_PAIRS:
+        return f"too few prompts ({row['num_prompts']})"
+    return ""

@@ -10,6 +10,7 @@ import re
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
+from itertools import chain
 from statistics import fmean
 from typing import Any
 
@@ -64,17 +65,31 @@ class Measure:
     @property
     def bounds(self) -> Interval:
         """The plausible differences; None if the prompts cannot tell."""
-        return None if math.isnan(self.difference) else plausible_range(self.ci95, self.difference, self.num_prompts)
+        if math.isnan(self.difference):
+            return None
+        return plausible_range(self.ci95, self.difference, self.num_prompts)
 
     @property
-    def sign(self) -> int:
-        """1 for a measurable rise, -1 for a measurable fall, and otherwise 0."""
-        return {BETTER: 1, WORSE: -1}.get(outcome_of(self.bounds), 0)
+    def rose(self) -> bool:
+        """Whether the value is measurably higher."""
+        return outcome_of(self.bounds) == BETTER
+
+    @property
+    def fell(self) -> bool:
+        """Whether the value is measurably lower."""
+        return outcome_of(self.bounds) == WORSE
 
     @property
     def direction(self) -> str | None:
         """The meaning of the change, in words; None if the prompts cannot tell."""
-        return None if self.bounds is None else self.words[self.sign > 0] if self.sign else UNCLEAR
+        if self.bounds is None:
+            return None
+        fall, rise = self.words
+        if self.rose:
+            return rise
+        if self.fell:
+            return fall
+        return UNCLEAR
 
     def as_json(self) -> dict[str, Any]:
         """Return the row of summary.json: see docs/run_directory.md."""
@@ -114,7 +129,12 @@ def distances(initial: Mapping[str, Any], final: Mapping[str, Any]) -> Iterator[
 
 def are_answered(pair: Pair) -> bool:
     """Whether both models have responded. An endpoint or a column of the data may have gaps."""
-    return all(sample.text or sample.response_tokens or not sample.discarded for sample in pair)
+    return not any(map(_is_gap, pair))
+
+
+def _is_gap(sample: Sample) -> bool:
+    has_response = sample.text or sample.response_tokens
+    return bool(sample.discarded) and not has_response
 
 
 def repetition(text: str) -> float:
@@ -160,15 +180,17 @@ def _scores(pairs: Sequence[Pair], sources: Sources, groups: Mapping[str, Sequen
     samples = [sample for pair in pairs for sample in pair]
 
     def by_group(key: str, label: str, score: Score, words: tuple[str, str], **options: Any) -> Iterator[Measure]:
-        yield (overall := _mean(key, label, pairs, score, words, **options))
+        overall = _mean(key, label, pairs, score, words, **options)
+        yield overall
         for name, members in groups.items():
             of_group = _mean(key, label, members, score, words, part=name, **options)
             if 0 < of_group.num_prompts < overall.num_prompts:  # a gate may give a judge only one group
                 yield of_group
 
     def of_source(key: str, label: str, source: Source, score: Score) -> Iterator[Measure]:
-        label += " (lower is better)" * source.lower_is_better
-        words = LOWER if source.lower_is_better else HIGHER
+        words = HIGHER
+        if source.lower_is_better:
+            label, words = f"{label} (lower is better)", LOWER
         overall, *others = by_group(key, label, score, words, is_fraction=source.counts_correct)
         yield overall
         if source.is_learned(samples):
@@ -178,14 +200,16 @@ def _scores(pairs: Sequence[Pair], sources: Sources, groups: Mapping[str, Sequen
     if any(sample.correct is not None for sample in samples):
         yield from by_group("accuracy", "accuracy", lambda sample: sample.correct, HIGHER, is_fraction=True)
     parts = [*sources.rewards_in(samples)]
-    if (parts or any(sample.reward is not None for sample in samples)) and not reward_is_verdict(samples):
+    has_reward = parts or any(sample.reward is not None for sample in samples)
+    if has_reward and not reward_is_verdict(samples):
         only = replace(parts[0], lower_is_better=False) if len(parts) == 1 else Source("reward")
         yield from of_source("reward", "mean reward", only, lambda sample: sample.reward)
-    for part in parts if len(parts) > 1 else ():
-        if not repeats_verdict((sample.correct, part.score(sample)) for sample in samples):
-            yield from of_source(f"reward/{part.name}", f"reward {part.name}", part, part.score)
+    if len(parts) > 1:
+        for part in parts:
+            if not repeats_verdict((sample.correct, part.score(sample)) for sample in samples):
+                yield from of_source(f"reward/{part.name}", f"reward {part.name}", part, part.score)
     for judge in sources.judges_in(samples):
-        label = f"judge {judge.name}" + ", accuracy" * judge.counts_correct
+        label = f"judge {judge.name}, accuracy" if judge.counts_correct else f"judge {judge.name}"
         yield from of_source(f"judge/{judge.name}", label, judge, judge.score)
 
 
@@ -194,11 +218,15 @@ def _at_equal_length(overall: Measure, pairs: Sequence[Pair], score: Score) -> M
 
     A response that has stayed the same gains nothing. It says nothing about the others, so the regression skips it.
     """
+
+    def value(sample: Sample) -> float:
+        return score(sample) or 0.0
+
     scored = [pair for pair in pairs if None not in map(score, pair)]
     changed = [(old, new) for old, new in scored if old.text != new.text]
     by_prompt, weight = [], len(changed) / max(len(scored), 1)
     for same in _by_prompt(changed):
-        rows = [((score(new) or 0.0) - (score(old) or 0.0), len(old.text), len(new.text)) for old, new in same]
+        rows = [(value(new) - value(old), len(old.text), len(new.text)) for old, new in same]
         gain, *lengths = map(fmean, zip(*rows, strict=True))
         by_prompt.append([weight * gain, *lengths])
     gain, interval, count = gain_at_equal_length(*([row[i] for row in by_prompt] for i in range(3)))
@@ -209,7 +237,7 @@ def _at_equal_length(overall: Measure, pairs: Sequence[Pair], score: Score) -> M
 def _length(pairs: Sequence[Pair]) -> Measure:
     """Count tokens, or characters if a model's tokens are unknown, as those of an endpoint are."""
     words = ("shorter", "longer")
-    if all(sample.response_tokens for pair in pairs for sample in pair):
+    if all(sample.response_tokens for sample in chain(*pairs)):
         return _mean("length", "tokens per response", pairs, lambda sample: len(sample.response_tokens), words)
     return _mean("length", "characters per response", pairs, lambda sample: len(sample.text), words)
 
@@ -218,14 +246,16 @@ def _length(pairs: Sequence[Pair]) -> Measure:
 def _variety(by_prompt: tuple[tuple[tuple[str, str], ...], ...]) -> list[Measure]:
     """Measure distinct-2, unless the responses are labels. It falls with length, so also cut each pair alike."""
     texts = [[(tokenize(old), tokenize(new)) for old, new in same] for same in by_prompt]
-    if sum(max(map(len, pair)) >= _MIN_WORDS for same in texts for pair in same) <= sum(map(len, texts)) / 2:
+    pairs = [*chain(*texts)]
+    long_enough = [pair for pair in pairs if max(map(len, pair)) >= _MIN_WORDS]
+    if len(long_enough) <= len(pairs) / 2:
         return []
     measures = []
     cut = [[(old[: len(new)], new[: len(old)]) for old, new in same] for same in texts]
     for part, prompts in ((None, texts), (AT_EQUAL_LENGTH, cut)):
-        initial, final, interval = distinct_2_change(
-            *([[pair[i] for pair in same] for same in prompts] for i in (0, 1))
-        )
+        before = [[old for old, _ in same] for same in prompts]
+        after = [[new for _, new in same] for same in prompts]
+        initial, final, interval = distinct_2_change(before, after)
         words = ("less varied", "more varied")
         values = initial, final, final - initial, interval, len(prompts)
         measures.append(Measure("distinct_2", "distinct-2", *values, words, part=part))

@@ -14,7 +14,7 @@ from raft.onpolicy._teachers import teacher_in
 from raft.reports._earlier import was_learned
 from raft.reports.metrics_log import number
 from raft.rewards._learned import CHECKER, learned_sources
-from raft.rewards.builtin_rules import RULES
+from raft.rewards.builtin_rules import RULES, RuleRow
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.rollout.samples import Sample
 
@@ -49,12 +49,15 @@ class Source:
         score = (sample.judges if self.is_judge else sample.scores).get(self.name)
         if score is None or score != score:
             return None
-        return float(score <= 0) if self.counts_correct else score
+        if self.counts_correct:
+            return 1.0 if score <= 0 else 0.0
+        return score
 
     @property
     def counts_correct(self) -> bool:
         """Whether the mean of :meth:`score` is an accuracy."""
-        return self.is_judge and self.is_checker and self.kind == "rule"
+        is_checking_rule = self.kind == "rule" and self.is_checker
+        return self.is_judge and is_checking_rule
 
     def is_learned(self, samples: Sequence[Sample]) -> bool:
         """Whether a model gives its scores."""
@@ -65,10 +68,14 @@ class Source:
 
         A function that wraps a model gives almost every text its own score. One that checks answers has many ties.
         """
+        if self.is_checker:
+            return False
         if self.learned:
-            return not self.is_checker
+            return True
+        if self.kind == "rule":
+            return False
         scores = {sample.text: score for sample in samples if (score := self.score(sample)) is not None}
-        return not self.is_checker and self.kind != "rule" and len({*scores.values()}) > _CONTINUOUS * len(scores)
+        return len({*scores.values()}) > _CONTINUOUS * len(scores)
 
 
 @dataclass(frozen=True)
@@ -89,7 +96,8 @@ class Sources:
         weights = chain(_listed(settings.get("reward_weights"), (int, float)), repeat(1))
         rewards = {"reward_model": Source("reward_model", "model", learned=True)}
         for spec, weight in zip(_specs(settings.get("reward")), weights, strict=False):
-            has_references = spec.kind == "rule" and spec.target in RULES and RULES[spec.target].takes_responses
+            rule = _rule_of(spec)
+            has_references = rule is not None and rule.takes_responses
             source = _described(spec, "reward", settings)
             rewards[spec.name] = replace(source, lower_is_better=weight < 0, has_references=has_references)
         judges = {}
@@ -105,23 +113,25 @@ class Sources:
 
     def rewards_in(self, samples: Sequence[Sample]) -> Iterator[Source]:
         """Yield the reward sources that have scored these samples."""
-        for name in dict.fromkeys(name for sample in samples for name in sample.scores if name != "log_ratio"):
-            yield self.rewards.get(name) or Source(name)
+        names = chain.from_iterable(sample.scores for sample in samples)
+        for name in dict.fromkeys(names):
+            if name != "log_ratio":
+                yield self.rewards.get(name) or Source(name)
 
     def judges_in(self, samples: Sequence[Sample]) -> Iterator[Source]:
         """Yield the held-out judges that have scored these samples."""
-        for name in dict.fromkeys(name for sample in samples for name in sample.judges):
+        names = chain.from_iterable(sample.judges for sample in samples)
+        for name in dict.fromkeys(names):
             yield self.judges.get(name) or Source(name, is_judge=True)
 
 
 def _described(spec: RewardSpec, flag: str, settings: Mapping[str, Any]) -> Source:
-    source, record = (
-        Source(spec.name, spec.kind, flag == "judge", is_checker=_is_checker(spec)),
-        settings.get("learned"),
-    )
-    if not (isinstance(record, dict) and isinstance(record.get(flag), dict)):
+    source = Source(spec.name, spec.kind, is_judge=flag == "judge", is_checker=_is_checker(spec))
+    record = settings.get("learned")
+    roles = record.get(flag) if isinstance(record, dict) else None
+    if not isinstance(roles, dict):
         return replace(source, learned=was_learned(spec.kind))
-    if role := record[flag].get(spec.name):
+    if role := roles.get(spec.name):
         return replace(source, learned=True, is_checker=source.is_checker or role == CHECKER)
     return replace(source, may_declare=spec.kind in ("function", "remote") and "learned" not in spec.options)
 
@@ -130,11 +140,15 @@ def _allowed_kl(settings: Mapping[str, Any]) -> float:
     if teacher_in(settings):
         return math.inf
     budget = number(settings.get("kl_budget"))
-    return _OVERSHOOT * budget if budget > KL_BUDGET and settings.get("kl_loss_coefficient") != 0 else 0.0
+    has_anchor = settings.get("kl_loss_coefficient") != 0
+    if has_anchor and budget > KL_BUDGET:
+        return _OVERSHOOT * budget
+    return 0.0
 
 
 def _listed(value: Any, kinds: tuple[type, ...]) -> list[Any]:
-    return value if isinstance(value, list) and all(isinstance(item, kinds) for item in value) else []
+    is_valid = isinstance(value, list) and all(isinstance(item, kinds) for item in value)
+    return value if is_valid else []
 
 
 def _specs(texts: Any) -> list[RewardSpec]:
@@ -145,6 +159,12 @@ def _specs(texts: Any) -> list[RewardSpec]:
 
 
 def _is_checker(spec: RewardSpec) -> bool:
-    rule = RULES.get(spec.target) if spec.kind == "rule" else None
     is_declared = "correct" in spec.options or spec.options.get("format") == "yes_no"
-    return is_declared or getattr(rule and rule.rule_class, "correct_score", None) is not None
+    if is_declared:
+        return True
+    rule = _rule_of(spec)
+    return rule is not None and getattr(rule.rule_class, "correct_score", None) is not None
+
+
+def _rule_of(spec: RewardSpec) -> RuleRow | None:
+    return RULES.get(spec.target) if spec.kind == "rule" else None
