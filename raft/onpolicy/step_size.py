@@ -85,7 +85,8 @@ class StepSize:
         if self._progress.steps_taken:  # the run has resumed inside this iteration
             return
         state.num_iterations += 1
-        if self._age == 1 or (self._age - _FIRST_MEASURED) % _MEASURE_EVERY == 0:
+        is_due = self._age == 1 or (self._age - _FIRST_MEASURED) % _MEASURE_EVERY == 0
+        if is_due:
             self._record()
         self._save()
 
@@ -101,10 +102,7 @@ class StepSize:
         state = self._state
         state.rates = [*state.rates, rate]
         state.peaks = [*state.peaks, self.peak]
-        num_taken = len(state.rates)
-        is_power_of_four = math.log2(num_taken) % 2 == 0
-        is_early = num_taken == 1 < self._num_steps or num_taken < self._num_steps / 2
-        if self._adapts and self._age == 1 and is_power_of_four and is_early:
+        if self._adapts and self._is_early_check_due:
             self._correct_rate(self._measure())
         self._save()
 
@@ -128,6 +126,58 @@ class StepSize:
         self._save()
         return metrics, warning
 
+    # ------------------------------------------------------------ the decisions
+
+    def _after_iteration(self, moved: float | None) -> None:
+        self._correct_rate(moved)
+
+    def _correct_rate(self, moved: float | None) -> None:
+        """Lower the peak if the steps so far have gone too far. The KL is taken to grow with the rate's square."""
+        if moved is None or self._is_hidden(moved):
+            return
+        state = self._state
+        if self._is_warming_up:  # the steps at the peak will go further
+            moved *= min(sum_of_squares(state.peaks) / sum_of_squares(state.rates), MOST_EXTRAPOLATION)
+        if moved > self._largest:  # an earlier measurement may have lowered the peak for the same steps already
+            mean_peak = math.sqrt(sum_of_squares(state.peaks) / len(state.peaks))
+            state.peak = min(self.peak, mean_peak * math.sqrt(self._largest / moved))
+
+    @property
+    def _is_warming_up(self) -> bool:
+        state = self._state
+        factors = [round(rate / peak, 9) for rate, peak in zip(state.rates, state.peaks, strict=True) if peak]
+        return factors[-1] > factors[0]
+
+    def _warning(self, moved: float) -> str:
+        """Warn once if the user's learning rate moves the policy much further than the selection justifies."""
+        if self._adapts or self._state.has_warned:
+            return ""
+        justified = self._justified(1.0) * self._num_repeated
+        if moved <= _FAR_TOO_LARGE * max(justified, 0.5):
+            return ""
+        self._state.has_warned = True
+        return (
+            f"warning: --learning_rate {self._config.training.learning_rate:g} moved the model by {moved:.1f} nats per "
+            f"response in this iteration, and the selected responses justify about {justified:.1f}. Such steps can "
+            "make a model worse. Remove learning_rate from the command and from any --config file, and start again "
+            f"with --target_step {TARGET_STEP:g}. The run then finds its own rate."
+        )
+
+    def _is_hidden(self, moved: float) -> bool:
+        """Whether a measured step could be nothing but rounding."""
+        return moved <= min(self._rounding, self._largest)
+
+    @property
+    def _is_early_check_due(self) -> bool:
+        """Whether the first iteration has taken 1, 4, 16, ... steps, and enough remain to profit from a new rate."""
+        if self._age != 1:
+            return False
+        num_taken = len(self._state.rates)
+        if num_taken == 1:
+            return self._num_steps > 1
+        is_power_of_four = math.log2(num_taken) % 2 == 0
+        return is_power_of_four and num_taken < self._num_steps / 2
+
     @property
     def _adapts(self) -> bool:
         return self._config.step.target_step > 0
@@ -136,6 +186,8 @@ class StepSize:
     def _age(self) -> int:
         """The number of this iteration among those that have trained."""
         return self._state.num_iterations
+
+    # ------------------------------------------------------------ the limit
 
     @property
     def _rounding(self) -> float:
@@ -167,6 +219,8 @@ class StepSize:
         evidence = self._evidence
         return factor * (max(evidence.selection_kl, LEAST_JUSTIFIED) + evidence.other_tokens * TEACHER_PER_TOKEN)
 
+    # ------------------------------------------------------------ the measurement
+
     def _record(self) -> None:
         """Record the policy's predictions, and measure how much rounding changes them."""
         self._state.record = self._with_policy(lambda policy: record_of(policy, self._probes, self._batching))
@@ -184,43 +238,6 @@ class StepSize:
         # The rounding is only an estimate, so a step that it hides is reported as small, and not as 0.
         per_token = max(measured - (state.rounding_kl or 0.0), measured / 10, 1e-12)
         return per_token * self._evidence.num_tokens
-
-    def _is_hidden(self, moved: float) -> bool:
-        """Whether a measured step could be nothing but rounding."""
-        return moved <= min(self._rounding, self._largest)
-
-    def _after_iteration(self, moved: float | None) -> None:
-        self._correct_rate(moved)
-
-    def _correct_rate(self, moved: float | None) -> None:
-        """Lower the peak if the steps so far have gone too far. The KL is taken to grow with the rate's square."""
-        if moved is None or self._is_hidden(moved):
-            return
-        state = self._state
-        if self._is_warming_up:  # the steps at the peak will go further
-            moved *= min(sum_of_squares(state.peaks) / sum_of_squares(state.rates), MOST_EXTRAPOLATION)
-        if moved > self._largest:  # an earlier measurement may have lowered the peak for the same steps already
-            mean_peak = math.sqrt(sum_of_squares(state.peaks) / len(state.peaks))
-            state.peak = min(self.peak, mean_peak * math.sqrt(self._largest / moved))
-
-    @property
-    def _is_warming_up(self) -> bool:
-        state = self._state
-        factors = [round(rate / peak, 9) for rate, peak in zip(state.rates, state.peaks, strict=True) if peak]
-        return factors[-1] > factors[0]
-
-    def _warning(self, moved: float) -> str:
-        """Warn once if the user's learning rate moves the policy much further than the selection justifies."""
-        justified = self._justified(1.0) * self._num_repeated
-        if self._adapts or self._state.has_warned or moved <= _FAR_TOO_LARGE * max(justified, 0.5):
-            return ""
-        self._state.has_warned = True
-        return (
-            f"warning: --learning_rate {self._config.training.learning_rate:g} moved the model by {moved:.1f} nats per "
-            f"response in this iteration, and the selected responses justify about {justified:.1f}. Such steps can "
-            "make a model worse. Remove learning_rate from the command and from any --config file, and start again "
-            f"with --target_step {TARGET_STEP:g}. The run then finds its own rate."
-        )
 
     def _compare(self, kl_of: Callable[[Record, Any, Sequence[TokenRow], Batching], float]) -> float:
         record = self._state.record
