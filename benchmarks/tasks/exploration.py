@@ -19,23 +19,21 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
     sys.path.insert(0, root)
 
 from benchmarks.learning import bits, difference, print_table
-from benchmarks.tasks.trial import NUM_TEST, ONLY_TRAINING, ROOT, TASKS, Result, Trial, raft, rows_of
+from benchmarks.tasks.trial import NUM_TEST, ONLY_TRAINING, SEARCHED_RATE, TASKS, Result, Trial, raft, rows_of
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 BASELINE = "sampling"
 SKIPPING = "--sampling_strategy dynamic --num_samples_per_prompt {0} --max_samples_per_prompt {0}"
 SETTINGS = {
-    BASELINE: (ROOT, "--loss_distribution sampling"),
-    "model": (ROOT, "--loss_distribution model"),
-    "1.0.0": ("896c640c", ""),
-    "temperature-1": (ROOT, "--temperature 1"),
-    "8-skipping": (ROOT, f"{SKIPPING.format(8)} --temperature 1"),
-    "sampling+sampling": (ROOT, "--loss_distribution sampling"),
-    "sampling+16-skipping": (ROOT, f"{SKIPPING.format(16)} --temperature 1.2 --loss_distribution sampling"),
+    BASELINE: "--loss_distribution sampling",
+    "model": "--loss_distribution model",
+    "temperature-1": "--temperature 1",
+    "8-skipping": f"{SKIPPING.format(8)} --temperature 1",
+    "sampling+sampling": "--loss_distribution sampling",
+    "sampling+16-skipping": f"{SKIPPING.format(16)} --temperature 1.2 --loss_distribution sampling",
 }
-"""The version of each run, and its flags. ``A+B`` is a second run, which starts from the model of ``A``."""
-OF_THIS_TREE = [name for name, (version, _) in SETTINGS.items() if version == ROOT]
-SIZES = {"svamp": (14, 400), "wikisql": (15, 300), "banking77": (4, 160)}
+"""The flags of each run. ``A+B`` is a second run, which starts from the model of ``A``."""
+SIZES = {"svamp": (14, 400), "wikisql": (15, 300)}
 """The minutes of a run, and the number of validation rows."""
 CURVES = ("samples/accuracy", "ranking/rewards_differ_share", "step_size/learning_rate")
 
@@ -53,14 +51,14 @@ def prepared(name: str, data: Path, runs: Path) -> Trial:
 
 def trained(trial: Trial, setting: str, seed: int) -> Result:
     """Train for the task's minutes."""
-    (version, own), run = SETTINGS[setting], trial.folder / f"{setting}-{seed}"
+    own, run = f"{SETTINGS[setting]} {SEARCHED_RATE}", trial.folder / f"{setting}-{seed}"
     flags = [*trial.flags, *own.split(), *ONLY_TRAINING.split(), f"--max_minutes={SIZES[trial.task.name][0]}"]
     model = trial.task.model
     if "+" in setting:  # another seed draws other prompts
         model, seed = str(trial.folder / f"merged/validation-{setting.partition('+')[0]}-{seed}"), seed + 100
     flags += [f"--model_name_or_path={model}", "--use_lora", "--eval_dataset_path=validation.jsonl"]
     flags += [f"--seed={seed}", f"--output_dir={run}", "--overwrite_output_dir"]
-    minutes = raft(trial.folder, "align", *flags, version=version)
+    minutes = raft(trial.folder, "align", *flags)
     rows = [row for row in read_jsonl(run / "metrics.jsonl") if CURVES[0] in row]
     curves = {name: " ".join("-" if row.get(name) is None else f"{row[name]:.2g}" for row in rows) for name in CURVES}
     return {"minutes": round(minutes, 1), "iterations": len(rows), "mixed": num_mixed(run), **curves}
@@ -96,7 +94,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--tasks", nargs="+", choices=SIZES, default=[*SIZES])
-    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=OF_THIS_TREE)
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=[*SETTINGS])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1])
     parser.add_argument("--test", action="store_true", help="answer the test rows, not those of validation")
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models/exploration"))

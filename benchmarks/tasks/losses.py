@@ -19,7 +19,7 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
     sys.path.insert(0, root)
 
 from benchmarks.learning import bits, difference, print_table
-from benchmarks.tasks.trial import ONLY_TRAINING, TASKS, Result, Task, Trial, raft, rows_of
+from benchmarks.tasks.trial import ONLY_TRAINING, SEARCHED_RATE, TASKS, Result, Task, Trial, raft, rows_of
 from raft.runs.files import write_json, write_jsonl
 
 LOSSES = ("model", "sampling")
@@ -50,7 +50,7 @@ def measured(trial: Trial, loss: str, seed: int) -> Result:
     """Train for eight iterations, and let the model answer the validation rows with bf16 weights."""
     name = f"{loss}-{seed}"
     flags = [*trial.flags, *ONLY_TRAINING.split(), f"--model_name_or_path={trial.task.model}", "--use_lora"]
-    flags += ["--num_raft_iteration=8", f"--loss_distribution={loss}", f"--seed={seed}"]
+    flags += ["--num_raft_iteration=8", f"--loss_distribution={loss}", f"--seed={seed}", *SEARCHED_RATE.split()]
     flags += ["--eval_dataset_path=validation.jsonl", f"--output_dir={name}", "--overwrite_output_dir"]
     minutes = raft(trial.folder, "align", *flags)
     result = trial.served(name, trial.folder / name / "final", "validation")

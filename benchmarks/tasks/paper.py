@@ -128,7 +128,7 @@ class Experiment:
 
     def sft(self) -> Path:
         """The model after SFT on the chosen responses."""
-        return self.on_pairs(SFT, "run_finetune", self.options.model)
+        return self.on_pairs(SFT, "run_finetune", self.options.model, "--kl_loss_coefficient=0")
 
     def reward(self) -> Path:
         """The reward model, which starts from the SFT model."""

@@ -73,7 +73,7 @@ def probed(run: Path, flags: Sequence[str]) -> dict[str, Any]:
 def trained(run: Path, flags: Sequence[str]) -> dict[str, Any]:
     """Train with the probed settings; return the first iteration's selection and the held-out changes."""
     if not (run / "summary.json").exists():
-        run_raft("align", f"--output_dir={run}", "--overwrite_output_dir", *flags)
+        run_raft("align", "--second_try=false", f"--output_dir={run}", "--overwrite_output_dir", *flags)
     first, summary = (json.loads((run / name).read_text()) for name in ("iterations/0001/metrics.json", "summary.json"))
     return {
         "selected_reward": first["reward/selected_mean"],

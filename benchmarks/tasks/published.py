@@ -21,18 +21,20 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
 
 from benchmarks.learning import bits, conversation, difference, print_table
 from benchmarks.tasks.timed_runs import MARKS, Clock, timed, train_here
-from benchmarks.tasks.trial import TASKS, Result, Trial, raft
+from benchmarks.tasks.trial import SEARCHED_RATE, TASKS, Result, Trial, raft
 from raft.core.errors import UserError
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 UNTRAINED, PROMPT, SFT, RAFT = "untrained", "prompt", "sft", "raft"
-OF_COMMONGEN = {
-    "sampling": "--loss_distribution=sampling",
-    "random": "--collection_strategy=random",
-    "likely": "--reward=benchmarks.tasks.rewards:likely_sentence,correct=1",
+NO_ANCHOR = "--kl_loss_coefficient 0"
+SFT_FLAGS = {SFT: "", "plain_sft": NO_ANCHOR}
+RAFT_FLAGS = {
+    RAFT: "",
+    "plain_raft": f"{SEARCHED_RATE} {NO_ANCHOR}",
+    "sampling": f"{SEARCHED_RATE} {NO_ANCHOR} --loss_distribution sampling",
+    "random": "--collection_strategy random",
 }
-"""The flag of each further run on CommonGen."""
-METHODS = (UNTRAINED, PROMPT, SFT, RAFT, *OF_COMMONGEN)
+METHODS = (UNTRAINED, PROMPT, *SFT_FLAGS, *RAFT_FLAGS)
 NUM_EXAMPLES = 8
 
 
@@ -75,18 +77,19 @@ def untrained(trial: Trial) -> Result:
     return trial.once(UNTRAINED, partial(trial.answered, UNTRAINED, trial.task.model, "test"))
 
 
-def supervised(trial: Trial, seed: int) -> Result:
-    """Train on the data's own responses, with LoRA and default settings."""
-    name = f"{SFT}-{seed}"
+def supervised(trial: Trial, method: str, seed: int) -> Result:
+    """Train on the data's own responses, with LoRA."""
+    name = f"{method}-{seed}"
     flags = [f"--model_name_or_path={trial.task.model}", "--dataset_path=gold.jsonl", "--use_lora"]
     flags += [f"--dtype={trial.dtype}", f"--seed={seed}", f"--output_dir={name}", "--overwrite_output_dir"]
+    flags += SFT_FLAGS[method].split()
     return {"minutes": round(raft(trial.folder, "sft", *flags), 2)} | trial.served(name, trial.folder / name / "final")
 
 
 def aligned(trial: Trial, method: str, seed: int) -> Result:
     """Train with RAFT or a variant, and test the model."""
     name = f"{method}-{seed}"
-    flags = [f"--seed={seed}", *OF_COMMONGEN.get(method, "").split()]
+    flags = [f"--seed={seed}", *RAFT_FLAGS[method].split()]
     run = trial.once(f"training-{name}", partial(timed, train_here, trial, Clock(MARKS, trial.folder / name), *flags))
     return {"minutes": run["minutes"]} | trial.served(name, trial.folder / name / "run/final")
 
@@ -97,10 +100,10 @@ def measure(trial: Trial, method: str, seeds: Sequence[int]) -> None:
         untrained(trial)
     elif method == PROMPT:
         trial.once(PROMPT, partial(best_prompt, trial))
-    elif method == SFT and trial.task.gold:
+    elif method in SFT_FLAGS and trial.task.gold:
         for seed in seeds:
-            trial.once(f"{SFT}-{seed}", partial(supervised, trial, seed))
-    elif method == RAFT or (method in OF_COMMONGEN and trial.task.name == "commongen"):
+            trial.once(f"{method}-{seed}", partial(supervised, trial, method, seed))
+    elif method in RAFT_FLAGS:
         for seed in seeds:
             trial.once(f"{method}-{seed}", partial(aligned, trial, method, seed))
 

@@ -38,7 +38,7 @@ JUDGE = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 MODELS = {"sft": "after SFT", "raft": "RAFT", "random": "random selection"}
 FLAGS = {
     "sft": "--model_name_or_path=HuggingFaceTB/SmolLM2-135M "
-    "--dataset_path=raft:reviews --validation_split_percentage=20",
+    "--dataset_path=raft:reviews --validation_split_percentage=20 --kl_loss_coefficient=0",
     "reward": "--dataset_path=raft:review_pairs",
     "align": "--dataset_path=raft:openings --output_max_length=24",
 }
@@ -47,7 +47,7 @@ Rows = Sequence[dict[str, Any]]
 
 
 def train(runs: Path, name: str, seed: int, further: Sequence[str]) -> dict[str, Any]:
-    """Run a stage as the README does, and return its summary with its CPU minutes."""
+    """Run a stage of the README, but SFT without its anchor. Return its summary with its CPU minutes."""
     command = name if name in ("sft", "reward") else "align"
     flags = [*FLAGS[command].split(), f"--seed={seed}", f"--output_dir={runs / name}"]
     flags += [f"--model_name_or_path={runs}/sft/final"] * (name != "sft")

@@ -114,7 +114,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     runs, model = options.runs_dir / "sql_seeds", CONFIG["model_name_or_path"]
     costs, trained, limit = {}, {}, options.num_questions
     for seed in options.seeds:
-        flags = ["--config=raft:sql", f"--seed={seed}", *further]
+        flags = ["--config=raft:sql", "--second_try=false", f"--seed={seed}", *further]
         costs[f"seed {seed}"] = once(runs / f"{seed}.json", train, runs / str(seed), flags)
         trained[f"RAFT, seed {seed}"] = once(runs / f"{seed}-solved.json", exported, runs / str(seed), limit)
     costs["sums"] = once(runs / "sums.json", train, runs / "sums", further)

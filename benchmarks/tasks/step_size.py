@@ -115,7 +115,7 @@ def measure(case: Case, folder: Path, setting: str) -> dict[str, Any]:
     if setting == BEFORE:
         return {"right": solved(case, folder, case.model, setting)}
     run = folder / setting
-    flags = f"{case.flags} {SETTINGS[setting]} {ONLY_TRAINING} --discard_unfinished".split()
+    flags = f"{case.flags} {SETTINGS[setting]} {ONLY_TRAINING} --discard_unfinished --second_try false".split()
     flags += [f"--num_raft_iteration={case.num_prompts // case.batch_size}", f"--raft_batch_size={case.batch_size}"]
     flags += [f"--model_name_or_path={case.model}"]
     flags += ["--dataset_path=train.jsonl", "--eval_dataset_path=validation.jsonl", "--dtype=fp32"]

@@ -70,7 +70,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     runs, limit = options.runs_dir / "teacher", options.num_questions
     size = [f"--raft_batch_size={options.raft_batch_size}", f"--num_raft_iteration={options.num_raft_iteration}"]
-    ways = {OWN: ["align", "--config=raft:sql", "--sampling_examples=raft:sql_examples", "--num_eval_prompts=8", *size]}
+    examples = ["--sampling_examples=raft:sql_examples", "--second_try=false"]
+    ways = {OWN: ["align", "--config=raft:sql", *examples, "--num_eval_prompts=8", *size]}
     rows = {}
     for kind in ("trained", "untrained"):
         teacher, num_prompts = getattr(options, f"{kind}_teacher"), options.raft_batch_size * options.num_raft_iteration

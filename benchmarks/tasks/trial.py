@@ -31,6 +31,8 @@ LABELS = (
 _PROBLEMS, _SENTENCES = "word_problems/train.jsonl", "scene"
 NUM_VALIDATION, NUM_TEST = 100, 300
 ONLY_TRAINING = "--num_eval_prompts 1 --eval_every_n_iterations 0 --kl_num_responses 0 --perplexity_num_texts 0"
+SEARCHED_RATE = "--target_step 4 --learning_rate 1e-4 --second_try false"
+"""A run with LoRA and a checker searches for its rate, and has no second try."""
 Rows = list[dict[str, Any]]
 Result = dict[str, Any]
 

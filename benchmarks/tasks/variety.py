@@ -28,13 +28,11 @@ from raft.runs.files import read_jsonl, write_json, write_jsonl
 CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english,label=POSITIVE"
 BEFORE, NUM_ITERATIONS = "before", 20
 SETTINGS = {
-    "1.0.0": ("896c640c", ""),
-    "model-0.85": (root, "--temperature 0.85 --loss_distribution model"),
-    "temperature-0.85": (root, "--temperature 0.85"),
-    "default": (root, ""),
+    "model-0.85": "--temperature 0.85 --loss_distribution model",
+    "temperature-0.85": "--temperature 0.85",
+    "default": "",
 }
-"""The source tree or commit of each run, and its flags."""
-OF_THIS_TREE = [name for name, (version, _) in SETTINGS.items() if version == root]
+"""The flags of each run."""
 TASKS = {
     "dialogues": ("--output_max_length 96", "--use_lora --raft_batch_size 8 --no_discard_unfinished"),
     "reviews": ("--output_max_length 32 --template raw", "--model_name_or_path distilbert/distilgpt2"),
@@ -58,11 +56,10 @@ def write_prompts(task: str, data: Path, folder: Path) -> None:
 
 
 def train(folder: Path, setting: str, flags: Sequence[str]) -> None:
-    """Run the setting's version of ``raft align`` on one thread."""
-    version, own = SETTINGS[setting]
+    """Run ``raft align`` with a setting, on one thread."""
     length = [f"--num_raft_iteration={NUM_ITERATIONS}", "--eval_every_n_iterations=0", "--kl_loss_coefficient=0"]
     places = ["--dataset_path=train.jsonl", f"--output_dir={setting}", "--resume=auto"]
-    raft(folder, "align", *flags, *own.split(), *length, *places, version=version)
+    raft(folder, "align", *flags, *SETTINGS[setting].split(), *length, *places)
 
 
 def final_responses(folder: Path, setting: str, flags: Sequence[str]) -> list[dict[str, Any]]:
@@ -120,7 +117,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--reward_model", type=Path, required=True, help="for the dialogues")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
-    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=OF_THIS_TREE)
+    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=[*SETTINGS])
     parser.add_argument("--runs_dir", type=Path, default=Path("output_models/variety"))
     parser.add_argument("--results_dir", type=Path, default=Path("benchmarks/results"))
     options = parser.parse_args(arguments)

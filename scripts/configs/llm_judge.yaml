@@ -1,4 +1,4 @@
-# A language model behind an OpenAI-compatible endpoint rates the responses (docs/judges.md).
+# A language model at an OpenAI-compatible endpoint rates the responses (docs/judges.md).
 # vllm serve Qwen/Qwen3-8B --host 127.0.0.1 --port 8000
 # bash scripts/run_raft_align.sh --config scripts/configs/llm_judge.yaml
 dataset_path: raft:prompts

@@ -1,4 +1,4 @@
-"""A model behind an OpenAI-compatible endpoint as a sampler."""
+"""A model at an OpenAI-compatible endpoint as a sampler."""
 
 from __future__ import annotations
 
