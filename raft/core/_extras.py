@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from raft.core.errors import UserError, reason_of
 from raft.core.signals import Stopped
@@ -40,9 +40,12 @@ class Extra:
     expected: tuple[type[Exception], ...] = ()
     cause: str = ""
 
-    @contextmanager
-    def attempt(self, *, is_job: bool = False) -> Iterator[Extra]:
+    def attempt(self, *, is_job: bool = False) -> AbstractContextManager[Extra, bool]:
         """Turn an error inside the ``with`` block into a warning."""
+        return cast(Any, self._attempt(is_job))  # the type says that it can swallow errors
+
+    @contextmanager
+    def _attempt(self, is_job: bool) -> Iterator[Extra]:
         token = _current.set(self)
         try:
             yield self
@@ -60,7 +63,7 @@ class Extra:
             _current.reset(token)
 
 
-def extra(name: str, *, is_joint: bool = False, is_asked: bool = False) -> AbstractContextManager[Extra]:
+def extra(name: str, *, is_joint: bool = False, is_asked: bool = False) -> AbstractContextManager[Extra, bool]:
     """Attempt some work: see :class:`Extra`."""
     return Extra(name, is_joint, is_asked).attempt()
 

@@ -17,8 +17,8 @@ def worst_pairs(
 ) -> list[dict[str, Any]]:
     """List the worst first. The ``margins`` of the last evaluation choose them, so only a few are scored again."""
     worst = [held_out[i] for i in sorted(range(len(margins)), key=margins.__getitem__)[:NUM_SHOWN]]
-    texts, size = [side.tokens for pair in worst for side in pair.rows], 2 * model.batch_size
-    of_texts = [score for at in range(0, len(texts), size) for score in model.score_rows(texts[at : at + size])]
+    sides, size = [side.tokens for pair in worst for side in pair.rows], 2 * model.batch_size
+    of_texts = [score for at in range(0, len(sides), size) for score in model.score_rows(sides[at : at + size])]
     found: list[dict[str, Any]] = []
     for pair, *scores in zip(worst, of_texts[::2], of_texts[1::2], strict=True):
         if (row := pair.row) and scores[0] < scores[1]:
