@@ -199,8 +199,9 @@ class Checkpoints:
         if self._is_asked or self._may_write("checkpoint", SAVED_PER_WEIGHT * self._num_trained):
             saving = Extra("a default checkpoint", is_joint=True, is_asked=self._is_asked)
             self._attempts["checkpoint"] = saving
+            may_give_way = not self._is_asked and self.config.raft.save_total_limit == 1
             with saving.attempt():
-                self.save(self.progress.iteration, is_precaution=not self._is_asked)
+                self.save(self.progress.iteration, is_precaution=may_give_way)
                 self._clear_journal()
         self.saved_at = time.monotonic()
 

@@ -27,6 +27,7 @@ _OF_PHASE: dict[str, dict[str, Any]] = {
     "scoring": {"reward_batch_size": 1},
     "measuring": {"kl_num_responses": 0, "kl_loss_coefficient": 0},
     "training": {"micro_batch_tokens": 1, "gradient_checkpointing": True},
+    "checks": {},
 }
 
 
@@ -41,8 +42,10 @@ def tried_remedies(
         config: without the flags that the run chooses.
         planner: plans a run, and raises UserError if the run would refuse its flags.
     """
-    phase = max(plan.peaks, key=plan.peaks.__getitem__)
-    highest = plan.peak - _WORTHWHILE * (plan.peak - TIGHT * machine.free)
+    phase = max((name for name in plan.peaks if name != "checks"), key=plan.peaks.__getitem__)
+    if "checks" in plan.peaks and plan.peaks[phase] <= TIGHT * machine.free:
+        phase = "checks"  # they matter only if all else fits
+    highest = plan.peaks[phase] - _WORTHWHILE * (plan.peaks[phase] - TIGHT * machine.free)
     helpful = []
     for text, flags, other in _changes(config, machine, phase):
         with suppress(UserError), redirect_stdout(StringIO()), redirect_stderr(StringIO()):
@@ -63,6 +66,9 @@ def _changes(config: Any, machine: Machine, phase: str) -> Iterator[tuple[str, d
         changes["deepspeed"] = "raft:zero3"
     if machine.on_gpu and phase == "training":  # the run has tried all values of the flags that it may choose
         changes |= dict.fromkeys(("micro_batch_tokens", "gradient_checkpointing", "deepspeed"))
+    if phase == "checks":
+        skipped = [*values["skip"], "checks"]
+        yield f"--skip {' '.join(skipped)}", {"skip": skipped}, machine
     if phase == "sampling" and values["rollout_backend"] == "vllm":
         yield "--rollout_backend native", _BUILT_IN, machine
         changes["vllm_gpu_memory_utilization"] = None

@@ -66,7 +66,7 @@ def nothing_starts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
 
 
 def test_sft_by_hand(sft: list[object], tiny_model: str, capsys: Capture) -> None:
-    plan = planned(capsys, *sft, "--save_steps", 1)
+    plan = planned(capsys, *sft, "--save_steps", 1, "--skip", "best")
     weights = sum(tensor.nbytes for tensor in load_file(Path(tiny_model) / "model.safetensors").values())
     assert plan["held"]["policy: weights"] == weights
     assert plan["held"]["policy: optimizer state"] == 2 * weights, "Adam's moments"
