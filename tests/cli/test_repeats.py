@@ -1,0 +1,96 @@
+"""What a file or an object says is what runs, in every stage and whichever release wrote the file."""
+
+import importlib
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+
+import raft
+from raft.cli.arguments import parse
+from raft.cli.main import COMMANDS, main
+from raft.core.argument import to_dict
+from raft.core.shared_files import flattened
+from tests.repeats.make import HERE, STAGES, steps_of, train, write_inputs
+
+RELEASES = sorted(path.parent.name for path in HERE.parent.glob("releases/*/flags.txt"))
+STORED = [
+    (commit, stage) for commit in RELEASES for stage in STAGES if commit != "e3029c6" or stage not in ("dpo", "ppo")
+]
+FUNCTIONS = {"sft": raft.sft, "reward": raft.reward_model, "dpo": raft.dpo, "align": raft.align}
+
+
+@pytest.fixture(autouse=True)
+def _inputs(tmp_path, monkeypatch, no_curves):
+    monkeypatch.chdir(tmp_path)
+    write_inputs()
+
+
+def settings(file):
+    values = flattened(yaml.safe_load(Path(file).read_text()))
+    return {name: value for name, value in values.items() if name not in ("origins", "output_dir", "skip")}
+
+
+def repeat(stage, file, *flags, run="again"):
+    assert main([stage, "--config", str(file), "--output_dir", run, "--skip", "checks", "report", *flags]) == 0
+    return settings(f"{run}/config.yaml")
+
+
+@pytest.mark.parametrize(("commit", "stage"), STORED)
+def test_the_config_of_a_release_repeats_its_run(commit, stage):
+    file = HERE / commit / f"{stage}.yaml"
+    stated = {name: value for name, value in settings(file).items() if value not in ("auto", None)}
+    again = repeat(stage, file)
+    assert {name: again[name] for name in stated} == stated
+    before, now = json.loads((HERE / commit / "steps.json").read_text())[stage], steps_of("again")
+    assert now["learning_rate"] == pytest.approx(before["learning_rate"], rel=1e-2)
+    assert now["loss"] == pytest.approx(before["loss"], abs=1e-4)
+
+
+@pytest.mark.parametrize("stage", STAGES)
+def test_so_does_todays(stage):
+    train(stage)
+    assert repeat(stage, f"{stage}/config.yaml") == settings(f"{stage}/config.yaml")
+    assert steps_of("again") == steps_of(stage)
+
+
+def test_so_does_the_config_of_a_repeated_run():
+    first = repeat("align", HERE / "7c48bc65/align.yaml", run="first")
+    assert repeat("align", "first/config.yaml") == first
+    assert (first["second_try"], steps_of("again")) == ("false", steps_of("first"))
+
+
+def test_another_model_gets_its_own_rate_and_the_run_says_which_it_took(capsys):
+    file = HERE / "44c89816/sft.yaml"
+    assert repeat("sft", file, "--seed", "1", run="kept")["learning_rate"] == 2e-4
+    assert "0.0002, as in the run that this one repeats. The default for this model is 0.002" in capsys.readouterr().out
+    shutil.copytree("tiny", "other")
+    again = repeat("sft", file, "--model_name_or_path", "other")
+    assert (again["learning_rate"], again["num_train_epochs"]) == (2e-3, 1)
+    assert "changed model_name_or_path, the run chooses again: max_length (was 512), lea" in capsys.readouterr().err
+
+
+def test_data_counts_as_changed_by_its_contents():
+    train("sft")
+    shutil.copy("labels.jsonl", "copy.jsonl")
+    assert repeat("sft", "sft/config.yaml", "--dataset_path", "copy.jsonl", "--learning_rate", "1e-3", run="copy")[
+        "num_train_epochs"
+    ] == 5
+    Path("labels.jsonl").write_text('{"prompt": "Hi", "completion": "A free text."}\n')
+    assert repeat("sft", "sft/config.yaml")["num_train_epochs"] == 1
+
+
+@pytest.mark.parametrize("stage", FUNCTIONS)
+def test_a_config_object_runs_with_the_values_that_it_shows(stage):
+    module = importlib.import_module(f"raft.stages.{stage.replace('reward', 'reward_modeling')}")
+    line = f"--model_name_or_path tiny --dtype fp32 {STAGES[stage]} --skip checks report --output_dir run"
+    config = parse(COMMANDS[stage].load(())[0], line.split(), prog=stage)
+    module.main(config)
+    FUNCTIONS[stage](config, output_dir="called")
+    shown = {name: value for name, value in flattened(to_dict(config)).items() if value not in ("auto", None)}
+    shown["max_length"] = 512  # the model's context
+    for ran in (settings("run/config.yaml"), settings("called/config.yaml"), repeat(stage, "run/config.yaml")):
+        assert {name: shown.get(name, value) for name, value in ran.items()} == ran
+    assert steps_of("run") == steps_of("called") == steps_of("again")
