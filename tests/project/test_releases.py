@@ -186,6 +186,7 @@ def test_a_stored_run_keeps_its_responses_epochs_and_loss_if_its_command_is_repe
 def test_stored_models_and_runs_open(raft):
     raft("merge --adapter sft_lora/final --output_dir merged")
     raft("report align_complete sft_lora")
+    assert "</html>" in Path("align_complete/report.html").read_text()
     raft("align --resume --output_dir align_complete --num_raft_iteration 4")
     assert json.loads(Path("align_complete/summary.json").read_text())["num_iterations"] == 4
     samples = Path("align_complete/held_out/0000.jsonl")

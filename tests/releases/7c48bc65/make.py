@@ -41,6 +41,7 @@ def run(command, directory, last_step):
     for picture in Path(directory).rglob("*.png"):
         picture.unlink()
     shutil.rmtree(Path(directory, "tensorboard"))
+    Path(directory, "before_after.md").unlink(missing_ok=True)
     if not last_step:
         Path(directory, "report.html").write_text("")
 
