@@ -22,6 +22,8 @@ LONGEST = [
     )),
 ]  # fmt: skip
 """These start first, in this order. By default, xdist starts with the files that have the most tests."""
+SHORTEST = ("tests/core/", "tests/data/", "tests/functional/")
+"""These come last, so that no worker waits long for the other's last file."""
 
 ONLY_IF_NAMED = ("cluster", "long")
 """Markers of tests that take minutes: they run only if ``-m`` names them."""
@@ -34,6 +36,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if item not in excluded]
 
     def place(item: pytest.Item) -> int:
+        if item.nodeid.startswith(SHORTEST):
+            return len(LONGEST) + 1
         return next((at for at, path in enumerate(LONGEST) if item.nodeid.startswith(path)), len(LONGEST))
 
     items.sort(key=place)  # stable for all others

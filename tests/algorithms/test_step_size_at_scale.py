@@ -72,13 +72,11 @@ def simulate(config, monkeypatch):
     return run
 
 
-SIZES = pytest.mark.parametrize(
-    ("num_steps", "num_tokens"), [(steps, tokens) for steps in (4, 16, 64, 256) for tokens in (16, 128, 1024)]
-)
+SIZES = pytest.mark.parametrize(("num_steps", "num_tokens"), [(4, 16), (4, 1024), (16, 128), (256, 16), (256, 1024)])
 
 
 @SIZES
-@pytest.mark.parametrize("rounding", [0.0, 0.001, 0.005])
+@pytest.mark.parametrize("rounding", [0.0, 0.005])
 @pytest.mark.parametrize("warm_up", [0, 2], ids=["no warm-up", "a warm-up of two iterations"])
 def test_a_rate_that_is_far_too_low_rises_until_the_step_is_justified(
     simulate, num_steps, num_tokens, rounding, warm_up

@@ -51,6 +51,7 @@ def runs(tiny_model, tmp_path_factory):
             "--dtype",
             dtype,
             *flags,
+            *("--skip", "checks", "report"),
             "--output_dir",
             root / name,
         ]

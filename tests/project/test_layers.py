@@ -88,11 +88,12 @@ def test_commands_never_import_each_other() -> None:
 
 
 def test_engine_and_models_are_algorithm_independent() -> None:
-    for location in ("engine", "models", "functional/logprobs.py", "data/tokens/batching.py"):
-        paths = [ROOT / location] if location.endswith(".py") else (ROOT / location).glob("*.py")
-        for path in paths:
-            names = {n.id for n in ast.walk(ast.parse(path.read_text())) if isinstance(n, ast.Name)}
-            assert not {"raft_batch_size", "num_raft_iteration", "collection_strategy"} & names, path.name
+    """They cannot import the loop's config, but a caller could pass it to them."""
+    of_the_loop = {"raft", "algorithm", "raft_batch_size", "num_raft_iteration", "collection_strategy"}
+    for name, file in MODULES.items():
+        if name.startswith(("raft.engine", "raft.models", "raft.functional", "raft.data.tokens")):
+            attributes = {node.attr for node in references_in(file) if isinstance(node, ast.Attribute)}
+            assert not attributes & of_the_loop, name
 
 
 def test_nothing_imports_the_examples() -> None:

@@ -21,6 +21,8 @@ from tests.second_device.places import (
     waits,
 )
 
+ALIKE_EVERYWHERE = {"shape", "dtype", "ndim", "requires_grad", "size", "dim", "numel", "stride", "is_floating_point"}
+
 
 class _Move(torch.autograd.Function):
     @staticmethod
@@ -53,10 +55,12 @@ class Appearance(TorchFunctionMode):
 
     def __torch_function__(self, func, types, args=(), kwargs=None):
         kwargs, name = dict(kwargs or {}), getattr(func, "__name__", "")
-        first = args[0] if args and isinstance(args[0], Tensor) and tensors_in(args[0]) else None
-        on_gpu = first is not None and place_of(first) != HOST
         if name == "__get__":
             name = getattr(func.__self__, "__name__", "")
+        if name in ALIKE_EVERYWHERE:
+            return func(*args, **kwargs)
+        first = args[0] if args and isinstance(args[0], Tensor) and tensors_in(args[0]) else None
+        on_gpu = first is not None and place_of(first) != HOST
         if on_gpu and name in ("device", "is_cuda", "is_cpu", "get_device"):
             return {"device": device(), "is_cuda": True, "is_cpu": False, "get_device": device().index}[name]
         if name in ("device", "_parse_to"):
@@ -80,7 +84,7 @@ class Appearance(TorchFunctionMode):
             has_flash &= first.dtype.itemsize == 2 and kwargs.get("attn_mask") is None
             counts["quadratic attention"] += is_grouped and not has_flash  # the efficient kernel takes no groups
         kwargs.pop("pin_memory", None)
-        if wanted := named_place(kwargs.get("device")):
+        if wanted := "device" in kwargs and named_place(kwargs["device"]):
             kwargs["device"] = "cpu"
         if wanted == GPU and kwargs.get("generator"):
             refuse("a CPU generator for a GPU tensor")

@@ -13,13 +13,18 @@ from tests.second_device.places import (
 )
 
 
+def _rows(states, bounds):
+    """Split into rows of [1, heads, tokens, size]. With four dimensions, attention is one operator and not twenty."""
+    return states.transpose(0, 1).float()[None].split(bounds.diff().tolist(), 2)
+
+
 def _attend(query, key, value, query_bounds, key_bounds, is_causal, scale):
     outputs = []
-    for a, b, c, d in torch.stack([query_bounds[:-1], query_bounds[1:], key_bounds[:-1], key_bounds[1:]], 1).tolist():
-        q, k, v = (one.transpose(0, 1).float() for one in (query[a:b], key[c:d], value[c:d]))
-        mask = torch.ones(b - a, d - c, dtype=torch.bool).tril(d - c - (b - a)) if is_causal else None
+    for q, k, v in zip(_rows(query, query_bounds), _rows(key, key_bounds), _rows(value, key_bounds), strict=True):
+        height, width = q.shape[2], k.shape[2]
+        mask = torch.full((height, width), -torch.inf).triu(width - height + 1) if is_causal else None
         outputs.append(torch.nn.functional.scaled_dot_product_attention(q, k, v, mask, scale=scale, enable_gqa=True))
-    return torch.cat(outputs, 1).transpose(0, 1).to(query.dtype).contiguous()
+    return torch.cat(outputs, 2)[0].transpose(0, 1).to(query.dtype).contiguous()
 
 
 def varlen_attn(query, key, value, cu_seq_q, cu_seq_k, max_q, max_k, *, scale=None, window_size=(-1, -1),

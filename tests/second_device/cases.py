@@ -14,7 +14,7 @@ LOOP = (
     "--num_raft_iteration 2 --raft_batch_size 4 --output_max_length 6 --prompt_max_length 64"
 )
 SCORED = f"{LOOP} --reward_model_or_path {{data}}/reward/final"
-ALIGN, PPO = f"align {SCORED} --num_samples_per_prompt 3", f"ppo {SCORED}"
+ALIGN, PPO = f"align {SCORED} --num_samples_per_prompt 3", f"ppo {SCORED} --num_train_epochs 1"
 SFT = f"sft {TRAIN} --dataset_path {{data}}/chats.jsonl"
 REWARD, DPO = (f"{name} {TRAIN} --dataset_path {{data}}/pairs.jsonl" for name in ("reward", "dpo"))
 SLOTS, LORA, FULL = "--inference_batch_size_per_device 4", "--use_lora true", "--use_lora false"
@@ -28,13 +28,13 @@ CASES = {  # name: (ranks, command); "reward" comes first, because others read i
     "reward-lora": (1, f"{REWARD} {LORA}"),
     "sft": (1, f"{SFT} {FULL}"),
     "sft-lora": (1, f"{SFT} {LORA} --gradient_checkpointing true"),
-    "dpo": (1, DPO),
+    "dpo": (1, f"{DPO} --output_max_length 6"),
     "chat": (1, "chat {model} --output_max_length 10"),
     "align": (1, ALIGN),
     "align-slots-lora": (1, f"{ALIGN} {SLOTS} {LORA} --kl_coefficient 0.1"),
     "grpo": (1, f"{ALIGN} {SLOTS} --algorithm grpo --kl_coefficient 0.1"),
     "online-dpo": (1, f"{ALIGN} --algorithm online-dpo"),
-    "ppo": (1, PPO),
+    "ppo": (1, f"{PPO} --num_train_epochs 2"),
     "ppo-full": (1, f"{PPO} {FULL}"),
     "tools": (1, f"{ALIGN} --tools raft.examples.calculator --prompt_max_length 480"),
     "offload": (1, f"{ALIGN} --deepspeed raft:zero2_offload"),
@@ -46,14 +46,12 @@ CASES = {  # name: (ranks, command); "reward" comes first, because others read i
     "experts": (1, f"{ALIGN} --model_name_or_path {{data}}/models/experts"),
     "unpadded": (1, f"{SFT} {LORA} --per_device_train_batch_size 1 --max_steps 2"),
     "unpadded-fp32": (1, f"{SFT} {LORA} --per_device_train_batch_size 1 --max_steps 2 --dtype fp32"),
-    "defaults-lora": (1, f"{DEFAULTS} {LORA}"),
+    "defaults-lora": (1, f"{DEFAULTS} {LORA} --reward_model_or_path {{data}}/trial-reward/final"),
     "defaults-2-zero3": (2, f"{DEFAULTS} {FULL} --deepspeed raft:zero3"),
     "defaults-vllm-zero3": (1, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
 }
-AFTER_A_TRIAL = {  # on a CPU, with the flags of the first
-    "fresh": (1, f"{DEFAULTS} {LORA}"),
-    "again": (1, "align --config {data}/trial/config.yaml --output_dir {out}"),
-}
+TRIAL = {"trial-reward": CASES["reward"], "trial": CASES["defaults-lora"]}  # on a CPU, before all cases
+AFTER_A_TRIAL = {"again": (1, "align --config {data}/trial/config.yaml --output_dir {out}")}
 
 
 def prepare_defaults() -> None:

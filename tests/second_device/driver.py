@@ -17,6 +17,7 @@ import traceback
 from pathlib import Path
 
 from raft.core.environment import lasting_objects
+from tests.processes import spare_time
 from tests.second_device import doctor
 from tests.second_device.cases import AFTER_A_TRIAL, CASES, prepare_defaults
 from tests.second_device.installation import install
@@ -37,6 +38,7 @@ def run_rank(arguments: list[str], stem: str) -> None:
     with open(f"{stem}.log", "w") as file:
         for descriptor in (1, 2):
             os.dup2(file.fileno(), descriptor)
+    spare_time()
     sys.stdin = io.StringIO("Hello\nAnd again\n")
     try:
         code = main(arguments)
@@ -96,10 +98,10 @@ def prepare_later_cases() -> None:
 
 def main(name: str, model: str, folder: str, *cases: str) -> None:
     """Run the cases. The first imports DeepSpeed itself, which then has to find the device and stay silent."""
-    install(*CARDS[name])
     card.name = name
-    first, *others = cases or [*CASES, *doctor.BY_CARD[name]]
+    first, *others = cases or [*CASES, *AFTER_A_TRIAL, *doctor.BY_CARD[name]]
     with lasting_objects():
+        install(*CARDS[name])
         prepare_first_case()
     run_case(first, model, Path(folder))
     with lasting_objects():

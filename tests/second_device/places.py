@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import threading
 import traceback
-import weakref
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
 
 import torch
 
-Tensor = torch.Tensor
+Tensor, SEQUENCES = torch.Tensor, (list, tuple)
 HOST, GPU, OPEN = "host", "gpu", "open"  # OPEN: made by torch's C++ without inputs; its first use decides
+MAIN_THREAD = threading.main_thread().ident
 
 refusals: list[str] = []  # also those that the program caught
 counts: Counter[str] = Counter()
@@ -41,23 +41,30 @@ def place_of(tensor: Tensor) -> str:
 
 def settle(storage: torch.UntypedStorage, place: str) -> torch.UntypedStorage:
     if place == GPU and getattr(storage, "place", None) != GPU:
-        _allocate(storage.nbytes())
-        weakref.finalize(storage, _allocate, -storage.nbytes())
+        storage.allocation = _Allocation(storage.nbytes())
     storage.place = place
     return storage
 
 
-def _allocate(size: int) -> None:
-    state.allocated += size
-    state.peak = max(state.peak, state.allocated)
+class _Allocation:
+    """Bytes that count as used for as long as their storage lives."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        state.allocated += size
+        state.peak = max(state.peak, state.allocated)
+
+    def __del__(self) -> None:
+        state.allocated -= self.size
 
 
 def tensors_in(*values) -> list[Tensor]:
     found = []
     for value in values:
         if isinstance(value, Tensor):
-            found += [value] if value.is_cpu and value.layout == torch.strided else []
-        elif isinstance(value, list | tuple):
+            if value.is_cpu and value.layout is torch.strided:
+                found.append(value)
+        elif isinstance(value, SEQUENCES):
             found += tensors_in(*value)
     return found
 
@@ -71,7 +78,7 @@ def named_place(name) -> str | None:
 
 
 def check_thread(name: str) -> None:
-    if threading.current_thread() is not threading.main_thread():
+    if threading.get_ident() != MAIN_THREAD:
         counts[f"operators in thread {threading.current_thread().name}"] += 1
     if state.capture and state.capture.thread is not threading.current_thread():
         refuse(f"{name} in another thread while a CUDA graph is captured")

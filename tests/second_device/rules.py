@@ -30,6 +30,7 @@ from tests.second_device.places import (
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 TAKE_HOST_SCALARS = INDEXING | {"fill_", "masked_fill", "masked_fill_", "index_fill", "index_fill_"}
 SYNCING = {"_local_scalar_dense", "equal", "nonzero", "masked_select", "bincount", "_unique2", "unique_consecutive"}
+VIEWS = {"view", "_unsafe_view", "t", "transpose", "slice", "select", "unsqueeze", "expand", "detach", "permute"}
 
 
 class Rules(TorchDispatchMode):
@@ -44,6 +45,8 @@ class Rules(TorchDispatchMode):
             return self._run(func, func.overloadpacket.__name__, args, kwargs or {})
 
     def _run(self, func, name: str, args, kwargs):
+        if name in VIEWS and not state.capture:  # a view has the storage of its input, and so its place
+            return func(*args, **kwargs)
         if func.namespace == "c10d":
             _check_collective(name, args)
             return func(*args, **kwargs)
@@ -67,10 +70,10 @@ class Rules(TorchDispatchMode):
                 result = func(*args, **kwargs)
         else:
             result = func(*args, **kwargs)
-        known = {id(one.untyped_storage()) for one in inputs if place_of(one) != OPEN}
+        known = {id(one.untyped_storage()) for one, its_place in zip(inputs, places, strict=True) if its_place != OPEN}
         for output in tensors_in(result):
-            if id(output.untyped_storage()) not in known:
-                settle(output.untyped_storage(), place)
+            if id(storage := output.untyped_storage()) not in known:
+                settle(storage, place)
         if state.capture and place != HOST and not func.is_view:
             state.capture.record(func, args, kwargs, result)
         return result

@@ -88,7 +88,7 @@ def test_cuda_graphs_sample_the_same_tokens(
     graphs = CudaGraphs(model)
     first, again = sample(graphs), sample(graphs)
     assert any(captured is not None for captured in graphs._captured.values())
-    assert "without CUDA graphs" not in capsys.readouterr().err
+    assert "CUDA graphs disabled" not in capsys.readouterr().err
     monkeypatch.setattr(sampler, "can_graph", lambda model, cache: False)
     eager = sample(None)
     assert first == again
@@ -121,4 +121,6 @@ def test_a_run_is_reproducible(wide_model: str, prompts: str, tmp_path: Path, ex
     for name in ("iterations/0001/samples.jsonl", "iterations/0002/samples.jsonl"):
         assert (one / name).read_text() == (other / name).read_text()
     metrics = [json.loads(line) for line in (one / "metrics.jsonl").read_text().splitlines()]
-    assert all(math.isfinite(m["grad_norm"]) for m in metrics if "grad_norm" in m)
+    norms = [row["train/grad_norm"] for row in metrics if "train/grad_norm" in row]
+    assert norms
+    assert all(map(math.isfinite, norms))

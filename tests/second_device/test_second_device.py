@@ -13,9 +13,9 @@ import torch
 
 from raft.cli.main import main
 from raft.core.gpu import TORCH
-from tests.conftest import ROOT
+from tests.conftest import ROOT, skip_reports
 from tests.second_device import doctor
-from tests.second_device.cases import AFTER_A_TRIAL, CASES, write_data, write_models
+from tests.second_device.cases import CASES, TRIAL, write_data, write_models
 
 pytestmark = [
     pytest.mark.slow,
@@ -35,10 +35,20 @@ def card(request):
 
 
 @pytest.fixture(scope="module")
-def result(card, tiny_model, tmp_path_factory):
-    """Run all cases; return a function from a case's name to the record and the log of a rank."""
+def folder(card, tiny_model, tmp_path_factory):
+    """The inputs of the cases, among them a trial on the CPU."""
     write_data(folder := tmp_path_factory.mktemp(card))
     write_models(tiny_model, folder / "models")
+    with pytest.MonkeyPatch.context() as patch:
+        skip_reports(patch)
+        for name, (_, command) in TRIAL.items():
+            assert main(command.format(model=tiny_model, data=folder, out=folder / name).split()) == 0
+    return folder
+
+
+@pytest.fixture(scope="module")
+def result(card, tiny_model, folder):
+    """Run all cases; return a function from a case's name to the record and the log of a rank."""
     done = run_module("tests.second_device.driver", card, tiny_model, folder)
     assert done.returncode == 0, done.stderr[-3000:]
 
@@ -61,15 +71,11 @@ def test_a_command_does_nothing_that_cuda_refuses(result, case):
         assert found["counts"]["host syncs"], "it did not use the device"
 
 
-def test_the_config_of_a_trial_on_a_cpu_resolves_as_its_flags_do(tiny_model, tmp_path, no_reports):
-    write_data(tmp_path)
-    write_models(tiny_model, tmp_path / "models")
-    for name, (_, command) in {"reward": CASES["reward"], "trial": AFTER_A_TRIAL["fresh"]}.items():
-        assert main(command.format(model=tiny_model, data=tmp_path, out=tmp_path / name).split()) == 0
-    run_module("tests.second_device.driver", "H100", tiny_model, tmp_path, *AFTER_A_TRIAL)
+def test_the_config_of_a_trial_on_a_cpu_resolves_as_its_flags_do(folder, result):
+    assert result("again")["code"] == 0, result("again")["log"][-3000:]
     trial, fresh, again = (
-        (tmp_path / name / "config.yaml").read_text().replace(str(tmp_path / name), "")
-        for name in ("trial", *AFTER_A_TRIAL)
+        (folder / name / "config.yaml").read_text().replace(f"{folder / name}\n", "\n")
+        for name in ("trial", "defaults-lora", "again")
     )
     assert again == fresh != trial
 
