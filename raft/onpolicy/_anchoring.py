@@ -30,7 +30,8 @@ def objection(flags: Mapping[str, Any]) -> str | None:
     """Give the reason why a run of RAFT with a learned reward gets no anchor unasked, if there is one."""
     if teacher := teacher_in(flags):
         return f"--{teacher} is meant to move the model far"
-    if flags.get("kl_num_responses") == 0 and not any(map(flags.get, ("use_lora", "kl_coefficient"))):
+    has_reference_anyway = flags.get("use_lora") or flags.get("kl_coefficient")
+    if flags.get("kl_num_responses") == 0 and not has_reference_anyway:
         return "it needs the copy of the model that --kl_num_responses 0 saves"
     return None
 

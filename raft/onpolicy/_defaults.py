@@ -49,6 +49,10 @@ class Derived:
     reads: str
     function: Callable[[Flags], Any] | None = None
 
+    def holds(self, flags: Flags) -> bool:
+        """Whether the flags meet this condition. They cannot meet one that needs a measurement."""
+        return self.function is not None and bool(self.function(flags))
+
 
 @dataclass(frozen=True)
 class Default:
@@ -69,6 +73,12 @@ class Default:
         """Whether a command works the value out when it starts."""
         return isinstance(self.value, Derived) and self.value.function is None
 
+    def value_for(self, flags: Flags) -> Any:
+        """Return the value of a row that needs no measurement."""
+        if isinstance(self.value, Derived) and self.value.function:
+            return self.value.function(flags)
+        return self.value
+
     def follows(self, changed: set[str], flags: Flags) -> bool:
         """Whether the row reads a changed flag, and none of its other conditions rules it out."""
         if self.reads.isdisjoint(changed):
@@ -84,12 +94,13 @@ def derive(rows: Iterable[Default], given: Mapping[str, Any]) -> dict[str, Any]:
 
     @cache  # a condition may import the user's reward
     def holds(condition: Derived) -> bool:
-        return condition.function is not None and bool(condition.function(flags))
+        return condition.holds(flags)
 
     for row in rows:
-        if row.when and not row.is_measured and all(map(holds, row.when)):
-            function = row.value.function if isinstance(row.value, Derived) else None
-            defaults[row.flag] = function(flags) if function else row.value
+        if not row.when or row.is_measured:
+            continue
+        if all(map(holds, row.when)):
+            defaults[row.flag] = row.value_for(flags)
     return defaults
 
 
@@ -98,7 +109,7 @@ def default_in(run: Mapping[str, Any], rows: Sequence[Default], flag: str, decla
     given = {name: value for name, value in run.items() if name != flag}
     flags = ChainMap(given, derive(rows, given))
     for row in reversed(rows):
-        if row.flag == flag and all(condition.function and condition.function(flags) for condition in row.when):
+        if row.flag == flag and all(condition.holds(flags) for condition in row.when):
             return row.value.text if row.is_measured else flags.get(flag, row.value)
     return declared
 
@@ -135,15 +146,24 @@ def _algorithms(flags: Mapping[str, Any]) -> list[str]:
 
 def _finds_its_rate(flags: Flags) -> bool:
     given = flags.maps[0]
-    has_measured_rate = not given.keys() & {*OF_A_TASK, "model_name_or_path", "use_lora", "target_step"}  # raft:default
-    is_wanted = "learning_rate" not in given and 0 < given.get("target_step", TARGET_STEP) < math.inf
-    return _algorithms(flags)[0] == "raft" and is_wanted and not has_measured_rate
+    if _algorithms(flags)[0] != "raft" or "learning_rate" in given:
+        return False
+    is_default_run = given.keys().isdisjoint({*OF_A_TASK, "model_name_or_path", "use_lora", "target_step"})
+    if is_default_run:  # raft:default has a measured rate
+        return False
+    return bool(0 < given.get("target_step", TARGET_STEP) < math.inf)
 
 
 def _is_anchored(flags: Flags) -> bool:
-    has_own_task = bool(flags.maps[0].keys() & {*OF_A_TASK})  # raft:default has a function as its reward
-    is_wanted = any(map(flags.maps[0].get, ("kl_budget", "kl_loss_coefficient"))) or not objection(flags)
-    return _algorithms(flags) == ["raft"] and has_own_task and is_wanted and has_learned_reward(flags)
+    given = flags.maps[0]
+    if _algorithms(flags) != ["raft"]:
+        return False
+    if given.keys().isdisjoint(OF_A_TASK):  # raft:default has a function as its reward
+        return False
+    is_asked = given.get("kl_budget") or given.get("kl_loss_coefficient")
+    if not is_asked and objection(flags):
+        return False
+    return has_learned_reward(flags)
 
 
 def _has_generated_tasks(flags: Flags) -> bool:
@@ -198,9 +218,13 @@ def rate_scale(flags: Mapping[str, Any]) -> float:
     A step of Adam changes the merged weights in proportion to alpha, whatever the rank. rsLoRA adds sqrt(rank).
     """
     alpha, rank = flags.get("lora_alpha", LoraConfig.lora_alpha), flags.get("lora_r", LoraConfig.lora_r)
-    if not (flags.get("use_lora") and 0 < alpha < math.inf and rank > 0):  # LoraConfig reports invalid ones
+    if not flags.get("use_lora"):
         return 1.0
-    return float(LoraConfig.lora_alpha / alpha / (math.sqrt(rank) if flags.get("use_rslora") else 1.0))
+    is_valid = 0 < alpha < math.inf and rank > 0
+    if not is_valid:  # LoraConfig reports it
+        return 1.0
+    scale = float(LoraConfig.lora_alpha / alpha)
+    return scale / math.sqrt(rank) if flags.get("use_rslora") else scale
 
 
 def usual_raft_rate(flags: Mapping[str, Any]) -> float:
@@ -370,7 +394,8 @@ def of_align(given: Mapping[str, Any]) -> dict[str, Any]:
     needs = needs_of(given.get("algorithm", "raft"))
     first, *later = (one.lora_defaults if given.get("use_lora") else one.defaults for one in needs)
     defaults = derive(ALIGN, given) | dict(first)
-    if later and "temperature" in later[0] and "temperature" not in given:
+    second_has_temperature = later and "temperature" in later[0]
+    if second_has_temperature and "temperature" not in given:
         defaults["switch_temperature"] = later[0]["temperature"]
     return defaults
 

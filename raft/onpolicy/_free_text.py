@@ -51,9 +51,11 @@ def with_anchor_for_free_text(config: C, prompts: Sequence[Prompt]) -> tuple[C, 
 
 def _is_undecided(config: OnPolicyConfig) -> bool:
     """Whether this is RAFT on single responses, and neither the user nor a learned reward has decided its anchor."""
-    if not isinstance(config, AlignConfig) or config.algorithm.algorithm != "raft" or config.acting.acts:
+    if not isinstance(config, AlignConfig) or config.algorithm.algorithm != "raft":
         return False
-    return not config.is_anchored and is_open(config, "kl_loss_coefficient") and is_open(config, "kl_budget")
+    if config.acting.acts or config.is_anchored:
+        return False
+    return is_open(config, "kl_loss_coefficient") and is_open(config, "kl_budget")
 
 
 def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
@@ -65,10 +67,12 @@ def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
     columns = dict.fromkeys(column for prompt in prompts for column in prompt.extra)
     counted = (column for column in columns if _is_named_as_answer(column) or _varies(column, prompts))
     read = [*filter(checker.names, counted)]
+    if not read:
+        return "the checker reads no conditions from the rows, so it may ask for a new form of answer"
     for column in read:
         if _is_named_as_answer(column) or not _is_condition(column, prompts):
             return f"the checker has a reference, the column {column}"
-    return None if read else "the checker reads no conditions from the rows, so it may ask for a new form of answer"
+    return None
 
 
 def _varies(column: str, prompts: Sequence[Prompt]) -> bool:
@@ -79,7 +83,9 @@ def _varies(column: str, prompts: Sequence[Prompt]) -> bool:
 def _is_named_as_answer(column: str) -> bool:
     """A prompt can contain its own answer, as in extraction from a passage. Then only the name can tell."""
     words = [word.removesuffix("s") for word in words_of(folded(column))]
-    return not (_NAMES_OF_ANSWERS.isdisjoint(words) and _ENDINGS_OF_ANSWERS.isdisjoint(words[-1:]))
+    if not _NAMES_OF_ANSWERS.isdisjoint(words):
+        return True
+    return not _ENDINGS_OF_ANSWERS.isdisjoint(words[-1:])
 
 
 def _is_condition(column: str, prompts: Sequence[Prompt]) -> bool:

@@ -37,19 +37,130 @@ _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding dif
 
 def searches_its_rate(config: AlignConfig) -> bool:
     """Whether a new run searches from its first rate, in place of fitting that rate to the model's weights."""
-    is_stated = given_settings(config).is_choice("learning_rate")
+    if config.step.target_step <= 0:
+        return False
+    if given_settings(config).is_choice("learning_rate"):
+        return True
     has_rule = config.lora.use_lora and has_only_checkers(vars(config.reward))
-    return config.step.target_step > 0 and (is_stated or not has_rule)
+    return not has_rule
 
 
 class RateSearch(StepSize):
-    """The control of one iteration's training, which keeps the step within a range."""
+    """The control of one iteration's training, which keeps the step within a range.
+
+    While the search lasts, the rate can rise above its first value. Afterwards it stays below a ceiling.
+    """
+
+    def _after_iteration(self, moved: float | None) -> None:
+        self._correct_rate(moved)
+        self._prolong_search(moved)
+
+    def _correct_rate(self, moved: float | None) -> None:
+        """Change the peak if the steps so far have gone too far, or if the whole iteration would not go far enough."""
+        if moved is None:
+            return
+        if self._is_searching and self._age > _SEARCH_ITERATIONS:
+            self._end_search()
+
+        so_far = self._without_schedule(self._lower_bound(moved))
+        if so_far > self._largest:
+            self._lower_peak(so_far)
+            self._accept_rate()
+        elif self._is_too_small(moved):
+            self._raise_peak(moved)
+        elif self._is_large_enough(moved):  # otherwise the bounds do not tell yet
+            self._accept_rate()
+
+    def _raise_peak(self, moved: float) -> None:
+        growth = math.sqrt(self._aim / self._most_by_the_end(moved))
+        ceiling = self._state.ceiling
+        if ceiling is None:
+            self._state.peak = min(self.peak * min(growth, _MOST_GROWTH), self._highest_rate)
+        else:
+            self._state.peak = min(self.peak * min(growth, math.sqrt(_RANGE)), ceiling)
+
+    def _accept_rate(self) -> None:
+        has_evidence = self._smallest > 0  # responses that all tie say nothing about the rate
+        if self._is_searching and has_evidence:
+            self._end_search()
+
+    def _end_search(self) -> None:
+        self._state.ceiling = max(self.peak, self._config.training.learning_rate)
+
+    def _prolong_search(self, moved: float | None) -> None:
+        """Do not count this iteration for the search if neither its step nor an earlier one could be seen."""
+        state = self._state
+        can_rise = self._is_searching and self.peak < self._highest_rate
+        if self._age > 1 or not can_rise:
+            return
+        is_slight = sum_of_squares(state.peaks) > MOST_EXTRAPOLATION * sum_of_squares(state.rates)
+        if is_slight:
+            state.num_warming_up += 1
+            return
+        was_hidden = moved is not None and self._is_hidden(moved)
+        if not was_hidden or self._smallest <= 0:
+            return
+        if self._is_warming_up:
+            state.num_warming_up += 1
+        else:
+            state.num_hidden = min(state.num_hidden + 1, _HIDDEN_ITERATIONS)
+
+    # ------------------------------------------------------------ the conditions
+
+    @property
+    def _is_searching(self) -> bool:
+        return self._state.ceiling is None
+
+    def _is_too_small(self, moved: float) -> bool:
+        if self._is_hidden(moved):  # it cannot show that it is large enough, so it grows as far as its bound allows
+            return self._most_by_the_end(moved) < self._aim
+        return self._most_by_the_end(moved) < self._smallest
+
+    def _is_large_enough(self, moved: float) -> bool:
+        return self._lower_bound(moved) * min(self._to_the_end, MOST_EXTRAPOLATION) >= self._smallest
 
     @property
     def _age(self) -> int:
         """The number of this iteration, counted from the first one whose step could be seen."""
         state = self._state
         return state.num_iterations - state.num_warming_up - state.num_hidden
+
+    # ------------------------------------------------------------ the bounds of a measurement
+
+    def _lower_bound(self, moved: float) -> float:
+        return 0.0 if self._is_hidden(moved) else moved
+
+    def _most_by_the_end(self, moved: float) -> float:
+        """Return the upper bound of the whole iteration's KL."""
+        return (moved + _ROUNDING_ERROR * self._rounding) * self._to_the_end
+
+    @property
+    def _to_the_end(self) -> float:
+        """The KL of a whole iteration at the peak, divided by that of the steps so far.
+
+        The KL is taken to grow with the square of the rate, and in proportion to the number of steps.
+        """
+        return self._num_steps * self.peak**2 / sum_of_squares(self._state.rates)
+
+    # ------------------------------------------------------------ the range
+
+    @property
+    def _smallest(self) -> float:
+        """The KL per response below which the rate rises. Only a real selection can raise it above its first value."""
+        if not self._is_searching:
+            return self._largest / _RANGE
+        found = self._evidence.selection_kl + self._evidence.other_tokens * TEACHER_PER_TOKEN
+        weight = min(1.0, self._config.raft.raft_batch_size / _ENOUGH_PROMPTS)
+        return self._config.step.target_step / _RANGE * found * weight * self._num_repeated
+
+    @property
+    def _aim(self) -> float:
+        """The KL per response towards which the rate rises."""
+        top_of_range = self._smallest * _RANGE
+        has_learned = self._evidence.selection_kl < LEAST_JUSTIFIED
+        if has_learned:  # so its step need not outgrow the rounding
+            return top_of_range
+        return max(top_of_range, self._least_target)
 
     @property
     def _target(self) -> float:
@@ -60,68 +171,3 @@ class RateSearch(StepSize):
     def _highest_rate(self) -> float:
         lora = self._config.lora
         return highest_rate(self._config.training.learning_rate, use_lora=lora.use_lora, scale=rate_scale(vars(lora)))
-
-    @property
-    def _smallest(self) -> float:
-        """The KL per response below which the rate rises. Only a real selection can raise it above its first value."""
-        if self._state.ceiling is not None:
-            return self._largest / _RANGE
-        found = self._evidence.selection_kl + self._evidence.other_tokens * TEACHER_PER_TOKEN
-        weight = min(1.0, self._config.raft.raft_batch_size / _ENOUGH_PROMPTS)
-        return self._config.step.target_step / _RANGE * found * weight * self._num_repeated
-
-    def _after_iteration(self, moved: float | None) -> None:
-        self._correct_rate(moved)
-        self._prolong_search(moved)
-
-    def _extrapolation(self, peak: float) -> float:
-        """Return the KL of a whole iteration at this rate, divided by that of the steps so far.
-
-        The KL is taken to grow with the square of the rate, and in proportion to the number of steps.
-        """
-        return self._num_steps * peak**2 / sum_of_squares(self._state.rates)
-
-    def _prolong_search(self, moved: float | None) -> None:
-        """Do not count this iteration for the search if neither its step nor an earlier one could be seen."""
-        state = self._state
-        if self._age > 1 or state.ceiling is not None or self.peak >= self._highest_rate:
-            return
-        is_hidden = moved is not None and self._is_hidden(moved) and self._smallest > 0
-        is_slight = sum_of_squares(state.peaks) > MOST_EXTRAPOLATION * sum_of_squares(state.rates)
-        factors = [round(rate / peak, 9) for rate, peak in zip(state.rates, state.peaks, strict=True) if peak]
-        if is_slight or (is_hidden and factors[-1] > factors[0]):  # of the schedule
-            state.num_warming_up += 1
-        elif is_hidden:
-            state.num_hidden = min(state.num_hidden + 1, _HIDDEN_ITERATIONS)
-
-    def _correct_rate(self, moved: float | None) -> None:
-        """Change the peak if the steps so far have gone too far, or if the whole iteration would not go far enough."""
-        if moved is None:
-            return
-        state, peak, first_rate = self._state, self.peak, self._config.training.learning_rate
-        if state.ceiling is None and self._age > _SEARCH_ITERATIONS:
-            state.ceiling = max(peak, first_rate)
-        is_hidden, to_the_end = self._is_hidden(moved), self._extrapolation(peak)
-        lower, upper = 0.0 if is_hidden else moved, moved + _ROUNDING_ERROR * self._rounding
-        # A hidden step cannot show that it is large enough, so it grows as far as its upper bound allows.
-        target = self._smallest * _RANGE
-        if self._evidence.selection_kl >= LEAST_JUSTIFIED:  # a policy that has learned need not outgrow the rounding
-            target = max(target, self._least_target)
-        is_too_small = upper * to_the_end < (target if is_hidden else self._smallest)
-        without_schedule = sum_of_squares(state.peaks) / sum_of_squares(state.rates)
-        so_far = lower * min(without_schedule, MOST_EXTRAPOLATION)
-
-        if so_far > self._largest:  # an earlier measurement may have lowered the peak for the same steps already
-            mean_peak = math.sqrt(sum_of_squares(state.peaks) / len(state.peaks))
-            state.peak = min(peak, mean_peak * math.sqrt(self._largest / so_far))
-        elif is_too_small:
-            growth = math.sqrt(target / (upper * to_the_end))
-            if state.ceiling is None:
-                state.peak = min(peak * min(growth, _MOST_GROWTH), self._highest_rate)
-            else:
-                state.peak = min(peak * min(growth, math.sqrt(_RANGE)), state.ceiling)
-            return
-        elif lower * min(to_the_end, MOST_EXTRAPOLATION) < self._smallest:
-            return  # the bounds do not tell yet
-        if state.ceiling is None and self._smallest > 0:  # responses that all tie say nothing about the rate
-            state.ceiling = max(self.peak, first_rate)

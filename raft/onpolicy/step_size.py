@@ -135,12 +135,21 @@ class StepSize:
         """Lower the peak if the steps so far have gone too far. The KL is taken to grow with the rate's square."""
         if moved is None or self._is_hidden(moved):
             return
-        state = self._state
         if self._is_warming_up:  # the steps at the peak will go further
-            moved *= min(sum_of_squares(state.peaks) / sum_of_squares(state.rates), MOST_EXTRAPOLATION)
-        if moved > self._largest:  # an earlier measurement may have lowered the peak for the same steps already
-            mean_peak = math.sqrt(sum_of_squares(state.peaks) / len(state.peaks))
-            state.peak = min(self.peak, mean_peak * math.sqrt(self._largest / moved))
+            moved = self._without_schedule(moved)
+        if moved > self._largest:
+            self._lower_peak(moved)
+
+    def _without_schedule(self, moved: float) -> float:
+        """Return the KL that the steps so far would have reached at the peak of the schedule."""
+        state = self._state
+        return moved * min(sum_of_squares(state.peaks) / sum_of_squares(state.rates), MOST_EXTRAPOLATION)
+
+    def _lower_peak(self, moved: float) -> None:
+        """Start from the peaks of the steps, since an earlier measurement may have lowered the peak for them."""
+        state = self._state
+        mean_peak = math.sqrt(sum_of_squares(state.peaks) / len(state.peaks))
+        state.peak = min(self.peak, mean_peak * math.sqrt(self._largest / moved))
 
     @property
     def _is_warming_up(self) -> bool:

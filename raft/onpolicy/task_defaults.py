@@ -62,18 +62,24 @@ def with_budget_defaults(config: C, num_prompts: int, num_held_out: int) -> C:
         config = with_derived(config, num_raft_iteration=num_iterations)
     if is_given(config, "eval_every_n_iterations"):
         return config
-    is_checked = not has_budget and _may_evaluate_rarely(config)
-    num_responses = num_held_out * (_TRAINING_PER_HELD_OUT if has_budget else _CHECKED_PER_HELD_OUT * is_checked)
+    if has_budget:
+        num_responses = num_held_out * _TRAINING_PER_HELD_OUT
+    elif _may_evaluate_rarely(config):
+        num_responses = num_held_out * _CHECKED_PER_HELD_OUT
+    else:
+        num_responses = 0
     every = math.ceil(num_responses / (raft.num_prompts * raft.samples_per_prompt))
     return with_derived(config, eval_every_n_iterations=max(config.held_out.eval_every_n_iterations, every))
 
 
 def _may_evaluate_rarely(config: OnPolicyConfig) -> bool:
     """Whether this is a new run of RAFT with checkers, in which no evaluation decides when to stop or what to keep."""
+    if not isinstance(config, AlignConfig) or not _spaces_evaluations():
+        return False
     stopping = config.stopping
     limits = (stopping.best_min_distinct_2, stopping.best_max_kl, stopping.best_max_length_ratio)
-    decides = stopping.early_stopping != "none" or any(limit is not None for limit in limits)
-    if decides or not isinstance(config, AlignConfig) or not _spaces_evaluations():
+    has_limit_for_best = any(limit is not None for limit in limits)
+    if stopping.early_stopping != "none" or has_limit_for_best:
         return False
     return bool(with_checkers({"algorithm": config.algorithm.algorithm, "reward": config.reward.reward}))
 
@@ -86,7 +92,8 @@ def chooses_response_limit(config: OnPolicyConfig) -> bool:
 def _can_measure_responses(config: OnPolicyConfig) -> bool:
     """Whether no other flag of length refers to the limit, and no episode would have to call the user's tools."""
     sampling = config.sampling
-    return not (sampling.output_max_length_from is not None or sampling.output_min_length > 1 or config.acting.acts)
+    has_other_length_flag = sampling.output_max_length_from is not None or sampling.output_min_length > 1
+    return not has_other_length_flag and not config.acting.acts
 
 
 def fitted_to_longest_responses(config: C, longest_prompt: int, fit: Callable[[C], C]) -> C:

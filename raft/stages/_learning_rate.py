@@ -24,49 +24,59 @@ from raft.runs.run_directory import RunDirectory
 C = TypeVar("C", bound=StageConfig)
 USUAL_SIZE, LARGEST_USUAL_SIZE = 0.02, 0.06
 MANY_PAIRS, MANY_STEPS = 1000, 150
+HIGHEST_FACTOR = 6.0
 
 
 def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_steps: int = 0) -> C:
     """Settle a run's learning rate, print it with its reason, and have the run store that reason; on all ranks."""
     rate, reason = distributed.broadcast(_choose(config, run, num_pairs, num_steps))
     run.learning_rate_reason = reason
-    if distributed.is_main():
-        print(f"learning rate: {rate:g}, {reason}")
+    _say(f"learning rate: {rate:g}, {reason}")
     return with_derived(config, learning_rate=rate)
 
 
 def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     """Fit RAFT's rate to the model, unless it is fixed or searched for. A resumed run does as at its start."""
-    if not run.resumes and _is_first_rate_of_object(config):  # so that its config.yaml asks for the same search
-        rate, target = config.training.learning_rate, config.step.target_step
-        if distributed.is_main():
-            print(f"learning rate: starts at {rate:g}, as in the config object, and then follows the measured steps")
-        return with_flags(config, {"learning_rate": rate, "target_step": target})
-    if not distributed.broadcast(bool(_stored_reason(run)) if run.resumes else _can_fit(config)):
-        if config.step.target_step and not searches_its_rate(config) and distributed.is_main():  # else it has said so
-            print(f"learning rate: starts at {config.training.learning_rate:g}, and then follows the measured steps")
-        return config
-    config = with_learning_rate(config, run)
-    if config.step.target_step and distributed.is_main():
-        print(f"--target_step {config.step.target_step:g}: the rate falls if an iteration moves the model too far")
+    rate, target = config.training.learning_rate, config.step.target_step
+    if not run.resumes and _is_first_rate_of_object(config):
+        _say(f"learning rate: starts at {rate:g}, as in the config object, and then follows the measured steps")
+        return with_flags(config, {"learning_rate": rate, "target_step": target})  # so its config.yaml searches too
+    if distributed.broadcast(_follows_weights(config, run)):
+        config = with_learning_rate(config, run)
+        if target:
+            _say(f"--target_step {target:g}: the rate falls if an iteration moves the model too far")
+    elif _has_rule(config):  # a search announces itself
+        _say(f"learning rate: starts at {rate:g}, and then follows the measured steps")
     return config
 
 
+def _say(line: str) -> None:
+    if distributed.is_main():
+        print(line)
+
+
 def _has_rule(config: AlignConfig) -> bool:
+    """Whether the rate is neither fixed nor searched for."""
     return config.step.target_step > 0 and not searches_its_rate(config)
 
 
 def _is_first_rate_of_object(config: AlignConfig) -> bool:
-    return _has_rule(config) and not is_open(config, "learning_rate") and not is_given(config, "learning_rate")
+    """Whether a program has passed a config object, whose default rate the rule would replace."""
+    is_default_of_object = not is_open(config, "learning_rate") and not is_given(config, "learning_rate")
+    return is_default_of_object and _has_rule(config)
 
 
-def _can_fit(config: AlignConfig) -> bool:
+def _follows_weights(config: AlignConfig, run: RunDirectory) -> bool:
+    if run.resumes:
+        return bool(_stored_reason(run))
     return _has_rule(config) and weight_size(config.model.model_name_or_path) is not None
 
 
 def _stored_reason(run: RunDirectory) -> str:
-    stored = json_file.read_object(run.path / ENVIRONMENT) if (run.path / ENVIRONMENT).exists() else {}
-    return str(stored.get("learning_rate_reason") or "")
+    file = run.path / ENVIRONMENT
+    if not file.exists():
+        return ""
+    return str(json_file.read_object(file).get("learning_rate_reason") or "")
 
 
 def usual_rate(config: Any) -> float:
@@ -78,12 +88,15 @@ def usual_rate(config: Any) -> float:
 
 
 def _highest_factor(command: str, *, use_lora: bool, num_pairs: int, num_steps: int) -> float:
-    """Bound the factor on a command's usual rate. PPO without LoRA keeps its own, since that was not measured."""
-    if command == "reward" and use_lora:
+    """Bound the factor on a command's usual rate."""
+    if not use_lora:
+        return 1.0 if command == "ppo" else HIGHEST_FACTOR  # PPO without LoRA was not measured
+    if command == "reward":
         return 3.0 if num_pairs > MANY_PAIRS else 1.0  # a few pairs are better left to the fitted head
-    if command == "sft" and use_lora and 0 < num_steps < MANY_STEPS:  # a short run has little time to forget
-        return min(15.0, 6.0 * math.sqrt(MANY_STEPS / num_steps))
-    return 1.0 if command == "ppo" and not use_lora else 6.0
+    is_short_sft = command == "sft" and 0 < num_steps < MANY_STEPS
+    if is_short_sft:  # it has little time to forget
+        return min(15.0, HIGHEST_FACTOR * math.sqrt(MANY_STEPS / num_steps))
+    return HIGHEST_FACTOR
 
 
 def _choose(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> tuple[float, str]:

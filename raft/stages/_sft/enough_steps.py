@@ -37,7 +37,8 @@ def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[Token
         return _with_epochs(config, len(rows)) if repeats else config
     if not is_open(config, "num_train_epochs"):
         return config
-    if math.ceil(len(rows) / rows_per_step(config.training)) >= ENOUGH_STEPS or not are_labels(rows):
+    is_small = _steps_per_epoch(config, len(rows)) < ENOUGH_STEPS
+    if not is_small or not are_labels(rows):
         return config
     is_stated = given_settings(config).is_inherited("per_device_train_batch_size")
     batch_size = config.training.per_device_train_batch_size if is_stated else SMALL_BATCH
@@ -58,8 +59,12 @@ def tuned_flags(config: SFTConfig) -> list[str]:
     return [*filter(given_settings(config).is_choice, OF_THE_STEPS)]
 
 
+def _steps_per_epoch(config: SFTConfig, num_rows: int) -> int:
+    return math.ceil(num_rows / rows_per_step(config.training))
+
+
 def _with_epochs(config: SFTConfig, num_rows: int) -> SFTConfig:
-    epochs = math.ceil(ENOUGH_STEPS / math.ceil(num_rows / rows_per_step(config.training)))
+    epochs = math.ceil(ENOUGH_STEPS / _steps_per_epoch(config, num_rows))
     return with_derived(config, num_train_epochs=min(epochs, MOST_EPOCHS))
 
 
@@ -69,4 +74,6 @@ def are_labels(rows: Sequence[TokenRow]) -> bool:
     counts = Counter(tuple(compress(tokens, loss_mask)) for tokens, loss_mask in distinct.items())
     short = [count for response, count in counts.items() if len(response) <= LONGEST_LABEL]
     repeated = [count for count in short if count > 1]
-    return len(repeated) > 1 and sum(short) >= SHORT * len(distinct) and sum(repeated) >= REPEATED * len(distinct)
+    are_short = sum(short) >= SHORT * len(distinct)
+    are_repeated = len(repeated) > 1 and sum(repeated) >= REPEATED * len(distinct)
+    return are_short and are_repeated
