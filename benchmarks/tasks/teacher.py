@@ -1,6 +1,6 @@
 """Measure what a teacher is worth on the SQL example: a small student learns from its own queries, or a teacher's.
 
-    python benchmarks/tasks/teacher.py --trained_teacher output_models/sql
+    python benchmarks/tasks/teacher.py --trained_teacher output_models/sql_teacher
 
 Each way costs 240 questions with four samples each. A teacher's samples are drawn once; the seeds vary the training.
 transformers alone lets the merged students answer, in bf16.

@@ -281,7 +281,7 @@ _SAME = Derived("the value of --temperature", "", lambda flags: flags["temperatu
 
 # ------------------------------------------------------------------ the table
 
-_MEASURED = "Tuned on one small model: benchmarks/equal_time.md"
+_MEASURED = "The same time then covers more prompts and more steps"
 _ANCHORED = "benchmarks/anchor.md"
 _PUBLISHED = "benchmarks/published.md"
 _RATES = "benchmarks/rates.md"
