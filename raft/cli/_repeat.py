@@ -14,6 +14,7 @@ from typing import Any
 
 from raft.cli.schema import Schema
 from raft.core._choices import KEY, OF_A_START
+from raft.core._open_defaults import is_searched
 from raft.core.origins import Given
 from raft.core.terminal import note
 from raft.onpolicy._defaults import Default, dependent_on
@@ -55,9 +56,11 @@ class Repeat:
         values.add(kept, "inherited")
         values.rewrite({name: self.stored[name] for name in fresh if self._is_of_both_default_runs(name, fresh)})
         if self._searched_where_today_has_a_rule(values):
-            values.add({name: values[name] for name in ("learning_rate", "target_step")}, "run")
+            values.add({"learning_rate": values["learning_rate"]}, "searched")
 
-        self._say(f"because you changed {', '.join(sorted(changed))}, the run chooses again", stated, outdated, fresh)
+        causes = sorted(name for name in changed if self._outdated(fresh, {name}) & outdated & stated.keys())
+        reason = f"because you changed {', '.join(causes or sorted(changed))}, the run chooses again"
+        self._say(reason, stated, outdated, fresh)
         self._say("for this machine, the run chooses again", stated, OF_THE_MACHINE, fresh)
         if older := [f"{name} {value}" for name, value in kept.items() if name not in self._measured]:
             note(f"--config: keeping the earlier run's {', '.join(older)}")
@@ -83,7 +86,9 @@ class Repeat:
     def _changes(self, fresh: Given) -> set[str]:
         """Name the flags that the user has changed: by a flag, by an edit, or by replacing an input."""
         chosen = {name for name in fresh if name in self.schema.flags and fresh.is_choice(name)}
-        changed = {name for name in chosen - {KEY, "data_rules", *OF_A_START} if self._is_changed(name, fresh[name])}
+        implied = {name for name in chosen - self.stored.keys() if fresh.origin(name) == "run"}  # by the file's age
+        candidates = chosen - implied - {KEY, "data_rules", *OF_A_START}
+        changed = {name for name in candidates if self._is_changed(name, fresh[name])}
         deleted = set(self.stored.get(KEY, "").split())
         of_default_run = {name for name in self.stored if self.stored.is_of_default_run(name)}
         return changed | deleted | (of_default_run - fresh.keys())
@@ -103,6 +108,8 @@ class Repeat:
                 return False
             if has_other_contents(name, self.written[name], value, self.run):
                 return True
+        if self.schema.flags[name].options["reads"] and isinstance(value, str):
+            return Path(value) != Path(str(self.stored[name]))  # ./model is model
         return bool(value != self.stored[name])
 
     def _outdated(self, fresh: Given, changed: set[str]) -> set[str]:
@@ -116,10 +123,14 @@ class Repeat:
         return of_the_data | dependent_on(changed, rows, ChainMap(given, fresh, declared))
 
     def _searched_where_today_has_a_rule(self, values: Given) -> bool:
-        """Whether RAFT with LoRA searched from its rate, as up to 1.3.0. Today, a given first rate asks for that."""
-        if "second_try" not in before_later_flags(self.stored) or not values.is_inherited("learning_rate"):
+        """Whether the run keeps a default rate from which RAFT with LoRA searched, as it did up to 1.3.0."""
+        if not values.is_inherited("learning_rate"):
             return False
-        return bool(values.get("target_step") and values.get("use_lora") and has_only_checkers(values))
+        if is_searched(self.stored):
+            return True
+        predates_rule = "second_try" in before_later_flags(self.stored)
+        has_rule = values.get("target_step") and values.get("use_lora") and has_only_checkers(values)
+        return predates_rule and bool(has_rule)
 
     def _say(self, reason: str, stated: Mapping[str, Any], names: Collection[str], fresh: Given) -> None:
         replaced = [self._replacement(name, value, fresh) for name, value in stated.items() if name in names]

@@ -13,13 +13,19 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
+from raft.core._open_defaults import is_searched
 from raft.core.origins import Given, Origin, given_settings
 from raft.core.shared_files import flattened
 
 KEY = "origins"
 OF_A_START = ("output_dir", "overwrite_output_dir", "resume")
 """Flags that say how a run starts, not what it does."""
-_SOURCES: dict[str, Any] = {"chosen": "run", "derived": "inherited", "default_run": "default_run"}
+_SOURCES: dict[str, Any] = {
+    "chosen": "run",
+    "derived": "inherited",
+    "default_run": "default_run",
+    "searched": "searched",
+}
 _ALL = 0.8  # of the flags are given only by the config.yaml of an earlier release, whose choices are unknown
 _Record = dict[str, tuple[str, str]]  # the kind and the checksum of each flag
 
@@ -29,13 +35,21 @@ def record_of(config: Any, groups: Mapping[str, Any]) -> str:
     given, plain = given_settings(config), flattened(asdict(type(config)()))
     if sum(map(given.is_choice, plain)) > _ALL * len(plain):
         return ""
-    entries: dict[str, list[str]] = {"chosen": [], "derived": [], "default_run": []}
+    entries: dict[str, list[str]] = {kind: [] for kind in _SOURCES}
     for name, value in flattened(groups).items():
-        kind = "chosen" if given.is_choice(name) else "default_run" if given.is_of_default_run(name) else "derived"
+        kind = _kind_of(given, name)
         is_plain = kind == "derived" and _checksum(value) == _checksum(plain[name])
         if not is_plain and name not in (KEY, "changed_inputs", *OF_A_START):
             entries[kind].append(f"{name}={_checksum(value)}")
     return "; ".join(" ".join([kind, *its]) for kind, its in entries.items() if its)
+
+
+def _kind_of(given: Given, name: str) -> str:
+    if given.is_choice(name):
+        return "chosen"
+    if given.is_of_default_run(name):
+        return "default_run"
+    return "searched" if is_searched(given, name) else "derived"
 
 
 def as_recorded(settings: Mapping[str, Any], plain: Mapping[str, Any], origin: Origin) -> Given:
@@ -70,7 +84,7 @@ def still_derived(settings: Mapping[str, Any]) -> set[str]:
 def was_derived(settings: Mapping[str, Any], name: str) -> bool:
     """Whether a run is known not to have been given a setting."""
     record = _read(settings)
-    return bool(record) and record.get(name, ("derived",))[0] == "derived"
+    return bool(record) and record.get(name, ("derived",))[0] in ("derived", "searched")
 
 
 def _read(settings: Mapping[str, Any]) -> _Record:

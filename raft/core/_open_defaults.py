@@ -28,3 +28,8 @@ def is_open(config: Any, flag: str) -> bool:
     """Whether a run may replace the value of a flag."""
     groups = [group for group in vars(config).values() if flag in vars(group)]
     return any(Given._sources_of(group).get(flag) == "open" for group in groups)
+
+
+def is_searched(given: Given, flag: str = "learning_rate") -> bool:
+    """Whether a default rate is only the start of a search, as in 1.3.0, and so is not fitted to the model."""
+    return given._source(flag) == "searched"

@@ -27,14 +27,15 @@ Origin = Literal["user", "file", "run", "default"]
     default  no one gave it; it may depend on other flags
 """
 
-_Source = Literal[Origin, "default_run", "inherited", "open"]
+_Source = Literal[Origin, "default_run", "inherited", "searched", "open"]
 """The same, with names for values that were not chosen.
 
     default_run  from raft:default
     inherited    the default of a stored run
+    searched     the same for a rate from which that run searched, where a new run would follow a rule
     open         a default in a config that no one has seen: see ``raft.core._open_defaults``
 """
-_SHOWN_AS: dict[_Source, Origin] = {"default_run": "file", "inherited": "run", "open": "default"}
+_SHOWN_AS: dict[_Source, Origin] = {"default_run": "file", "inherited": "run", "searched": "run", "open": "default"}
 
 _recorded: dict[int, dict[str, _Source]] = {}
 """The origins in each living group, by its ``id``. A flag without an entry has the default of its group."""
@@ -90,7 +91,7 @@ class Given(dict[str, Any]):
 
     def is_inherited(self, name: str) -> bool:
         """Whether a value is the default of a stored run."""
-        return self._source(name) == "inherited"
+        return self._source(name) in ("inherited", "searched")
 
     def only(self, keeps: Callable[[str], bool]) -> Given:
         """Return a copy with some of the values."""

@@ -1,7 +1,9 @@
 """The table of defaults: what each is, when, and why, for every trainer and for evaluation. Does not import torch.
 
 A row is ``Default(flag, when, value, why)``, and later rows override earlier ones. ``--help`` and docs/defaults.md are
-made from these rows: run scripts/write_defaults.py after a change. ``task_defaults.py`` measures what needs the data.
+made from these rows: run scripts/write_defaults.py after a change. A value without a function is only described here.
+``task_defaults.py`` measures the limits, ``raft.stages._learning_rate`` the rates, and ``raft.stages._sft`` the steps
+and the anchor of SFT.
 """
 
 from __future__ import annotations
@@ -22,12 +24,13 @@ from raft.onpolicy.needs import ONLINE_DPO, needs_of
 from raft.rewards.references import has_only_checkers
 
 TARGET_STEP = 4.0
-FIRST_RATE, HIGHEST_RATE = {"lora": 1e-4, "full": 2e-6}, {"lora": 1e-3, "full": 1e-4}  # of RAFT; only a search has both
+FIRST_RATE = {"lora": 1e-4, "full": 2e-6}  # of RAFT, for weights of the usual size
+HIGHEST_RATE = {"lora": 1e-3, "full": 1e-4}  # of RAFT's search
 ANY_LENGTH = 1_000_000  # tokens of a prompt
 OF_A_TASK = ("dataset_path", "reward_model_or_path", "reward", "environment")  # without any, raft:default applies
 _ADAPTER = "use_lora lora_alpha lora_r use_rslora"
 _FILES = "dataset_path eval_dataset_path"
-_ROWS = f"{_FILES} num_rows"
+_ROWS, _TRAINED_ROWS = f"{_FILES} num_rows", "dataset_path num_rows"
 _TEXTS = "template chat_template_kwargs system columns prompt_template tools environment sql_schema"
 _PROMPTS = f"{_ROWS} model_name_or_path {_TEXTS}"
 _SIZE = f"{_ROWS} raft_batch_size num_samples_per_prompt top_reward_percentage collection_strategy"
@@ -116,6 +119,8 @@ def default_in(run: Mapping[str, Any], rows: Sequence[Default], flag: str, decla
 
 def dependent_on(changed: set[str], rows: Sequence[Default], flags: Flags) -> set[str]:
     """Name the defaults that may follow a change of some flags, directly or through other defaults."""
+    if not flags.get("use_rslora"):  # otherwise the rank does not scale a step
+        changed = changed - {"lora_r"}
     dependent: set[str] = set()
     while True:
         found = {row.flag for row in rows if row.follows(changed | dependent, flags)}
@@ -201,12 +206,12 @@ NO_CONFIG = Derived("no --config", "config", lambda flags: "config" not in flags
 TEMPERATURE = Derived("--temperature", "temperature", lambda flags: "temperature" in flags)
 FILE = Derived("your data", _FILES, lambda flags: _evaluated_file(flags))
 BUDGET, MANY = _given("max_minutes"), Derived("many held-out prompts", "")
-LABELS = Derived("a task of labels or JSON objects", f"task {_ROWS}")
-SHORT_RUN = Derived("fewer than 150 steps", _ROWS)
-FEW_LABELS = Derived("a small set of labels, and no flag for the task, the rate or the steps", _ROWS)
-UNTUNED_CHATS = Derived("conversations, and no flag for the rate or the steps", _ROWS)
+LABELS = Derived("a task of labels or JSON objects", f"task {_TRAINED_ROWS}")
+SHORT_RUN = Derived("fewer than 150 steps", _TRAINED_ROWS)
+FEW_LABELS = Derived("a small set of labels, and no flag for the task, the rate or the steps", _TRAINED_ROWS)
+UNTUNED_CHATS = Derived("conversations, and no flag for the rate or the steps", _TRAINED_ROWS)
 LARGE_WEIGHTS = Derived("a model that has unusually large weights", "model_name_or_path")
-MANY_PAIRS = Derived("over 1,000 pairs", _ROWS)
+MANY_PAIRS = Derived("over 1,000 pairs", _TRAINED_ROWS)
 ALL_WEIGHTS = Derived("--no_use_lora", "use_lora", lambda flags: flags.get("use_lora") is False)
 
 # ------------------------------------------------------------------ values

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import math
 
+from raft.core._open_defaults import is_searched
 from raft.core.origins import given_settings
 from raft.onpolicy._defaults import rate_scale
 from raft.onpolicy._step_state import LEAST_JUSTIFIED, MOST_EXTRAPOLATION, TEACHER_PER_TOKEN, sum_of_squares
@@ -36,13 +37,17 @@ _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding dif
 
 
 def searches_its_rate(config: AlignConfig) -> bool:
-    """Whether a new run searches from its first rate, in place of fitting that rate to the model's weights."""
+    """Whether a new run's settings ask for a search from the first rate, and not for a rate that fits the weights.
+
+    A run also searches if it cannot read the size of the weights: see ``raft.onpolicy.assembly``.
+    """
     if config.step.target_step <= 0:
         return False
-    if given_settings(config).is_choice("learning_rate"):
+    given = given_settings(config)
+    if given.is_choice("learning_rate") or is_searched(given):
         return True
-    has_rule = config.lora.use_lora and has_only_checkers(vars(config.reward))
-    return not has_rule
+    fitting_was_as_good = config.lora.use_lora and has_only_checkers(vars(config.reward))
+    return not fitting_was_as_good
 
 
 class RateSearch(StepSize):

@@ -436,7 +436,7 @@ class AlignTrainingConfig(OnPolicyTrainingConfig):
 
     learning_rate: float = argument(
         usual(ALIGN)["learning_rate"],
-        "Peak learning rate of AdamW. Leave it unset for RAFT, which then fits the rate to the model: see "
+        "Peak learning rate of AdamW. Leave it unset for RAFT, which then finds a rate for the model: see "
         "--target_step.",
     )
 

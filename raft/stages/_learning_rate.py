@@ -7,13 +7,13 @@ are near 0.02, so they hardly change a model whose weights are ten times that. b
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
 from raft.core._open_defaults import is_open
-from raft.core.argument import with_flags
 from raft.core.config import StageConfig
-from raft.core.origins import given_settings, is_given, with_derived
+from raft.core.origins import Given, given_settings, is_given, with_derived, with_origins
 from raft.models._weight_size import weight_size
 from raft.onpolicy._defaults import derive, usual, usual_raft_rate
 from raft.onpolicy._rate_search import searches_its_rate
@@ -40,12 +40,12 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     rate, target = config.training.learning_rate, config.step.target_step
     if not run.resumes and _is_first_rate_of_object(config):
         _say(f"learning rate: starts at {rate:g}, as in the config object, and then follows the measured steps")
-        return with_flags(config, {"learning_rate": rate, "target_step": target})  # so its config.yaml searches too
+        return replace(config, training=with_origins(config.training, Given({"learning_rate": rate}, "searched")))
     if distributed.broadcast(_follows_weights(config, run)):
         config = with_learning_rate(config, run)
         if target:
             _say(f"--target_step {target:g}: the rate falls if an iteration moves the model too far")
-    elif _has_rule(config):  # a search announces itself
+    elif _wants_fitted_rate(config):  # but the model's files do not show its weights, so the run searches
         _say(f"learning rate: starts at {rate:g}, and then follows the measured steps")
     return config
 
@@ -55,7 +55,7 @@ def _say(line: str) -> None:
         print(line)
 
 
-def _has_rule(config: AlignConfig) -> bool:
+def _wants_fitted_rate(config: AlignConfig) -> bool:
     """Whether the rate is neither fixed nor searched for."""
     return config.step.target_step > 0 and not searches_its_rate(config)
 
@@ -63,13 +63,13 @@ def _has_rule(config: AlignConfig) -> bool:
 def _is_first_rate_of_object(config: AlignConfig) -> bool:
     """Whether a program has passed a config object, whose default rate the rule would replace."""
     is_default_of_object = not is_open(config, "learning_rate") and not is_given(config, "learning_rate")
-    return is_default_of_object and _has_rule(config)
+    return is_default_of_object and _wants_fitted_rate(config)
 
 
 def _follows_weights(config: AlignConfig, run: RunDirectory) -> bool:
     if run.resumes:
         return bool(_stored_reason(run))
-    return _has_rule(config) and weight_size(config.model.model_name_or_path) is not None
+    return _wants_fitted_rate(config) and weight_size(config.model.model_name_or_path) is not None
 
 
 def _stored_reason(run: RunDirectory) -> str:
@@ -111,7 +111,7 @@ def _choose(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> t
     elif "learning_rate" in given:
         return rate, "as given"
     else:
-        reason = "as in the config object, whose defaults are not fitted to the model"
+        reason = "because the default of a config object is not fitted to the model"
     default, _ = _by_rule(config, run, num_pairs, num_steps)
     if default == rate:
         return rate, reason

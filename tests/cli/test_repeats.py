@@ -12,7 +12,10 @@ import raft
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
 from raft.core.argument import to_dict
+from raft.core.config import LoraConfig
+from raft.core.origins import origin_of
 from raft.core.shared_files import flattened
+from raft.stages.sft_config import SFTConfig
 from tests.repeats.make import HERE, STAGES, steps_of, train, write_inputs
 
 RELEASES = sorted(path.parent.name for path in HERE.parent.glob("releases/*/flags.txt"))
@@ -46,7 +49,8 @@ def test_the_config_of_a_release_repeats_its_run(commit, stage):
     assert {name: again[name] for name in stated} == stated
     before, now = json.loads((HERE / commit / "steps.json").read_text())[stage], steps_of("again")
     assert now["learning_rate"] == pytest.approx(before["learning_rate"], rel=1e-2)
-    assert now["loss"] == pytest.approx(before["loss"], abs=1e-4)
+    had_random_value_head = stage == "ppo" and commit in ("d79b153", "4e0ae99")  # a fault that no flag brings back
+    assert had_random_value_head or now["loss"] == pytest.approx(before["loss"], abs=1e-4)
 
 
 @pytest.mark.parametrize("stage", STAGES)
@@ -60,6 +64,30 @@ def test_so_does_the_config_of_a_repeated_run():
     first = repeat("align", HERE / "7c48bc65/align.yaml", run="first")
     assert repeat("align", "first/config.yaml") == first
     assert (first["second_try"], steps_of("again")) == ("false", steps_of("first"))
+
+
+def parsed(stage, file, flags):
+    return parse(COMMANDS[stage].load(())[0], f"--config {file} --output_dir new {flags}".split(), prog=stage)
+
+
+def test_a_rate_from_which_a_run_searched_stays_a_default():
+    repeat("align", HERE / "7c48bc65/align.yaml", run="first")
+    assert parsed("align", "first/config.yaml", "--no_use_lora").training.learning_rate == 2e-6
+    assert parsed("align", "first/config.yaml", "--learning_rate 3e-5").step.target_step == 0
+
+
+@pytest.mark.parametrize("flags", ["--eval_dataset_path pairs.jsonl", "--lora_r 4", "--model_name_or_path ./tiny"])
+def test_a_change_that_the_rate_does_not_depend_on_keeps_it(flags):
+    config = parsed("sft", HERE / "44c89816/sft.yaml", flags)
+    assert origin_of(config, "learning_rate") == origin_of(config, "num_train_epochs") == "run"
+
+
+def test_a_call_says_if_an_objects_own_settings_change_a_default(capsys):
+    config = SFTConfig(lora=LoraConfig(use_lora=True))
+    flags = {"model_name_or_path": "tiny", "dataset_path": "labels.jsonl", "skip": ["checks", "report"]}
+    raft.sft(config, output_dir="run", max_steps=1, **flags)
+    assert settings("run/config.yaml")["learning_rate"] == 2e-4
+    assert "the defaults are learning_rate 0.0002 (was 2e-05)" in capsys.readouterr().err
 
 
 def test_another_model_gets_its_own_rate_and_the_run_says_which_it_took(capsys):

@@ -380,10 +380,12 @@ def test_a_stored_run_keeps_its_split_if_it_started_from_an_earlier_model(task, 
         as_of_1_0_0.setattr(_seen, "_without_record", lambda model: _seen.NOTHING)
         raft.align(**flags, model_name_or_path="old/final", output_dir="run")
     raft.align(output_dir="run", resume=True, num_raft_iteration=2)
-    raft.align("run/config.yaml", num_raft_iteration=1, output_dir="again")
     assert len(read_jsonl(Path("run/held_out/0002.jsonl"))) == 40
-    assert len(read_jsonl(Path("again/held_out/0001.jsonl"))) == 10, "a new run holds out only unseen rows"
-    other = raft.align("again/config.yaml", model_name_or_path="model", output_dir="other")
+    raft.align("run/config.yaml", num_raft_iteration=1, output_dir="again")
+    assert len(read_jsonl(Path("again/held_out/0001.jsonl"))) == 40, "a repeat keeps the split"
+    raft.align(**flags, model_name_or_path="old/final", output_dir="new")
+    assert len(read_jsonl(Path("new/held_out/0001.jsonl"))) == 10, "a new run holds out only unseen rows"
+    other = raft.align("new/config.yaml", model_name_or_path="model", output_dir="other")
     assert len(read_jsonl(other.path / "held_out/0001.jsonl")) == 40, "that split was not the user's choice"
     assert raft.evaluate("run", output_dir="out")["prompts"]["num_prompts"] == 40
     assert len(on_task("run", with_initial=True, model_name_or_path="old/final")[0]) == 40

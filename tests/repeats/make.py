@@ -12,7 +12,10 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raft.cli.main import COMMANDS, main
+try:
+    from raft.cli.main import COMMANDS, main
+except ImportError:  # 0.1.0
+    from raft.cli import COMMANDS, main
 
 HERE = Path(__file__).parent.resolve()
 SAMPLING = (

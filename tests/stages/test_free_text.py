@@ -8,6 +8,7 @@ import yaml
 from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.cli.arguments import parse
+from raft.core._open_defaults import opened
 from raft.onpolicy._free_text import with_anchor_for_free_text
 from raft.onpolicy.config import AlignConfig
 from raft.rollout.prompts import Prompt
@@ -57,7 +58,7 @@ def choice(flags, rows="words to use"):
         Prompt(text, ({"role": "user", "content": text},), [], {"wanted": value, "gold_answer": value, "task": "x"})
         for text, value in ROWS[rows]
     ]
-    config, line = with_anchor_for_free_text(parse(AlignConfig, flags.split(), prog=""), prompts)
+    config, line = with_anchor_for_free_text(opened(parse(AlignConfig, flags.split(), prog="")), prompts)
     return config.algorithm.kl_loss_coefficient, config.algorithm.kl_budget, line
 
 

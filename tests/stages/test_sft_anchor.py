@@ -76,7 +76,7 @@ def test_tuned_runs_plain_texts_and_earlier_configs_get_no_anchor(train):
     train("sft --max_steps 1", "steps")
     train("sft", "text", data="texts")
     runs = ("same", "earlier", "rate", "steps", "text")
-    assert [settings(run)["data"]["kl_loss_coefficient"] for run in runs] == [1, 0, 0, 0, 0]
+    assert [settings(run)["data"]["kl_loss_coefficient"] for run in runs] == [1, 0, 1, 0, 0], "a repeat keeps it"
 
 
 def test_a_model_that_cannot_be_sampled_trains_without_it(train, monkeypatch, capsys):
