@@ -14,6 +14,7 @@ import json
 import os
 import re
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -23,7 +24,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
-from raft.core.terminal import warn_once
+from raft.core.terminal import visible
 from raft.endpoints.chat_replies import Reply, Token
 
 DAYS = 30  # after which no answer is reused
@@ -56,7 +57,7 @@ class _Command:
             if is_first:
                 reason = error.strerror if isinstance(error, OSError) else "a file is corrupt"
                 problem = f"the cache of answers in {home()} has failed ({reason}), so some may be paid for twice"
-                warn_once(f"{problem}. Delete that folder, or set XDG_CACHE_HOME.", in_trials=True)
+                _warn(f"{problem}. Delete that folder, or set XDG_CACHE_HOME.")
 
 
 _commands: list[_Command] = []  # a reward function may call a command
@@ -108,7 +109,7 @@ class Answers:
         self._turns: WeakValueDictionary[bytes, Any] = WeakValueDictionary()
         self._places: dict[bytes, list[_Place]] = {}  # the answers on offer, the oldest first
         self._taken: dict[Path, set[int]] = {}
-        self._oldest = time.time()
+        self._oldest, self._has_announced = time.time(), False
         with command.surviving():
             for path in sorted(filter(Path.is_file, folder.glob("*.txt")), key=os.path.getmtime):
                 with command.surviving(), suppress(FileNotFoundError):
@@ -174,11 +175,12 @@ class Answers:
         return None
 
     def _announce_reuse(self) -> None:
-        if self._is_lasting:
+        if self._is_lasting or self._has_announced:
             return
+        self._has_announced = True
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(self._oldest))
         fact = f"{self._flag}: continuing with the answers of a command that was interrupted ({when})"
-        warn_once(f"{fact}. If the model has changed since then, add ,cache=false.", in_trials=True)
+        _warn(f"{fact}. If the model has changed since then, add ,cache=false.")
 
     def _write(self, key: bytes, reply: Reply) -> _Place:
         line = key + json.dumps(asdict(reply)).encode() + b"\n"
@@ -194,6 +196,11 @@ class Answers:
                     os.truncate(path, start)  # half a line would spoil the next one
                 raise
         return path, start
+
+
+def _warn(text: str) -> None:
+    """Warn on any rank, because each has its own requests, and each node its own cache."""
+    print(f"warning: {visible(text)}", file=sys.stderr, flush=True)
 
 
 def _read(path: Path, start: int, key: bytes) -> Reply | None:

@@ -61,16 +61,16 @@ class ServiceClient(HttpClient):
         return min(self.settings.timeout, max(left, QUICK))
 
     def _hang(self) -> str | None:
-        is_default = isinstance(self.settings, DefaultTimeout) and self.settings.retries is None
-        if not is_default or self._silence.seconds < self._longest_silence():
+        if not isinstance(self.settings, DefaultTimeout) or self._silence.seconds < self._longest_silence():
             return None
         minutes = self._silence.seconds / 60
         return f"for {minutes:.0f} minutes: the server hangs. If it is only slow, set --reward_timeout"
 
     def _longest_silence(self) -> float:
-        # With the user's own number of retries, an example that was cut short might not be sent again.
-        is_new = not self._has_answered and self.settings.retries is None
-        return FIRST_SILENCE if is_new else LATER_SILENCE
+        if self.settings.retries is None:
+            return LATER_SILENCE if self._has_answered else FIRST_SILENCE
+        total = max(FIRST_SILENCE, 2 * QUICK * (self.settings.retries + 1))
+        return total - QUICK  # a short request follows the last attempt
 
     def _connection(self) -> http.client.HTTPConnection:
         proxy = proxy_for(self.address)

@@ -194,11 +194,14 @@ def taking(monkeypatch, *seconds):
     return clock
 
 
-@pytest.mark.parametrize(("answered", "minutes"), [((), 8), ((0,), 14)])
-def test_a_judge_that_hangs_is_given_up(far, monkeypatch, answered, minutes):
+@pytest.mark.parametrize(
+    ("answered", "flags", "minutes"),
+    [((), {}, 8), ((0,), {}, 14), ((), {"reward_retries": 3}, 8), ((0,), {"reward_retries": 3}, 8)],
+)
+def test_a_judge_that_hangs_is_given_up(far, monkeypatch, answered, flags, minutes):
     clock = taking(monkeypatch, *answered)
     with pytest.raises(UserError, match=f"for {minutes} minutes: the server hangs"):
-        toolkit.score(ROW, reward=far.llm)
+        toolkit.score(ROW, reward=far.llm, **flags)
     assert clock.now == 60 * minutes
 
 
@@ -212,6 +215,7 @@ def test_a_slow_judge_is_waited_for(far, monkeypatch, seconds, flags):
 
 
 def test_a_silent_judge_is_reported_while_the_request_waits(far, monkeypatch):
+    assert 1.1 * _silence.REPORTED_AFTER <= 120, "the manual promises two minutes"
     reported = threading.Event()
     monkeypatch.setattr(_silence, "REPORTED_AFTER", 0.01)
     monkeypatch.setattr(http_client, "_say", lambda text: "no answer for" in text and reported.set())
