@@ -30,10 +30,15 @@ def to_nf4(weight: torch.Tensor) -> tuple[torch.Tensor, Any]:
     )
 
 
+def quantizing_device() -> torch.device:
+    """Return the GPU if the command already uses it. raft merge leaves it to other programs."""
+    return distributed.device() if torch.cuda.is_initialized() else torch.device("cpu")
+
+
 def _encode(blocks: torch.Tensor, bounds: list[float]) -> tuple[torch.Tensor, torch.Tensor]:
     """Count the bounds below each scaled weight. Return two counts per byte, and each block's largest magnitude."""
-    uses_gpu = torch.cuda.is_initialized()  # raft merge leaves the GPU to other programs
-    device = distributed.device() if uses_gpu else torch.device("cpu")
+    device = quantizing_device()
+    uses_gpu = device.type != "cpu"
     packed, magnitudes = [], []
     for part in blocks.split(1 << 16 if uses_gpu else 1024 * torch.get_num_threads()):  # fills a GPU, or fits the cache
         values = part.to(device).float()

@@ -10,7 +10,7 @@ from torch import nn
 
 from raft.functional.frozen_linear import frozen_linear
 from raft.models._merged_update import Factors
-from raft.models._nf4 import BLOCK_SIZE, to_nf4
+from raft.models._nf4 import BLOCK_SIZE, quantizing_device, to_nf4
 
 
 def quantized_layer(layer: nn.Linear, bits: int, update: Factors | None = None) -> nn.Module:
@@ -58,11 +58,13 @@ class Linear8bit(nn.Module):
     def __init__(self, layer: nn.Linear) -> None:
         super().__init__()
         self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
-        weight = layer.weight.detach()
+        home = layer.weight.device
+        weight = layer.weight.detach().to(quantizing_device() if layer.weight.is_cpu else home)
         largest = weight.float().abs().amax(1, keepdim=True).clamp(min=1e-30)
-        scale = (largest / 126).bfloat16()  # 126: the rounded scale still covers the largest weight
-        self.values = nn.Parameter((weight / scale.float()).round().to(torch.int8), requires_grad=False)
-        self.scale = nn.Parameter(scale.to(weight.dtype), requires_grad=False)
+        # With 126, the rounded scale still covers the largest weight. GPUs divide by a plain number less exactly.
+        scale = (largest / torch.full_like(largest, 126)).bfloat16()
+        self.values = nn.Parameter((weight / scale.float()).round().to(torch.int8).to(home), requires_grad=False)
+        self.scale = nn.Parameter(scale.to(home, weight.dtype), requires_grad=False)
 
     @property
     def weight(self) -> torch.Tensor:
