@@ -17,7 +17,8 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
     sys.path.insert(0, root)
 
 from benchmarks.learning import print_table
-from raft.reports._verdict.balance import Balance, course
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.measure_table import course
 from raft.reports._verdict.sources import Sources
 from raft.reports.changes import paired
 from raft.reports.metrics_log import read_metrics

@@ -12,7 +12,7 @@ from typing import Any
 
 from raft.analysis.drift.run import drift_summary
 from raft.reports._verdict.history import History
-from raft.reports._verdict.onpolicy import OnPolicyRun
+from raft.reports._verdict.onpolicy import OnPolicyResults
 from raft.reports.metrics_log import read_metrics
 from raft.rollout.samples import Sample, read_samples
 from raft.runs._stored_run import settings_and_sources
@@ -48,7 +48,7 @@ def decide_verdict(
         prompts: the ``num_drawn`` of the run's ``num_available`` training prompts.
         best_iteration: that of ``best``, whose metrics say how far it has moved.
     """
-    return OnPolicyRun(
+    return OnPolicyResults(
         initial_samples=initial,
         final_samples=final,
         best_samples=best,

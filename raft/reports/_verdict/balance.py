@@ -8,12 +8,10 @@ from functools import cached_property
 from typing import Any
 
 from raft.functional._outcome import UNKNOWN, WORSE, outcome_of
-from raft.reports._verdict.costs import FAR, FAR_PER_TOKEN, MOSTLY, Cost, find_costs
+from raft.reports._verdict.costs import Cost, find_costs
 from raft.reports._verdict.equal_length import growth, has_other_length, learned_gain
-from raft.reports._verdict.measure_table import change_of, course
+from raft.reports._verdict.measure_table import course
 from raft.reports._verdict.measured import Measured
-
-__all__ = ["FAR", "FAR_PER_TOKEN", "MOSTLY", "Balance", "Cost", "change_of", "course", "joined"]
 
 
 class Balance(Measured):

@@ -12,7 +12,7 @@ from raft.functional._held_out_losses import best_step, has_risen
 from raft.functional._outcome import BETTER, UNCHANGED, UNKNOWN, WORSE
 from raft.functional.statistics import MIN_PAIRS
 from raft.reports._supervised import seen_caveat
-from raft.reports._verdict.balance import FAR_PER_TOKEN
+from raft.reports._verdict.costs import FAR_PER_TOKEN
 from raft.reports._verdict.held_out_rows import HeldOutRows, outcome_of_loss, outcome_of_score
 from raft.reports._verdict.offline_findings import of_evidence, of_labels, of_rows, of_writing
 from raft.reports._verdict.writing import (
@@ -63,7 +63,7 @@ class OfflineRun:
     rows: HeldOutRows
 
     def verdict(self) -> Verdict:
-        """Decide the outcome, and advise on the gravest trouble."""
+        """Decide the outcome, and advise on the gravest trouble. :func:`with_task_result` may overrule this."""
         use = self._model_to_use()
         flags = self._flags_to_repeat_with()
         finding, *notes = self._sentences(use)
@@ -117,7 +117,7 @@ class OfflineRun:
 
     @property
     def _is_ruined(self) -> bool:
-        """A ranking of pairs is a proxy, so a severe cost overrules it. SFT's loss measures the writing itself."""
+        """Any severe cost ruins DPO's model. SFT's is ruined by a collapse, or by severe forgetting."""
         if self.command == "dpo":
             return any(harm.is_severe for harm in self._harms)
         if has_collapsed(self._check):
@@ -171,8 +171,8 @@ class OfflineRun:
         best = self.summary.get("best_step")
         if best is None or best == self._last:
             return False
-        has_only_means = not self.rows.has_steps(best) or self._seems_worse
-        if has_only_means:
+        goes_by_means = not self.rows.has_steps(best) or self._seems_worse
+        if goes_by_means:
             return self._had_clearly_lowest_loss(best) and not self._is_ruined
         beats_initial = self.rows.outcome(0, best, self._num_candidates) == BETTER
         if not beats_initial:
@@ -194,13 +194,13 @@ class OfflineRun:
         return most_are_worse and has_risen(loss["initial"], loss["final"])
 
     def _was_ruined_after(self, step: int) -> bool:
-        """Go by the KL, because only the final model's writing is checked."""
+        """Go by DPO's KL, because only the final model's writing is checked. Other stages have no KL, so give False."""
         if not is_far(self.evaluations[self._last]):
             return False
         return self.evaluations[step].get("kl", math.inf) < FAR_PER_TOKEN
 
     def _had_clearly_lowest_loss(self, step: int) -> bool:
-        """Go by the means, where the rows are too few for an interval, or a checkpoint of format 9 lacks them."""
+        """Go by the means: 5 to 9 prompts are too few for an interval, and a checkpoint of format 9 has no rows."""
         losses = self._losses
         if not losses.keys() >= {0, step, self._last}:
             return False

@@ -32,7 +32,7 @@ class _Step(NamedTuple):
 
 
 @dataclass(frozen=True)
-class OnPolicyRun:
+class OnPolicyResults:
     """The records of a finished run, which ``raft.reports.verdict.decide_verdict`` describes."""
 
     initial_samples: Sequence[Sample]
@@ -90,11 +90,11 @@ class OnPolicyRun:
 
     @property
     def _recommends_best(self) -> bool:
-        """Whether best/ is an earlier model that beats the initial one, and final/ if that is good too."""
+        """Whether best/ is an earlier model that beats the initial one. If final/ is good, it must beat that too."""
         if not self.best_samples or not self._best_beats_initial:
             return False
-        is_final_good = self._outcome == BETTER and not self._broken_limit
-        if is_final_good:
+        is_final_proven = self._outcome == BETTER and not self._broken_limit
+        if is_final_proven:
             return self._best_beats_final
         return True
 

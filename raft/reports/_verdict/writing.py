@@ -11,7 +11,7 @@ from typing import Any
 
 from raft.functional._outcome import BETTER, UNKNOWN, outcome_of
 from raft.functional.statistics import mean_interval, plausible_range
-from raft.reports._verdict.balance import FAR, FAR_PER_TOKEN, MOSTLY
+from raft.reports._verdict.costs import FAR, FAR_PER_TOKEN, MOSTLY
 
 MOST_FORGETTING = 5.0  # factor on the perplexity of general text; benchmarks/rates.md has that of good runs
 _RUINOUS_FORGETTING = 1000.0  # the same factor for a model that no longer writes language

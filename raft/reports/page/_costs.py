@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from raft.functional.text_features import split_words
-from raft.reports._verdict.balance import Balance, Cost
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.costs import Cost
 from raft.reports._verdict.loops import is_stuck
 from raft.reports._verdict.measure_table import cells, skill_rows
 from raft.reports._verdict.measures import is_finished, is_repeating, repetition

@@ -11,7 +11,7 @@ from typing import Any
 from raft.functional.statistics import describe_interval, wilson_interval
 from raft.onpolicy.metrics import reward_is_verdict
 from raft.reports._supervised import seen_caveat, steps_to_average
-from raft.reports._verdict.balance import change_of, course
+from raft.reports._verdict.measure_table import change_of, course
 from raft.reports.changes import Pair, describe_difference
 from raft.reports.decline import held_out_warning, training_warning
 from raft.reports.labels import describe_constant

@@ -24,14 +24,14 @@ from raft.stages.sft_config import SFTConfig
 ENOUGH_STEPS, MOST_EPOCHS, SMALL_BATCH = 150, 5, 4
 LONGEST_LABEL = 32  # tokens
 SHORT, REPEATED = 0.9, 0.5  # least fractions of the rows
-OF_THE_STEPS = (
+OF_RATE_AND_STEPS = (
     *("learning_rate", "num_train_epochs", "max_steps"),
     *("per_device_train_batch_size", "gradient_accumulation_steps"),
 )
 
 
 def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[TokenRow]) -> SFTConfig:
-    """Choose the batch size and the epochs of a new run, unless its user has tuned the steps."""
+    """Choose the batch size and the epochs of a new run, unless its user has set the rate or the steps."""
     if config.data.task:  # its reward says whether only the data's own response is right
         repeats = not is_given(config, "num_train_epochs") and _matches_references(config.data.task)
         return _with_epochs(config, len(rows)) if repeats else config
@@ -40,15 +40,15 @@ def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[Token
     is_small = _steps_per_epoch(config, len(rows)) < ENOUGH_STEPS
     if not is_small or not are_labels(rows):
         return config
-    is_stated = given_settings(config).is_inherited("per_device_train_batch_size")
-    batch_size = config.training.per_device_train_batch_size if is_stated else SMALL_BATCH
-    longer = _with_epochs(with_derived(config, per_device_train_batch_size=batch_size), len(rows))
-    flags = f"--per_device_train_batch_size {batch_size} --num_train_epochs {longer.training.num_train_epochs}"
+    is_of_earlier_run = given_settings(config).is_inherited("per_device_train_batch_size")
+    batch_size = config.training.per_device_train_batch_size if is_of_earlier_run else SMALL_BATCH
+    proposed = _with_epochs(with_derived(config, per_device_train_batch_size=batch_size), len(rows))
+    flags = f"--per_device_train_batch_size {batch_size} --num_train_epochs {proposed.training.num_train_epochs}"
     given = tuned_flags(config)
     if not given:
         note(f"a small set of labels needs more steps, so this run has {flags}")
-        run.started_with |= step_size(longer.training)  # which a resumed run keeps
-        return longer
+        run.started_with |= step_size(proposed.training)  # which a resumed run keeps
+        return proposed
     if "max_steps" not in given:
         note(f"with --{given[0]}, this run takes one pass. A small set of labels often needs more steps: {flags}")
     return config
@@ -56,7 +56,7 @@ def with_enough_steps(config: SFTConfig, run: RunDirectory, rows: Sequence[Token
 
 def tuned_flags(config: SFTConfig) -> list[str]:
     """List the flags for the rate and the steps that the user has chosen."""
-    return [*filter(given_settings(config).is_choice, OF_THE_STEPS)]
+    return [*filter(given_settings(config).is_choice, OF_RATE_AND_STEPS)]
 
 
 def _steps_per_epoch(config: SFTConfig, num_rows: int) -> int:
