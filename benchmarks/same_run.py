@@ -99,7 +99,10 @@ def content(run: Path, name: str) -> Any:
         return load_file(path)
     text = path.read_bytes().decode("utf-8", errors="backslashreplace")
     if path.suffix == ".json":
-        return without_clock(json.loads(text))
+        value = without_clock(json.loads(text))
+        if path.name == "state.json":
+            value.pop("precaution", None)  # it follows the flags for saving, like config.yaml
+        return value
     lines = text.replace(str(run), "RUN").splitlines()
     if name == "metrics.jsonl":
         return numbered([without_clock(json.loads(line)) for line in lines])

@@ -97,7 +97,7 @@ class _SftRun(TypedDict, total=False):
     seed: int
     ddp_timeout: int
     origins: Text
-    skip: Literal["best", "checks", "report", "token_rows"] | Sequence[Literal["best", "checks", "report", "token_rows"]]
+    skip: Literal["best", "checks", "report", "embeddings"] | Sequence[Literal["best", "checks", "report", "embeddings"]]
 
 
 class _SftStopping(TypedDict, total=False):

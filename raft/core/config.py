@@ -239,10 +239,10 @@ class RunConfig:
         "", "Written into a run's config.yaml, to tell your settings from defaults. Never set it.", on_resume="free"
     )
     _: KW_ONLY
-    skip: list[Literal["best", "checks", "report", "token_rows"]] = argument(
+    skip: list[Literal["best", "checks", "report", "embeddings"]] = argument(
         [],
         "Default work to omit. best: best/. checks: the tests of the model after sft, reward and dpo. report: pictures "
-        "and report.html. token_rows: LoRA trains only the embeddings of --add_tokens.",
+        "and report.html. embeddings: LoRA trains only the embeddings of --add_tokens.",
         on_resume="free",
     )
 

@@ -8,7 +8,9 @@ checkpoint's ``best_iteration``, which counts steps in the stages that have no i
 from __future__ import annotations
 
 import errno
+import os
 import shutil
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -81,8 +83,18 @@ def delete_best(run: Path) -> str:
     return "best/"
 
 
+def delete_all_best(run: Path) -> str:
+    """Do the same for ``best/`` and for the models that were set aside."""
+    earlier = [*run.glob("checkpoints/*.best")]
+    for path in earlier:
+        shutil.rmtree(path.rename(path.with_name(f"{path.name}.part")))
+    return "best/" if delete_best(run) or earlier else ""
+
+
 def with_first_claim(
-    run: Path, write: Callable[[], T], deletions: Sequence[Callable[[Path], str]] = (delete_precautions, delete_best)
+    run: Path,
+    write: Callable[[], T],
+    deletions: Sequence[Callable[[Path], str]] = (delete_precautions, delete_all_best),
 ) -> T:
     """Write a result, on all ranks together. While the disk or the quota is full, delete extras and try again."""
     deleted = (from_rank_0(partial(delete, run)) for delete in deletions)
@@ -91,9 +103,24 @@ def with_first_claim(
             return write()
         except OSError as error:
             lacks_room = error.errno in (errno.ENOSPC, errno.EDQUOT) and is_known_to_all(error)
-            if not lacks_room or not (name := next(filter(None, deleted), "")):
+            if not lacks_room or not from_rank_0(partial(_is_safe_to_delete, run)):
+                raise
+            if not (name := next(filter(None, deleted), "")):
                 raise
             warn_once(f"deleted {name}, because the run's result did not fit ({error.strerror})")
+
+
+def _is_safe_to_delete(run: Path) -> bool:
+    """If not even one block fits, others may have exceeded the quota. Deleting would then only lose the weights."""
+    if (run / "final").is_dir():
+        return True
+    try:
+        with tempfile.TemporaryFile(dir=run, buffering=0) as file:
+            file.write(bytes(4096))
+            os.fsync(file.fileno())
+    except OSError:
+        return False
+    return True
 
 
 def _earlier_best(run: Path, iteration: int) -> Path:

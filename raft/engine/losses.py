@@ -15,6 +15,7 @@ from raft.data.tokens.batching import Batch
 from raft.engine.sums import LossSums
 from raft.functional._as_sampled import as_sampled
 from raft.functional.losses import sft_loss
+from raft.internals._token_rows import has_rows_apart
 from raft.internals.of_deepspeed import full_shape, is_partitioned
 from raft.internals.patching import patched
 from raft.models.forward import head_inputs, read, target_logits
@@ -78,7 +79,8 @@ def _in_place_of_head(
     head = model.get_output_embeddings()
     # models.forward sets this attribute. It is false if the model changes the head's output, as Gemma 2 does.
     head_gives_logits = getattr(head, "raft_gives_logits", False)
-    if is_partitioned(head.weight) and type(head) is torch.nn.Linear and head_gives_logits:
+    calls_no_module = type(head) is torch.nn.Linear or has_rows_apart(head)
+    if is_partitioned(head.weight) and calls_no_module and head_gives_logits:
         # ZeRO-3 gathers the head's weights at each call, which hangs if the ranks have different numbers of chunks.
         # The chunks therefore run inside one call of the head, which returns their result in place of the logits.
         with patched(head, {"forward": partial(compute, head.forward)}):

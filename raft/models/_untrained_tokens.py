@@ -24,7 +24,7 @@ MIN_LIKENESS, MAX_COSINE = 0.4, 0.8
 In SmolLM2, Granite 4.0 and DistilGPT2, random rows reach 0.35 of the median, and noisy copies a cosine of 0.9 or more.
 """
 NUM_ORDINARY = 32
-WAY_OUT = "For vLLM, merge the adapter with raft merge, or keep it plain with --skip token_rows."
+WAY_OUT = "For vLLM, merge the adapter with raft merge, or keep it plain with --skip embeddings."
 
 
 def is_frozen(model: Any, layer: Any, lora: LoraConfig) -> bool:

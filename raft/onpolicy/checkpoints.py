@@ -18,11 +18,13 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed, signals
-from raft.core._extras import Extra, failing_together
+from raft.core._extras import Extra, extra, failing_together
 from raft.core.memory import device_memory
+from raft.core.terminal import warn_once
 from raft.data import _seen
 from raft.engine._keeping import (
     SAVED_PER_WEIGHT,
+    delete_all_best,
     delete_best,
     delete_earlier_best,
     is_overdue,
@@ -137,12 +139,19 @@ class Checkpoints:
             return seconds_to_write(minutes, self._export_bytes + checkpoint, [])
         return seconds_to_write(minutes, self._export_bytes, [] if self._minutes is None else [checkpoint])
 
-    def _may_write(self, name: str, size: int) -> bool:
+    def _may_write(self, name: str, size: int, *, replaces: bool = False) -> bool:
+        """Whether an extra leaves enough for ``final/``. One that replaces another needs its space only briefly."""
         flags, final, taken = self.config.raft, self._export_bytes, sum(self.progress.seconds.values())
-        share_left = 1 - self.progress.iteration / max(1, flags.num_raft_iteration)
-        room = 2 * final + int(share_left * self.sample_bytes)
+        room = 0 if replaces else self._bytes_to_come
         path = self.directory.path
         return may_write(path, name, size, final=final, room=room, minutes=flags.max_minutes, taken=taken)
+
+    @property
+    def _bytes_to_come(self) -> int:
+        """The space for ``final/``, the remaining samples, and a checkpoint that the user has asked for."""
+        share_left = 1 - self.progress.iteration / max(1, self.config.raft.num_raft_iteration)
+        checkpoint = SAVED_PER_WEIGHT * self._num_trained if self._is_asked else 0
+        return 2 * self._export_bytes + int(share_left * self.sample_bytes) + checkpoint
 
     def _has_failed(self, name: str) -> bool:
         """Wait for the latest attempt at an extra, which may be in the backlog. All ranks must ask together."""
@@ -229,7 +238,12 @@ class Checkpoints:
             with failing_together():
                 if distributed.is_main():  # first, so that no checkpoint has seen more than the record says
                     self._seen_writer()(self.directory.path)
-            save_checkpoint(self.engines, self.directory, number, state, keep=keep, within=within, needs=journal_files)
+            options: dict[str, Any] = {"keep": keep, "within": within, "needs": journal_files}
+            write = partial(save_checkpoint, self.engines, self.directory, number, state, **options)
+            if is_precaution or self.directory.backlog.defers:  # a thread's error comes too late for another try
+                write()
+            else:
+                with_first_claim(self.directory.path, write, [delete_all_best])
         if distributed.is_main():
             self.directory.backlog.add(delete_earlier_best, self.directory.path, self.exported_best)
             self.directory.backlog.mark()
@@ -250,16 +264,32 @@ class Checkpoints:
                 if self.exported_best and is_outdated and distributed.is_main():
                     backlog.add(set_best_aside, path, self.exported_best)
                     backlog.mark()
-            if "best" not in self.config.run.skip and self._may_write("best/", self._export_bytes):
+            if self._may_write_best():
                 self.export("best")
             elif is_outdated:
                 backlog.add(self._delete_outdated_best)
         self._attempts["best"], self.exported_best = saving, iteration
 
+    def _may_write_best(self) -> bool:
+        if "best" in self.config.run.skip:
+            return False
+        has_best = distributed.broadcast((self.directory.path / "best").is_dir())
+        return self._may_write("best/", self._export_bytes, replaces=has_best)
+
     def _delete_outdated_best(self) -> None:
         """The run's records name the best iteration, so ``best/`` must have that policy or none."""
-        if distributed.is_main():
-            delete_best(self.directory.path)
+        if distributed.is_main() and delete_best(self.directory.path):
+            warn_once("deleted best/, because a later policy is the best, and was not saved there")
+
+    def _share_final_with_best(self) -> None:
+        """Write a last ``best/`` that has lacked the time or the space. Links need neither."""
+        is_best = 0 < self.progress.iteration == self.progress.best_iteration
+        if not is_best or "best" in self.config.run.skip or not distributed.is_main():
+            return
+        path = self.directory.path
+        if not (path / "best").is_dir():
+            with extra("sharing the weights of final/ with best/"):
+                export_again(path / "final", path / "best")
 
     def export(self, name: str) -> None:
         """Save the policy for transformers, or its adapter for peft, to the folder ``name`` of the run directory.
@@ -274,6 +304,7 @@ class Checkpoints:
             self._attempts[name] = saving
         else:
             with_first_claim(self.directory.path, partial(self._export, name))
+            self._share_final_with_best()
 
     def _is_written(self, name: str) -> bool:
         if name not in self._attempts:

@@ -73,6 +73,7 @@ def main(config: DPOConfig) -> Path:
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, {"preference"}, run)
     new = NewTokens.find(config, run, tokenizer, data.rows)
+    config = new.recorded_in(config)
     tokenizer = with_ordinary(tokenizer, config.model, new.ordinary)
     template = ConversationTemplate(tokenizer, config.model.template)
     config = config if run.resumes else with_length_of_data(config, data)

@@ -41,7 +41,6 @@ from raft.stages._offline.conclusion import conclude, print_verdict
 from raft.stages._offline.data_length import with_length_of_data
 from raft.stages._offline.data_set import load_data_set, seen_in_run, within_context
 from raft.stages._offline.evidence import held_out_texts
-from raft.stages._offline.general_texts import Forgetting
 from raft.stages._offline.new_tokens import NewTokens
 from raft.stages._offline.writing_check import NUM_SURVEYED, WritingCheck, is_free_text
 from raft.stages._sft.anchor import SftAnchor, with_default_anchor
@@ -112,7 +111,7 @@ def _train(config: SFTConfig) -> _Trained:
     evidence = held_out_texts(config, data.held_out, data.shown if data.held_out else [], data.template, data.seen)
     data.shown = []  # they can take much memory
     if config.data.kl_loss_coefficient:
-        anchor = SftAnchor(config, engine, data.template, Forgetting(engine, data.template, batching))
+        anchor = SftAnchor(config, engine, data.template, batching)
         training = replace(training, second_loss=anchor, after_step=anchor.after_step)
     metrics = training.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     save = partial(export, engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
@@ -133,11 +132,14 @@ def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, KINDS, run)
     new = NewTokens.find(config, run, tokenizer, data.rows)
+    config = new.recorded_in(config)
     tokenizer = with_ordinary(tokenizer, config.model, new.ordinary)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     is_chat_model = bool(tokenizer.chat_template)  # before the run gives it a template
     template = ConversationTemplate(tokenizer, config.model.template)
-    config = config if run.resumes else with_default_anchor(with_length_of_data(config, data), data.rows)
+    if not run.resumes:
+        config = with_length_of_data(config, data)
+        config = with_default_anchor(config, data.rows)
     kept = KeptTokens(run, template)
     train, held_out = load_data(config, template, run, data, kept)
     advise_holding_out(config, data)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import KW_ONLY, dataclass, field
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -21,6 +21,7 @@ from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine._by_row import evaluate_by_row
+from raft.engine._keeping import delete_all_best, with_first_claim
 from raft.engine._second_loss import SecondLoss
 from raft.engine.build import initial_weights
 from raft.engine.engine import Engine
@@ -136,7 +137,8 @@ class SupervisedTrainer:
             exports_now = config.data.export_steps > 0 and step % config.data.export_steps == 0
             take_stock(evaluates=exports_now or interval.is_due(engine, progress))
             if exports_now:
-                self._export(run.path / f"exports/{step:06d}", config, engine, tokenizer)
+                write = partial(self._export, run.path / f"exports/{step:06d}", config, engine, tokenizer)
+                with_first_claim(run.path, write, [delete_all_best])
             checkpoints.save_if_due()
         self._complete_rows(engine)
         if progress.stopped and distributed.is_main():

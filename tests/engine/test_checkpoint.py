@@ -321,7 +321,8 @@ def test_after_a_crash_the_old_checkpoint_is_the_latest(
             patched.setattr(os, "replace", fail)
         with pytest.raises(OSError, match=r"killed|no space"):
             save(checkpoints, 4, engine=FailingEngine if when == "saving" else FakeEngine)
-    assert names(checkpoints) == ["000002", "000004.part"]
+    assert names(checkpoints) == ["000002"]
+    (checkpoints / "000004.part").mkdir()  # a killed process cannot clean up
     engine = FakeEngine()
     assert load_latest({"model": engine}, run)["number"] == 2  # type: ignore[arg-type]
     assert engine.num_steps == 2

@@ -682,7 +682,7 @@ def test_limits_of_the_best_policy_and_early_stopping(
     monkeypatch.setattr("raft.onpolicy.evaluation.held_out_metrics", metrics)
     monkeypatch.setattr("raft.stages.onpolicy.summarize", lambda run, progress, group_by: progress)
     monkeypatch.setattr("raft.stages.onpolicy.write_before_after", lambda run, summary: None)
-    monkeypatch.setattr("raft.stages.onpolicy.screen_verdict", lambda run, summary: "")
+    monkeypatch.setattr("raft.stages.onpolicy.last_lines", lambda run, summary: "")
     monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
     settings = {"num_raft_iteration": 6, "best_min_distinct_2": 0.8, "early_stopping": "level"}
     run = align(**settings)

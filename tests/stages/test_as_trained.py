@@ -201,7 +201,7 @@ def test_an_untrained_end_token_is_trained_in_every_setting(flags, num_processes
     assert 0.005 < (before - after).abs().max() < 0.03
 
 
-@pytest.mark.parametrize("line", [f"{ALIGN} --reward rule:length,max=3", f"{LEARN} --max_steps 1 --skip token_rows"])
+@pytest.mark.parametrize("line", [f"{ALIGN} --reward rule:length,max=3", f"{LEARN} --max_steps 1 --skip embeddings"])
 def test_an_end_token_that_cannot_be_trained_is_named(line):
     as_base_model(is_untrained=True)
     printed = published.in_processes(f"{line} --model_name_or_path base --use_lora --output_dir run", 1)

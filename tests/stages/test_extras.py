@@ -3,13 +3,15 @@
 import errno
 import json
 import os
+import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raft.cli.main import main
 from raft.core._extras import STRICT
-from raft.runs.manifest import write_manifest
+from raft.runs.manifest import HashedFile, write_manifest
 from tests.conftest import run_ranks
 from tests.stages.test_offline_care import assert_same_weights, crash, logged
 from tests.stages.test_offline_care import clock as clock
@@ -18,6 +20,7 @@ from tests.stages.test_offline_care import train as train
 pytestmark = pytest.mark.usefixtures("no_curves")
 LEARNS = "--eval_dataset_path pairs.jsonl --num_train_epochs 2 --max_steps 6 --eval_steps 3 --learning_rate 1e-3"
 SAMPLES = "--reward peak.py:score --num_raft_iteration 2 --raft_batch_size 2 --output_max_length 4 --num_eval_prompts 2"
+SAMPLES += " --num_train_epochs 1"  # so an iteration has one step
 SAMPLES += " --eval_every_n_iterations 1 --kl_num_responses 0 --no_discard_unfinished --no_reward_self_test"
 LINES = {
     "sft": f"sft {LEARNS}",
@@ -105,6 +108,47 @@ def test_a_checkpoint_that_was_asked_for_does_not_give_way(train, monkeypatch):
     assert "checkpoints" in names()
 
 
+def test_no_weights_are_deleted_if_others_have_exceeded_the_quota(train, monkeypatch):
+    monkeypatch.setattr(EXPORT, lambda folder: "final.part" in folder.parts and quota())
+    monkeypatch.setattr("raft.engine._keeping.tempfile", SimpleNamespace(TemporaryFile=lambda **_: quota()))
+    train(f"{LINES['align']} --skip report", code=2)
+    assert names() >= {"best", "checkpoints"}
+
+
+@pytest.mark.parametrize(("stage", "flag"), [("sft", "save_steps 4"), ("align", "save_every_n_iterations 1")])
+def test_best_gives_way_to_a_checkpoint_that_was_asked_for(train, monkeypatch, capsys, stage, flag):
+    write = HashedFile.write
+    monkeypatch.setattr(CHECKPOINT, lambda *given: quota() if Path("run/best").exists() else write(*given))
+    train(f"{LINES[stage]} --{flag} --skip checks report")
+    assert "deleted best/" in capsys.readouterr().err
+    assert names() >= {"final", "checkpoints"}
+
+
+def test_a_better_policy_replaces_best_on_a_disk_that_is_nearly_full(train, monkeypatch):
+    Path("peak.py").write_text(
+        "def score(responses, trainer_state):\n"
+        "    return [{1: 50, 2: 99}.get(trainer_state.global_step, 0) + len(one) / 99 for one in responses]"
+    )
+
+    def usage(_):
+        weights = [*Path("run").glob("best/*.safetensors")]
+        return SimpleNamespace(free=2 * weights[0].stat().st_size if weights else 10**12)
+
+    monkeypatch.setattr("raft.engine._keeping.shutil", SimpleNamespace(**vars(shutil) | {"disk_usage": usage}))
+    assert train(f"{LINES['align']} --num_raft_iteration 3 --use_lora false --skip report")["best_iteration"] == 2
+    assert "best" in names()
+
+
+@pytest.mark.parametrize("num_calls", [0, 1])
+def test_a_failure_of_the_default_anchor_is_a_warning(train, monkeypatch, capsys, num_calls):
+    losses = iter([1.0] * num_calls)
+    monkeypatch.setattr("raft.stages._offline.general_texts.Forgetting._loss", lambda _: next(losses, None) or bug())
+    Path("chats.jsonl").write_text("".join(f'{{"prompt": "{n}?", "completion": "It is {n}."}}\n' for n in range(48)))
+    train("sft --skip checks report", data="chats")
+    assert "the anchor failed (KeyError: 'oops')" in capsys.readouterr().err
+    assert "final" in names()
+
+
 @pytest.mark.parametrize(
     ("stage", "place", "name"),
     [
@@ -175,7 +219,8 @@ def test_iterations_leave_the_time_for_final(train, monkeypatch):
     for module in ("_time_limit", "_keeping"):
         monkeypatch.setattr(f"raft.engine.{module}.BYTES_PER_SECOND", 1)
     assert train(f"{LINES['align']} --max_minutes 60 --skip report")["num_iterations"] == 1
-    assert names() & {"final", "best", "checkpoints"} == {"final"}
+    assert names() & {"final", "best", "checkpoints"} == {"final", "best"}
+    assert all(file.samefile(f"run/final/{file.name}") for file in Path("run/best").glob("*.safetensors"))
 
 
 def test_the_plan_counts_them(tiny_model, capsys):

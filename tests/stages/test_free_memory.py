@@ -43,7 +43,7 @@ def machine(monkeypatch):
         }
         for name, answer in answers.items():
             monkeypatch.setattr(torch.cuda, name, answer)
-        monkeypatch.setattr(memory, "_free_host_memory", lambda: int(host * GIB), raising=False)
+        monkeypatch.setattr(memory, "_free_host_memory", lambda: int(host * GIB))
 
     return install
 
@@ -194,7 +194,7 @@ def test_a_second_start_counts_no_training_pass_again(plan, tmp_path, monkeypatc
         return plan(f"{LOOP} --temperature 1 --algorithm raft++ {flags}")["peaks"]["training"]
 
     monkeypatch.setenv("XDG_CACHE_HOME", os.fspath(tmp_path))
-    monkeypatch.setattr(memo, "_STORED_FROM", 0, raising=False)
+    monkeypatch.setattr(memo, "_STORED_FROM", 0)
     monkeypatch.setattr(estimate, "_count", counting)
     first = peak("")
     assert (peak("--seed 7"), counted) == (first, [])

@@ -147,7 +147,7 @@ def test_an_adapter_stays_plain_only_if_the_tokens_look_learned(start, base, cap
     rows[-1] = starts.get(start, rows[-1])
     model.save_pretrained("base")
     raft(f"sft --model_name_or_path base {RUN} --use_lora --skip checks")
-    expected, way_out = (None, "name them in --add_tokens") if start == "learned" else ([384], "--skip token_rows")
+    expected, way_out = (None, "name them in --add_tokens") if start == "learned" else ([384], "--skip embeddings")
     assert trained_rows() == expected
     assert way_out in capsys.readouterr().err
 
@@ -161,10 +161,11 @@ def test_skipping_leaves_only_the_named_rows_for_the_whole_run(command, expected
     model.lm_head.weight.data[end] = model.lm_head.weight.data[9]
     model.save_pretrained("base")
     line = f"{command} --model_name_or_path base {RUN} --use_lora --save_steps 1 --validation_split_percentage 0"
-    raft(f"{line} --max_steps 1 --skip checks token_rows")
+    raft(f"{line} --max_steps 1 --skip checks embeddings")
     assert trained_rows() == expected
     raft(f"{line} --max_steps 2 --skip checks --resume")
     assert trained_rows() == expected
+    assert "- embeddings" in Path("run/config.yaml").read_text()
 
 
 @pytest.mark.parametrize("family", ["gemma", "llama"])  # tied and scaled, or neither
@@ -196,8 +197,10 @@ import os, sys
 from raft.cli.main import main
 from raft.engine import losses
 os.chdir(sys.argv[1])
-losses.MAX_LOGITS = 800
+losses.MAX_LOGITS, sizes, loss = 800, [], losses.sft_loss
+losses.sft_loss = lambda logits, targets: sizes.append(logits.requires_grad and logits.numel()) or loss(logits, targets)
 assert main(sys.argv[2].split()) == 0
+assert 0 < max(sizes) <= 800
 """
 
 
@@ -208,6 +211,7 @@ def test_two_ranks_under_zero3_train_the_rows_as_one_process_does(is_tied, resum
     line = (
         f"sft --model_name_or_path base {RUN} --use_lora --lora_dropout 0 --lr_scheduler_type constant --save_steps 1"
     )
+    line += " --num_train_epochs 3"
     raft(f"{line} --max_steps 3 --output_dir whole --skip checks")
     if resumes:
         raft(f"{line} --max_steps 1 --skip checks")

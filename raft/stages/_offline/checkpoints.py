@@ -6,6 +6,7 @@ import shutil
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -83,7 +84,11 @@ class Checkpoints:
         state = self.progress.as_state() | self.clock.as_state() | {"held_out_digest": self.held_out_digest}
         state |= {"num_held_out": self.num_held_out, "precaution": is_precaution}
         self.before_save()
-        save_checkpoint({"model": self.engine}, self.run, step, state)
+        write = partial(save_checkpoint, {"model": self.engine}, self.run, step, state)
+        if is_precaution:
+            write()
+        else:
+            _keeping.with_first_claim(self.run.path, write, [_keeping.delete_all_best])
         with failing_together():
             if distributed.is_main():
                 _keeping.delete_earlier_best(self.run.path, self.progress.exported_best)
@@ -125,7 +130,10 @@ class Checkpoints:
     def _may_write(self, name: str, size: int, *, is_timed: bool = True) -> bool:
         final, taken = self._export_bytes, self.clock.seconds
         minutes = self.clock.minutes if is_timed else None
-        return _keeping.may_write(self.run.path, name, size, final=final, room=2 * final, minutes=minutes, taken=taken)
+        room = 2 * final
+        if self._is_asked and name == "best/":
+            room += self._checkpoint_bytes
+        return _keeping.may_write(self.run.path, name, size, final=final, room=room, minutes=minutes, taken=taken)
 
 
 def delete_precaution(run: Path) -> None:

@@ -7,11 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import compress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from zipfile import BadZipFile, ZipFile
 
 from raft.core import json_file
-from raft.core.config import LoraConfig
+from raft.core.argument import with_flags
+from raft.core.config import LoraConfig, StageConfig
 from raft.core.errors import UserError
 from raft.core.terminal import note, warn_once
 from raft.data.chat._own_tokens import own_tokens
@@ -26,6 +27,7 @@ from raft.models.end_token import PROBLEM, end_to_train
 from raft.models.sharding import is_sharded
 from raft.runs.run_directory import RunDirectory
 
+C = TypeVar("C", bound=StageConfig)
 FILE = "new_tokens.json"
 
 
@@ -36,7 +38,7 @@ class NewTokens:
     Attributes:
         ordinary: special tokens that the run's tokenizer has as ordinary ones.
         trained: IDs whose embeddings LoRA trains too, apart from the end token; None until they are chosen.
-        only_named: whether the run began with ``--skip token_rows``.
+        only_named: whether the run began with ``--skip embeddings``.
         stored_in: the run that these choices were read from.
     """
 
@@ -54,11 +56,11 @@ class NewTokens:
     @classmethod
     def find(cls, config: Any, run: RunDirectory, tokenizer: Any, rows: Iterable[Row]) -> NewTokens:
         """Begin the choices of a new run, or read those of a resumed one."""
-        only_named = config.lora.use_lora and "token_rows" in config.run.skip
+        only_named = config.lora.use_lora and "embeddings" in config.run.skip
         if run.resumes:
             stored = cls.of_run(run.path)
             if only_named and not stored.only_named:
-                warn_once("--skip token_rows applies only to a new run. This one keeps the adapter that it began with.")
+                warn_once("--skip embeddings applies only to a new run. This one keeps the adapter that it began with.")
             return stored
         named = getattr(config.data, "add_tokens", ())
         if named and (missing := sorted({*named} - tokenizer.get_vocab().keys())):
@@ -69,6 +71,15 @@ class NewTokens:
                 "ordinary ones, so that decoding keeps them."
             )
         return cls(ordinary, None, only_named)
+
+    def recorded_in(self, config: C) -> C:
+        """Let ``--skip`` say what the run began with, so that its config.yaml repeats it after a resume, too."""
+        skip: list[str] = [name for name in config.run.skip if name != "embeddings"]
+        if self.only_named:
+            skip.append("embeddings")
+        if self.stored_in is None or {*skip} == {*config.run.skip}:
+            return config
+        return with_flags(config, {"skip": skip})
 
     def to_train(
         self,
@@ -95,7 +106,7 @@ class NewTokens:
         is_end_frozen = self.only_named or self._began_plain(model)
         end = [] if is_end_frozen else end_to_train(model, lora, template, has_turns=has_turns)
         if is_end_frozen and text not in (named or ()) and untrained(head, [last]):
-            remedy = "A new run without --skip token_rows trains its embedding."
+            remedy = "A new run without --skip embeddings trains its embedding."
             warn_once(f"{PROBLEM.format(text)}, so the result may not stop. {remedy}")
         if self.trained is None:
             asked, unasked = _needed(model, tokenizer, rows, named, last, trains_end=bool(end))
@@ -118,7 +129,7 @@ class NewTokens:
             return _listed(tokenizer.convert_ids_to_tokens(sorted(tokens)))
 
         if self.only_named and unasked:
-            warn_once(f"--skip token_rows: LoRA alone may not teach the added tokens {listed(unasked)}.")
+            warn_once(f"--skip embeddings: LoRA alone may not teach the added tokens {listed(unasked)}.")
         if not (chosen := asked if self.only_named else asked | unasked):
             return []
         problem = f"LoRA alone cannot teach the added tokens {listed(chosen)}"

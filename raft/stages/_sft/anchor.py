@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -24,6 +25,7 @@ from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
+from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
@@ -48,7 +50,7 @@ _TOKENS, _SKETCHES, _START = "anchor/tokens", "anchor/sketches", "anchor/start" 
 
 
 def with_default_anchor(config: SFTConfig, rows: Sequence[Row]) -> SFTConfig:
-    """Give a new run the anchor, unless its user has tuned the steps, or its data has plain texts."""
+    """Give a new run the anchor, unless its user has set the rate or the steps, or its data has plain texts."""
     if not is_open(config, "kl_loss_coefficient"):
         return config
     if tuned_flags(config) or any(row.kind == "text" for row in rows):
@@ -74,18 +76,22 @@ class SftAnchor:
 
     policy_factor = 1.0
 
-    def __init__(
-        self, config: SFTConfig, engine: Engine, template: ConversationTemplate, forgetting: Forgetting
-    ) -> None:
-        self.engine, self.forgetting, self.batching = engine, forgetting, forgetting.batching
+    def __init__(self, config: SFTConfig, engine: Engine, template: ConversationTemplate, batching: Batching) -> None:
+        self.engine, self.batching = engine, batching
         self.coefficient, self.seed = config.data.kl_loss_coefficient, config.run.seed
         self.num_per_step = math.ceil(rows_per_step(engine.training) / ROWS_PER_TEXT)
-        is_asked, is_whole = given_settings(config).is_choice("kl_loss_coefficient"), fits_whole(engine)
-        if not (is_whole or is_asked):
+        self.is_asked = given_settings(config).is_choice("kl_loss_coefficient")
+        self.forgetting: Forgetting | None = None  # also after a failure
+        with self._attempt():
+            self.forgetting = Forgetting(engine, template, batching)
+        if self.forgetting is None:
+            return
+        is_whole = fits_whole(engine)
+        if not (is_whole or self.is_asked):
             remedy = f"--kl_loss_coefficient {self.coefficient:g} writes its texts layer by layer, which is slow"
             warn_once(f"this run has no anchor, because {TOO_LARGE}. {remedy}")
             return
-        with extra("the anchor", is_joint=True, is_asked=is_asked):
+        with self._attempt():
             with engine.generating(by_layer=not is_whole) as model, failing_together():
                 tables = self._write_texts(model, template) if distributed.is_main() else {}
             engine.snapshot |= {name: torch.from_numpy(table) for name, table in distributed.broadcast(tables).items()}
@@ -107,7 +113,7 @@ class SftAnchor:
         is_waiting = self.start is None and _TOKENS in self.engine.snapshot
         if not is_waiting or not _is_look_due(step) or self.engine.is_done:
             return
-        factor = self.forgetting.factor()
+        factor = self._measure_forgetting()
         if factor is None or factor <= TOLERATED:
             return
         self.engine.snapshot[_START] = torch.tensor(step)
@@ -128,6 +134,17 @@ class SftAnchor:
         batches = micro_batches(self.rows, chosen, self.batching, **engine.batch_limits)
         totals, weight = engine.backward(batches, kl_loss, factor=self.coefficient)
         return _Held(distributed.reduce_sum(totals.sums["loss"]) / weight[0])
+
+    def _attempt(self) -> AbstractContextManager[object, bool]:
+        return extra("the anchor", is_joint=True, is_asked=self.is_asked)
+
+    def _measure_forgetting(self) -> float | None:
+        if self.forgetting is None:
+            return None
+        with self._attempt():
+            return self.forgetting.factor()
+        self.forgetting = None
+        return None
 
     def _write_texts(self, model: Any, template: ConversationTemplate) -> dict[str, np.ndarray]:
         num_uses = self.engine.total_steps // STEPS_PER_TEXT * self.num_per_step
