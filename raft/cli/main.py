@@ -7,6 +7,7 @@ flags therefore do not wait for torch. ``raft.cli.commands`` has the table of co
 from __future__ import annotations
 
 import errno
+import gc
 import importlib
 import os
 import signal
@@ -64,6 +65,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         # Python flushes stdout again when it exits, and that must not fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 128 + signal.SIGPIPE
+    if argv is not None:  # models are in cycles of references, and a program's next command needs their memory
+        gc.collect()
     return code
 
 

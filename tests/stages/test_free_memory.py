@@ -12,6 +12,7 @@ import torch
 from transformers import AutoModelForCausalLM, RwkvConfig
 
 import raft as api
+from raft.cli.main import main
 from raft.core import memory, terminal
 from raft.core.config import LoraConfig, ModelConfig
 from raft.engine import build
@@ -206,11 +207,21 @@ def test_a_second_start_counts_no_training_pass_again(plan, tmp_path, monkeypatc
     assert peak("") == first
 
 
+def num_models():
+    return sum(type(one) is torch.nn.Embedding and not one.weight.is_meta for one in gc.get_objects())
+
+
+def test_a_command_line_within_a_program_frees_its_model(monkeypatch):
+    monkeypatch.setattr("raft.cli.main.gc", gc)
+    gc.collect()
+    before = num_models()
+    line = "--model_name_or_path tiny --dataset_path prompts.jsonl --reward r.py:vowels --output_max_length 2"
+    assert main(f"align {line} --num_raft_iteration 1 --raft_batch_size 2 --output_dir run".split()) == 0
+    assert num_models() == before
+
+
 @pytest.mark.parametrize("error", [None, KeyboardInterrupt, ZeroDivisionError])
 def test_a_call_frees_its_model_also_if_a_notebook_keeps_its_traceback(error):
-    def num_models():
-        return sum(type(one) is torch.nn.Embedding and not one.weight.is_meta for one in gc.get_objects())
-
     def ending(number, metrics):
         if error:
             raise error
