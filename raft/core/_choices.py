@@ -82,9 +82,9 @@ def still_derived(settings: Mapping[str, Any]) -> set[str]:
 
 
 def was_derived(settings: Mapping[str, Any], name: str) -> bool:
-    """Whether a run is known not to have been given a setting."""
+    """Whether a run is known not to have been given a setting. The first rate of a search does not count."""
     record = _read(settings)
-    return bool(record) and record.get(name, ("derived",))[0] in ("derived", "searched")
+    return bool(record) and record.get(name, ("derived",))[0] == "derived"
 
 
 def _read(settings: Mapping[str, Any]) -> _Record:

@@ -69,8 +69,8 @@ class ServiceClient(HttpClient):
     def _longest_silence(self) -> float:
         if self.settings.retries is None:
             return LATER_SILENCE if self._has_answered else FIRST_SILENCE
-        total = max(FIRST_SILENCE, 2 * QUICK * (self.settings.retries + 1))
-        return total - QUICK  # a short request follows the last attempt
+        of_attempts = 2 * QUICK * (self.settings.retries + 1) - QUICK  # a short request follows the last one
+        return max(of_attempts, TIMEOUT + QUICK)  # a request that was cut short might not be sent again
 
     def _connection(self) -> http.client.HTTPConnection:
         proxy = proxy_for(self.address)

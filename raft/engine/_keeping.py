@@ -30,6 +30,7 @@ from raft.engine.export import export_again
 SAVED_PER_WEIGHT = 14  # bytes of a trained weight in a checkpoint: itself in bf16 and in fp32, and Adam's moments
 MAX_MINUTES = 30
 T = TypeVar("T")
+_Deletion = Callable[[Path], str]  # deletes some files of a run, and names them
 
 
 def usual_minutes(num_trained: int) -> int:
@@ -83,7 +84,7 @@ def delete_best(run: Path) -> str:
     return "best/"
 
 
-def delete_all_best(run: Path) -> str:
+def _delete_all_best(run: Path) -> str:
     """Do the same for ``best/`` and for the models that were set aside."""
     earlier = [*run.glob("checkpoints/*.best")]
     for path in earlier:
@@ -91,29 +92,41 @@ def delete_all_best(run: Path) -> str:
     return "best/" if delete_best(run) or earlier else ""
 
 
-def with_first_claim(
-    run: Path,
-    write: Callable[[], T],
-    deletions: Sequence[Callable[[Path], str]] = (delete_precautions, delete_all_best),
+def with_first_claim(run: Path, write: Callable[[], T]) -> T:
+    """Write ``final/``, on all ranks together. While the disk or the quota is full, delete extras and try again."""
+    return _making_room(run, write, "final/", [delete_precautions, _delete_all_best])
+
+
+def before_best(run: Path, write: Callable[[], T], name: str) -> T:
+    """Do the same for a checkpoint or an export that the user has asked for, which only ``best/`` gives way to."""
+    return _making_room(run, write, name, [_delete_all_best])
+
+
+def after_final(run: Path, write: Callable[[], T], name: str) -> T:
+    """Do the same for a file that follows ``final/``. The weights are saved, so the checkpoints can go in any case."""
+    return _making_room(run, write, name, [delete_precautions], needs_probe=False)
+
+
+def _making_room(
+    run: Path, write: Callable[[], T], name: str, deletions: Sequence[_Deletion], *, needs_probe: bool = True
 ) -> T:
-    """Write a result, on all ranks together. While the disk or the quota is full, delete extras and try again."""
     deleted = (from_rank_0(partial(delete, run)) for delete in deletions)
     while True:
         try:
             return write()
         except OSError as error:
             lacks_room = error.errno in (errno.ENOSPC, errno.EDQUOT) and is_known_to_all(error)
-            if not lacks_room or not from_rank_0(partial(_is_safe_to_delete, run)):
+            if not lacks_room:
                 raise
-            if not (name := next(filter(None, deleted), "")):
+            if needs_probe and not from_rank_0(partial(_has_any_room, run)):
                 raise
-            warn_once(f"deleted {name}, because the run's result did not fit ({error.strerror})")
+            if not (files := next(filter(None, deleted), "")):
+                raise
+            warn_once(f"deleted {files}, because {name} did not fit ({error.strerror})")
 
 
-def _is_safe_to_delete(run: Path) -> bool:
+def _has_any_room(run: Path) -> bool:
     """If not even one block fits, others may have exceeded the quota. Deleting would then only lose the weights."""
-    if (run / "final").is_dir():
-        return True
     try:
         with tempfile.TemporaryFile(dir=run, buffering=0) as file:
             file.write(bytes(4096))

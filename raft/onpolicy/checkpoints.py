@@ -24,7 +24,7 @@ from raft.core.terminal import warn_once
 from raft.data import _seen
 from raft.engine._keeping import (
     SAVED_PER_WEIGHT,
-    delete_all_best,
+    before_best,
     delete_best,
     delete_earlier_best,
     is_overdue,
@@ -208,9 +208,8 @@ class Checkpoints:
         if self._is_asked or self._may_write("checkpoint", SAVED_PER_WEIGHT * self._num_trained):
             saving = Extra("a default checkpoint", is_joint=True, is_asked=self._is_asked)
             self._attempts["checkpoint"] = saving
-            may_give_way = not self._is_asked and self.config.raft.save_total_limit == 1
             with saving.attempt():
-                self.save(self.progress.iteration, is_precaution=may_give_way)
+                self.save(self.progress.iteration, is_default=not self._is_asked)
                 self._clear_journal()
         self.saved_at = time.monotonic()
 
@@ -228,10 +227,11 @@ class Checkpoints:
         self.save(self.progress.iteration - 1, within=True)
         self._attempts.pop("checkpoint", None)
 
-    def save(self, number: int, *, within: bool = False, is_precaution: bool = False) -> None:
+    def save(self, number: int, *, within: bool = False, is_default: bool = False) -> None:
         """Write the checkpoint after iteration ``number``. With ``within``, it includes steps of the next iteration."""
-        state = vars(self.progress) | {"iteration": number, "precaution": is_precaution}
         keep = self.config.raft.save_total_limit
+        gives_way_to_final = is_default and keep == 1
+        state = vars(self.progress) | {"iteration": number, "precaution": gives_way_to_final}
         with self.progress.timed("checkpoints"):
             self.directory.backlog.wait(until_mark=True)  # the backlog may still be deleting old files of the journal
             journal_files = self.journal.files_in_use() if within else ()
@@ -240,10 +240,10 @@ class Checkpoints:
                     self._seen_writer()(self.directory.path)
             options: dict[str, Any] = {"keep": keep, "within": within, "needs": journal_files}
             write = partial(save_checkpoint, self.engines, self.directory, number, state, **options)
-            if is_precaution or self.directory.backlog.defers:  # a thread's error comes too late for another try
+            if is_default or self.directory.backlog.defers:  # a thread's error comes too late for another try
                 write()
             else:
-                with_first_claim(self.directory.path, write, [delete_all_best])
+                before_best(self.directory.path, write, "a checkpoint")
         if distributed.is_main():
             self.directory.backlog.add(delete_earlier_best, self.directory.path, self.exported_best)
             self.directory.backlog.mark()

@@ -40,14 +40,21 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     rate, target = config.training.learning_rate, config.step.target_step
     if not run.resumes and _is_first_rate_of_object(config):
         _say(f"learning rate: starts at {rate:g}, as in the config object, and then follows the measured steps")
-        return replace(config, training=with_origins(config.training, Given({"learning_rate": rate}, "searched")))
+        return _as_searched(config)
     if distributed.broadcast(_follows_weights(config, run)):
         config = with_learning_rate(config, run)
         if target:
             _say(f"--target_step {target:g}: the rate falls if an iteration moves the model too far")
-    elif _wants_fitted_rate(config):  # but the model's files do not show its weights, so the run searches
+    elif _wants_fitted_rate(config):  # but it began with a search, or the model's files do not show its weights
         _say(f"learning rate: starts at {rate:g}, and then follows the measured steps")
+        return _as_searched(config)
     return config
+
+
+def _as_searched(config: AlignConfig) -> AlignConfig:
+    """Record the search in config.yaml, so that a repeat of the run searches too."""
+    rate = Given({"learning_rate": config.training.learning_rate}, "searched")
+    return replace(config, training=with_origins(config.training, rate))
 
 
 def _say(line: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core._extras import extra
-from raft.engine._keeping import delete_precautions, with_first_claim
+from raft.engine._keeping import after_final
 from raft.reports.verdict_text import screen_verdict
 from raft.runs.files import write_json
 
@@ -47,7 +47,7 @@ def write_reports(
 
 def _write_summary(run: Path, summary: Mapping[str, Any]) -> None:
     with distributed.alone():
-        with_first_claim(run, partial(write_json, run / "summary.json", summary), [delete_precautions])
+        after_final(run, partial(write_json, run / "summary.json", summary), "summary.json")
 
 
 def last_lines(run: Path, summary: Mapping[str, Any]) -> str:

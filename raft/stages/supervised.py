@@ -21,7 +21,7 @@ from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine._by_row import evaluate_by_row
-from raft.engine._keeping import delete_all_best, with_first_claim
+from raft.engine._keeping import before_best
 from raft.engine._second_loss import SecondLoss
 from raft.engine.build import initial_weights
 from raft.engine.engine import Engine
@@ -138,7 +138,7 @@ class SupervisedTrainer:
             take_stock(evaluates=exports_now or interval.is_due(engine, progress))
             if exports_now:
                 write = partial(self._export, run.path / f"exports/{step:06d}", config, engine, tokenizer)
-                with_first_claim(run.path, write, [delete_all_best])
+                before_best(run.path, write, "an export")
             checkpoints.save_if_due()
         self._complete_rows(engine)
         if progress.stopped and distributed.is_main():

@@ -15,6 +15,7 @@ from raft.core.argument import to_dict
 from raft.core.config import LoraConfig
 from raft.core.origins import origin_of
 from raft.core.shared_files import flattened
+from raft.onpolicy._rate_search import searches_its_rate
 from raft.stages.sft_config import SFTConfig
 from tests.repeats.make import HERE, STAGES, steps_of, train, write_inputs
 
@@ -22,6 +23,10 @@ RELEASES = sorted(path.parent.name for path in HERE.parent.glob("releases/*/flag
 STORED = [
     (commit, stage) for commit in RELEASES for stage in STAGES if commit != "e3029c6" or stage not in ("dpo", "ppo")
 ]
+CORRECTED = {  # these runs had a fault that no flag brings back, so only their settings and rates repeat
+    *((commit, "ppo") for commit in ("d79b153", "4e0ae99")),  # a random value head
+    *((commit, "align") for commit in ("e3029c6", "d79b153")),  # half a character at the end of a response
+}
 FUNCTIONS = {"sft": raft.sft, "reward": raft.reward_model, "dpo": raft.dpo, "align": raft.align}
 
 
@@ -49,8 +54,7 @@ def test_the_config_of_a_release_repeats_its_run(commit, stage):
     assert {name: again[name] for name in stated} == stated
     before, now = json.loads((HERE / commit / "steps.json").read_text())[stage], steps_of("again")
     assert now["learning_rate"] == pytest.approx(before["learning_rate"], rel=1e-2)
-    had_random_value_head = stage == "ppo" and commit in ("d79b153", "4e0ae99")  # a fault that no flag brings back
-    assert had_random_value_head or now["loss"] == pytest.approx(before["loss"], abs=1e-4)
+    assert (commit, stage) in CORRECTED or now["loss"] == pytest.approx(before["loss"], abs=1e-4)
 
 
 @pytest.mark.parametrize("stage", STAGES)
@@ -68,6 +72,12 @@ def test_so_does_the_config_of_a_repeated_run():
 
 def parsed(stage, file, flags):
     return parse(COMMANDS[stage].load(())[0], f"--config {file} --output_dir new {flags}".split(), prog=stage)
+
+
+def test_a_run_of_1_3_0_still_searches_if_it_is_repeated_after_a_resume():
+    shutil.copytree(HERE.parent / "releases/7c48bc65", ".", dirs_exist_ok=True)
+    assert main(["align", "--resume", "--output_dir", "align_checker_stopped", "--skip", "report"]) == 0
+    assert searches_its_rate(parsed("align", "align_checker_stopped/config.yaml", ""))
 
 
 def test_a_rate_from_which_a_run_searched_stays_a_default():

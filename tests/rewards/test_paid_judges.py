@@ -196,7 +196,7 @@ def taking(monkeypatch, *seconds):
 
 @pytest.mark.parametrize(
     ("answered", "flags", "minutes"),
-    [((), {}, 8), ((0,), {}, 14), ((), {"reward_retries": 3}, 8), ((0,), {"reward_retries": 3}, 8)],
+    [((), {}, 8), ((0,), {}, 14), ((), {"reward_retries": 3}, 12), ((0,), {"reward_retries": 9}, 20)],
 )
 def test_a_judge_that_hangs_is_given_up(far, monkeypatch, answered, flags, minutes):
     clock = taking(monkeypatch, *answered)
@@ -206,7 +206,13 @@ def test_a_judge_that_hangs_is_given_up(far, monkeypatch, answered, flags, minut
 
 
 @pytest.mark.parametrize(
-    ("seconds", "flags"), [((400, 590), {}), ((590, 30, 590, 590), {}), ((990, 990), {"reward_timeout": 1000})]
+    ("seconds", "flags"),
+    [
+        ((400, 590), {}),
+        ((590, 30, 590, 590), {}),
+        ((990, 990), {"reward_timeout": 1000}),
+        ((590, 590), {"reward_retries": 0}),
+    ],
 )
 def test_a_slow_judge_is_waited_for(far, monkeypatch, seconds, flags):
     taking(monkeypatch, *seconds)

@@ -112,6 +112,8 @@ def test_no_weights_are_deleted_if_others_have_exceeded_the_quota(train, monkeyp
     monkeypatch.setattr(EXPORT, lambda folder: "final.part" in folder.parts and quota())
     monkeypatch.setattr("raft.engine._keeping.tempfile", SimpleNamespace(TemporaryFile=lambda **_: quota()))
     train(f"{LINES['align']} --skip report", code=2)
+    Path("run/final").mkdir()  # of an earlier end
+    train("align --resume", code=2)
     assert names() >= {"best", "checkpoints"}
 
 
@@ -120,8 +122,15 @@ def test_best_gives_way_to_a_checkpoint_that_was_asked_for(train, monkeypatch, c
     write = HashedFile.write
     monkeypatch.setattr(CHECKPOINT, lambda *given: quota() if Path("run/best").exists() else write(*given))
     train(f"{LINES[stage]} --{flag} --skip checks report")
-    assert "deleted best/" in capsys.readouterr().err
+    assert "deleted best/, because a checkpoint did not fit" in capsys.readouterr().err
     assert names() >= {"final", "checkpoints"}
+
+
+def test_best_does_not_give_way_to_a_default_checkpoint(train, monkeypatch):
+    write = HashedFile.write
+    monkeypatch.setattr(CHECKPOINT, lambda *given: quota() if Path("run/best").exists() else write(*given))
+    train(f"{LINES['align']} --save_total_limit 2 --skip report")
+    assert names() >= {"final", "best"}
 
 
 def test_a_better_policy_replaces_best_on_a_disk_that_is_nearly_full(train, monkeypatch):

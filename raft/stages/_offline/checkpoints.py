@@ -88,7 +88,7 @@ class Checkpoints:
         if is_precaution:
             write()
         else:
-            _keeping.with_first_claim(self.run.path, write, [_keeping.delete_all_best])
+            _keeping.before_best(self.run.path, write, "a checkpoint")
         with failing_together():
             if distributed.is_main():
                 _keeping.delete_earlier_best(self.run.path, self.progress.exported_best)
