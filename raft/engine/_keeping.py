@@ -29,6 +29,7 @@ from raft.engine.export import export_again
 
 SAVED_PER_WEIGHT = 14  # bytes of a trained weight in a checkpoint: itself in bf16 and in fp32, and Adam's moments
 MAX_MINUTES = 30
+_BLOCK = 4096  # bytes
 T = TypeVar("T")
 _Deletion = Callable[[Path], str]  # deletes some files of a run, and names them
 
@@ -94,21 +95,24 @@ def _delete_all_best(run: Path) -> str:
 
 def with_first_claim(run: Path, write: Callable[[], T]) -> T:
     """Write ``final/``, on all ranks together. While the disk or the quota is full, delete extras and try again."""
-    return _making_room(run, write, "final/", [delete_precautions, _delete_all_best])
+    # Each of them frees about as much as final/ needs. But if not even a block fits, others may have exceeded the
+    # quota, and deleting would only lose the weights.
+    deletions = [delete_precautions, _delete_all_best]
+    return _making_room(run, write, "final/", deletions, can_help=lambda: _has_room(run, _BLOCK))
 
 
-def before_best(run: Path, write: Callable[[], T], name: str) -> T:
+def before_best(run: Path, write: Callable[[], T], name: str, size: int) -> T:
     """Do the same for a checkpoint or an export that the user has asked for, which only ``best/`` gives way to."""
-    return _making_room(run, write, name, [_delete_all_best])
+    return _making_room(run, write, name, [_delete_all_best], can_help=lambda: _has_room(run, size - _best_bytes(run)))
 
 
 def after_final(run: Path, write: Callable[[], T], name: str) -> T:
     """Do the same for a file that follows ``final/``. The weights are saved, so the checkpoints can go in any case."""
-    return _making_room(run, write, name, [delete_precautions], needs_probe=False)
+    return _making_room(run, write, name, [delete_precautions], can_help=lambda: True)
 
 
 def _making_room(
-    run: Path, write: Callable[[], T], name: str, deletions: Sequence[_Deletion], *, needs_probe: bool = True
+    run: Path, write: Callable[[], T], name: str, deletions: Sequence[_Deletion], *, can_help: Callable[[], bool]
 ) -> T:
     deleted = (from_rank_0(partial(delete, run)) for delete in deletions)
     while True:
@@ -116,24 +120,30 @@ def _making_room(
             return write()
         except OSError as error:
             lacks_room = error.errno in (errno.ENOSPC, errno.EDQUOT) and is_known_to_all(error)
-            if not lacks_room:
-                raise
-            if needs_probe and not from_rank_0(partial(_has_any_room, run)):
+            if not lacks_room or not from_rank_0(can_help):
                 raise
             if not (files := next(filter(None, deleted), "")):
                 raise
             warn_once(f"deleted {files}, because {name} did not fit ({error.strerror})")
 
 
-def _has_any_room(run: Path) -> bool:
-    """If not even one block fits, others may have exceeded the quota. Deleting would then only lose the weights."""
+def _has_room(run: Path, size: int) -> bool:
+    """Try to take this many bytes, and at least a block. The free space of a disk does not show a quota."""
     try:
         with tempfile.TemporaryFile(dir=run, buffering=0) as file:
-            file.write(bytes(4096))
+            file.write(bytes(_BLOCK))
+            if size > _BLOCK and hasattr(os, "posix_fallocate"):
+                os.posix_fallocate(file.fileno(), 0, size)
             os.fsync(file.fileno())
-    except OSError:
-        return False
+    except OSError as error:
+        return error.errno not in (errno.ENOSPC, errno.EDQUOT)
     return True
+
+
+def _best_bytes(run: Path) -> int:
+    files = [*run.glob("best/**/*"), *run.glob("checkpoints/*.best/**/*")]
+    sizes = {file.stat().st_ino: file.stat().st_size for file in files if file.is_file()}  # links count once
+    return sum(sizes.values())
 
 
 def _earlier_best(run: Path, iteration: int) -> Path:

@@ -243,7 +243,7 @@ class Checkpoints:
             if is_default or self.directory.backlog.defers:  # a thread's error comes too late for another try
                 write()
             else:
-                before_best(self.directory.path, write, "a checkpoint")
+                before_best(self.directory.path, write, "a checkpoint", SAVED_PER_WEIGHT * self._num_trained)
         if distributed.is_main():
             self.directory.backlog.add(delete_earlier_best, self.directory.path, self.exported_best)
             self.directory.backlog.mark()

@@ -138,7 +138,7 @@ class SupervisedTrainer:
             take_stock(evaluates=exports_now or interval.is_due(engine, progress))
             if exports_now:
                 write = partial(self._export, run.path / f"exports/{step:06d}", config, engine, tokenizer)
-                before_best(run.path, write, "an export")
+                before_best(run.path, write, "an export", size=0)  # it is as large as best/
             checkpoints.save_if_due()
         self._complete_rows(engine)
         if progress.stopped and distributed.is_main():

@@ -133,6 +133,13 @@ def test_a_few_rows_that_got_worse_give_no_verdict(num, use):
     assert (found["outcome"], found["use"]) == ("unknown", use)
 
 
+@pytest.mark.parametrize(("last", "is_named"), [(5.5, True), (4.1, False)])
+def test_a_few_rows_name_a_best_model_whose_loss_is_clearly_lower(last, is_named):
+    found = verdict("sft", losses([6] * 9), losses([4] * 9), losses([last] * 9))
+    assert (found["outcome"], found["use"]) == ("unknown", "final")
+    assert ("best/ (step 1) has a lower held-out loss" in found["said"]) == is_named
+
+
 @pytest.mark.parametrize(("are_new", "use"), [(True, "final"), (False, "initial")])
 def test_a_gain_on_new_prompts_of_the_task_outweighs_a_higher_loss(are_new, use):
     change = {"initial": 0.3, "final": 0.9, "difference": 0.6, "ci95": (0.5, 0.7), "num_prompts": 50}

@@ -126,6 +126,14 @@ def test_best_gives_way_to_a_checkpoint_that_was_asked_for(train, monkeypatch, c
     assert names() >= {"final", "checkpoints"}
 
 
+def test_best_stays_if_its_space_would_not_suffice(train, monkeypatch):
+    write = HashedFile.write
+    monkeypatch.setattr(CHECKPOINT, lambda *given: quota() if Path("run/best").exists() else write(*given))
+    monkeypatch.setattr(os, "posix_fallocate", quota, raising=False)
+    train(f"{LINES['sft']} --save_steps 4 --skip checks report", code=2)
+    assert "best" in names()
+
+
 def test_best_does_not_give_way_to_a_default_checkpoint(train, monkeypatch):
     write = HashedFile.write
     monkeypatch.setattr(CHECKPOINT, lambda *given: quota() if Path("run/best").exists() else write(*given))

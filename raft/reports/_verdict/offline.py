@@ -184,6 +184,14 @@ class OfflineRun:
         return self._loss_has_risen_since(best) and not self._ranks_better_than(best)
 
     @property
+    def _has_unproven_best(self) -> bool:
+        """Whether best/ has a clearly lower loss, on prompts that are too few to recommend it."""
+        best = self.summary.get("best_step")
+        if best is None or self._measured != UNKNOWN:
+            return False
+        return self._had_clearly_lowest_loss(best)
+
+    @property
     def _seems_worse(self) -> bool:
         """Whether prompts that are too few for a verdict speak against the model. One may have a wrong label."""
         are_almost_enough = MIN_PAIRS / 2 <= self.rows.num_prompts < MIN_PAIRS
@@ -303,6 +311,9 @@ class OfflineRun:
         yield from (f"The model {trouble.text}." for trouble in self._troubles)
         if use == "best":
             yield f"best/ has the model of step {self.summary['best_step']}."
+        elif self._has_unproven_best:
+            best = self.summary["best_step"]
+            yield f"best/ (step {best}) has a lower held-out loss, {self._losses[best]:.3f}, so try that model too."
         has_evidence = rows.num_rows > 0 and rows.has_steps(0)
         if rows.prompts and not has_evidence:
             yield "The held-out rows cannot show whether the model is better."

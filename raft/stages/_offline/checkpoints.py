@@ -88,7 +88,7 @@ class Checkpoints:
         if is_precaution:
             write()
         else:
-            _keeping.before_best(self.run.path, write, "a checkpoint")
+            _keeping.before_best(self.run.path, write, "a checkpoint", self._checkpoint_bytes)
         with failing_together():
             if distributed.is_main():
                 _keeping.delete_earlier_best(self.run.path, self.progress.exported_best)
