@@ -12,6 +12,7 @@ import os
 import shutil
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -141,9 +142,10 @@ def _has_room(run: Path, size: int) -> bool:
 
 
 def _best_bytes(run: Path) -> int:
-    files = [*run.glob("best/**/*"), *run.glob("checkpoints/*.best/**/*")]
-    sizes = {file.stat().st_ino: file.stat().st_size for file in files if file.is_file()}  # links count once
-    return sum(sizes.values())
+    """Count what deleting the best models frees. Weights that they share with ``final/`` stay."""
+    files = [file.stat() for file in (*run.glob("best/**/*"), *run.glob("checkpoints/*.best/**/*")) if file.is_file()]
+    num_links = Counter(file.st_ino for file in files)
+    return sum({file.st_ino: file.st_size for file in files if num_links[file.st_ino] == file.st_nlink}.values())
 
 
 def _earlier_best(run: Path, iteration: int) -> Path:

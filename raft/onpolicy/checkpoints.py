@@ -132,6 +132,12 @@ class Checkpoints:
         return sum(full_shape(weight).numel() * weight.element_size() for weight in self.engines["policy"].trained)
 
     @property
+    def _checkpoint_bytes(self) -> int:
+        """Weights in fp32 need no second copy, except under ZeRO."""
+        is_plain_fp32 = self.config.model.dtype == "fp32" and not self.engines["policy"].zero_stage
+        return (12 if is_plain_fp32 else SAVED_PER_WEIGHT) * self._num_trained
+
+    @property
     def _ending_seconds(self) -> float:
         """The part of ``--max_minutes`` for the last files. A last ``best/`` shares those of ``final/``."""
         minutes, checkpoint = self.config.raft.max_minutes or 0.0, SAVED_PER_WEIGHT * self._num_trained
@@ -243,7 +249,7 @@ class Checkpoints:
             if is_default or self.directory.backlog.defers:  # a thread's error comes too late for another try
                 write()
             else:
-                before_best(self.directory.path, write, "a checkpoint", SAVED_PER_WEIGHT * self._num_trained)
+                before_best(self.directory.path, write, "a checkpoint", self._checkpoint_bytes)
         if distributed.is_main():
             self.directory.backlog.add(delete_earlier_best, self.directory.path, self.exported_best)
             self.directory.backlog.mark()

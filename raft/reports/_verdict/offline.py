@@ -187,7 +187,7 @@ class OfflineRun:
     def _has_unproven_best(self) -> bool:
         """Whether best/ has a clearly lower loss, on prompts that are too few to recommend it."""
         best = self.summary.get("best_step")
-        if best is None or self._measured != UNKNOWN:
+        if best is None or self._outcome != UNKNOWN:
             return False
         return self._had_clearly_lowest_loss(best)
 
@@ -311,14 +311,14 @@ class OfflineRun:
         yield from (f"The model {trouble.text}." for trouble in self._troubles)
         if use == "best":
             yield f"best/ has the model of step {self.summary['best_step']}."
-        elif self._has_unproven_best:
-            best = self.summary["best_step"]
-            yield f"best/ (step {best}) has a lower held-out loss, {self._losses[best]:.3f}, so try that model too."
         has_evidence = rows.num_rows > 0 and rows.has_steps(0)
         if rows.prompts and not has_evidence:
             yield "The held-out rows cannot show whether the model is better."
         yield from of_labels(self._check)
         yield from of_rows(rows, self._last)
+        if use != "best" and self._has_unproven_best:
+            best = self.summary["best_step"]
+            yield f"best/ (step {best}) has a lower held-out loss, {self._losses[best]:.3f}, so try that model too."
         if self._only_imitates:
             yield _COMPARE
         yield from of_writing(self._check, {trouble.cost for trouble in self._troubles})
