@@ -102,9 +102,18 @@ def with_first_claim(run: Path, write: Callable[[], T]) -> T:
     return _making_room(run, write, "final/", deletions, can_help=lambda: _has_room(run, _BLOCK))
 
 
-def before_best(run: Path, write: Callable[[], T], name: str, size: int) -> T:
-    """Do the same for a checkpoint or an export that the user has asked for, which only ``best/`` gives way to."""
-    return _making_room(run, write, name, [_delete_all_best], can_help=lambda: _has_room(run, size - _best_bytes(run)))
+def before_best(run: Path, write: Callable[[], T], name: str, size: int | None = None) -> T:
+    """Do the same for a checkpoint or an export that the user has asked for, which only ``best/`` gives way to.
+
+    Args:
+        size: its bytes; None for an export, which is as large as ``best/``.
+    """
+
+    def can_help() -> bool:
+        needed = size or sum(file.stat().st_size for file in run.glob("best/**/*") if file.is_file())
+        return _has_room(run, needed - _best_bytes(run))
+
+    return _making_room(run, write, name, [_delete_all_best], can_help=can_help)
 
 
 def after_final(run: Path, write: Callable[[], T], name: str) -> T:

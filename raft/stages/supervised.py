@@ -21,6 +21,7 @@ from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine._by_row import evaluate_by_row
+from raft.engine._keeping import before_best
 from raft.engine._second_loss import SecondLoss
 from raft.engine.build import initial_weights
 from raft.engine.engine import Engine
@@ -137,7 +138,7 @@ class SupervisedTrainer:
             take_stock(evaluates=exports_now or interval.is_due(engine, progress))
             if exports_now:
                 folder = run.path / f"exports/{step:06d}"
-                checkpoints.export_asked(partial(self._export, folder, config, engine, tokenizer))
+                before_best(run.path, partial(self._export, folder, config, engine, tokenizer), "an export")
             checkpoints.save_if_due()
         self._complete_rows(engine)
         if progress.stopped and distributed.is_main():

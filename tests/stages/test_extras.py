@@ -126,6 +126,13 @@ def test_best_gives_way_to_a_checkpoint_that_was_asked_for(train, monkeypatch, c
     assert names() >= {"final", "checkpoints"}
 
 
+def test_best_gives_way_to_an_export_that_was_asked_for(train, monkeypatch, capsys):
+    monkeypatch.setattr(EXPORT, lambda folder: "exports" in folder.parts and Path("run/best").exists() and quota())
+    train(f"{LINES['sft']} --export_steps 4 --skip checks report")
+    assert "deleted best/, because an export did not fit" in capsys.readouterr().err
+    assert Path("run/exports/000004").is_dir()
+
+
 def test_best_stays_if_its_space_would_not_suffice(train, monkeypatch):
     write = HashedFile.write
     monkeypatch.setattr(CHECKPOINT, lambda *given: quota() if Path("run/best").exists() else write(*given))

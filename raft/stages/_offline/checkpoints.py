@@ -113,10 +113,6 @@ class Checkpoints:
             return bool(self._asked_minutes)
         return _keeping.is_overdue(self.saved_at, self._asked_minutes or self._usual_minutes)
 
-    def export_asked(self, export: Callable[[], object]) -> None:
-        """Write an export of ``--export_steps``."""
-        _keeping.before_best(self.run.path, export, "an export", self._export_bytes)
-
     def keep_best(self, export: Callable[[Path], object]) -> None:
         """Save the model to ``best/`` if it has been trained, and is the best so far."""
         step = self.engine.num_steps
