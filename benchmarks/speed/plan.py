@@ -32,7 +32,7 @@ SMALL: dict[str, Any] = {"hidden_size": 384, "intermediate_size": 1024, "num_hid
 SMALL |= {"num_attention_heads": 6, "num_key_value_heads": 2, "tie_word_embeddings": True}
 TEXT = "bread needs flour water salt and time so bake it until it is brown and let it rest for an hour"
 
-SFT = ("sft", "--dataset_path", "{data}/chats.jsonl", "--max_steps", "2", "--save_steps", "0")
+SFT = ("sft", "--dataset_path", "{data}/chats.jsonl", "--max_steps", "2", "--save_steps", "0", "--skip", "best")
 ALIGN = ("align", "--dataset_path", "{data}/prompts.jsonl", "--eval_dataset_path", "{data}/held_out.jsonl",
          "--num_raft_iteration", "2", "--eval_every_n_iterations", "0", "--kl_num_responses", "4",
          "--num_train_epochs", "1")  # fmt: skip
