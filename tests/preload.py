@@ -15,6 +15,7 @@ from raft.core.environment import lasting_objects
 
 MODULES = [
     "datasets", "deepspeed", "deepspeed.module_inject.auto_ep_layer", "deepspeed.ops.op_builder.all_ops", "jinja2",
+    "deepspeed.runtime.quantization.config", "raft.cli._merged_start",
     "numpy.ctypeslib", "peft", "setuptools", "torch.utils.tensorboard", "transformers.models.llama.modeling_llama",
     "transformers.models.llama.tokenization_llama",
     "transformers.optimization", "raft.cli.main", "raft.reports.page.page", "raft.stages.align", "raft.stages.dpo",
