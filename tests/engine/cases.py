@@ -10,8 +10,9 @@ import pytest
 from tests.conftest import ROOT
 from tests.engine.scenarios import MAX_GRAD_NORM, Case
 
-FULL = [Case(f"zero{s}-accumulation{a}", stage=s, accumulation=a) for s in (0, 2, 3) for a in (1, 4)]
-FULL += [Case(f"grouped-by-length-zero{s}", stage=s, pass_cost=0) for s in (0, 2, 3)]
+# The last step has one row, so a case that accumulates also has a step of a single micro-batch.
+FULL = [Case(f"zero{s}-accumulation{a}", stage=s, accumulation=a) for s, a in ((0, 1), (0, 4), (2, 4), (3, 4))]
+FULL += [Case(f"grouped-by-length-zero{s}", stage=s, pass_cost=0) for s in (0, 2)]
 FULL += [Case(f"packed-zero{s}", stage=s, accumulation=a, packed=True) for s, a in ((0, 1), (2, 4), (3, 1))]
 BF16 = [
     Case(f"bf16-zero{s}-accumulation{a}", stage=s, accumulation=a, dtype="bf16")
@@ -23,21 +24,12 @@ LORA = [
     Case("lora-zero3", stage=3, lora=True),
     Case("lora-packed", lora=True, packed=True),
 ]
-CHECKPOINTING = [
-    Case("checkpointing-zero0", checkpointing=True),
-    Case("checkpointing-zero3", checkpointing=True, stage=3),
-    Case("checkpointing-lora-zero0", checkpointing=True, lora=True),
-    Case("checkpointing-lora-zero3", checkpointing=True, lora=True, stage=3),
-]
 GENERATING = [
     Case(f"generating-zero{s}{'-lora' * lora}", stage=s, lora=lora, checkpointing=True, generate_after=2)
     for s in (0, 3)
     for lora in (False, True)
 ]
-OFFLOAD = [
-    Case("zero2-offload", stage=2, offload_optimizer=True),
-    Case("zero3-offload", stage=3, offload_optimizer=True, offload_param=True),
-]
+OFFLOAD = [Case("zero3-offload", stage=3, offload_optimizer=True, offload_param=True)]
 SHIPPED = [
     Case(f"shipped-{file.stem}", settings=str(file)) for file in sorted((ROOT / "scripts/deepspeed").glob("*.json"))
 ]
@@ -61,7 +53,6 @@ STOPPING = [
 UNCLIPPED = [Case(f"unclipped-zero{s}", stage=s, max_grad_norm=0.0) for s in (0, 2, 3)]
 SCHEDULES = [
     Case("linear-warmup", schedule="linear", warmup_ratio=0.5),
-    Case("cosine-warmup-zero3", stage=3, schedule="cosine", warmup_ratio=0.25),
     Case("constant-bf16", dtype="bf16", schedule="constant"),
     Case("constant-warmup", stage=2, schedule="constant_with_warmup", warmup_ratio=0.5),
 ]
@@ -86,17 +77,26 @@ EXPORTED = list(SAVED)
 SAVED.append(replace(SAVED[6], name="saved-bf16-zero2-offload", offload_optimizer=True, export=False))
 SAVED.append(replace(SAVED[0], name="saved-fp32-zero1", stage=1, export=False))
 NEVER_SAVED = [replace(case, name=f"never-{case.name}", save_after=(), export=False) for case in (SAVED[3], SAVED[10])]
+SCHEDULES.append(SAVED[8])  # cosine with a warm-up, under ZeRO-3
 
-ON_ONE = [*FULL, *BF16, *LORA, *CHECKPOINTING, *GENERATING, *OFFLOAD, *SHIPPED, *POISONED, *UNCLIPPED, *SCHEDULES]
-ON_ONE += [*STOPPING, *SAVED, *NEVER_SAVED]
-ON_TWO = [*FULL, *BF16[1:], *LORA, GENERATING[0], GENERATING[3], OFFLOAD[1], *STOPPING]
-ON_TWO += POISONED[:3]
-ON_TWO += [
-    case
-    for case in SAVED
-    if case.name.removeprefix("saved-")
-    in ("fp32-zero0", "fp32-zero0-lora", "bf16-zero2", "fp32-zero3", "fp32-zero3-lora")
-]
+ALL = dict.fromkeys(
+    [*FULL, *BF16, *LORA, *GENERATING, *OFFLOAD, *SHIPPED, *POISONED, *UNCLIPPED, *SCHEDULES, *STOPPING, *SAVED,
+     *NEVER_SAVED]
+)  # fmt: skip
+# Every ZeRO stage, dtype and kind of case runs on one rank and on two, but most single cases run on only one of them.
+ONLY_ON_TWO = {
+    "zero2-accumulation4", "zero3-accumulation4", "grouped-by-length-zero2", "packed-zero3", "bf16-zero2-accumulation4",
+    "bf16-zero3-accumulation4", "lora-zero2", "lora-zero3", "generating-zero3-lora", "zero3-offload",
+    "poisoned-gradient-zero0-fp32", "poisoned-loss-zero2-bf16", "poisoned-gradient-zero3-fp32",
+    "stopping-gradient-zero2-bf16", "saved-bf16-zero2", "saved-fp32-zero3-lora",
+}  # fmt: skip
+ON_BOTH = {
+    "zero0-accumulation4", "bf16-zero0-accumulation4", "bf16-zero1-accumulation1", "lora-packed", "generating-zero0",
+    "stopping-loss-zero0-fp32", "saved-fp32-zero0", "saved-fp32-zero0-lora", "saved-fp32-zero3",
+}  # fmt: skip
+assert {case.name for case in ALL} >= ONLY_ON_TWO | ON_BOTH
+ON_ONE = [case for case in ALL if case.name not in ONLY_ON_TWO]
+ON_TWO = [case for case in ALL if case.name in ONLY_ON_TWO | ON_BOTH]
 Results = dict[int, dict[str, dict[str, Any]]]  # by number of processes and name of the case
 
 

@@ -25,22 +25,37 @@ from raft.runs.run_directory import RunDirectory
 from tests.engine.cases import NEVER_SAVED, ON_ONE, ON_TWO, SAVED, Results, on_both
 from tests.engine.scenarios import Case, launch, run_directory
 
+RESHARDED = [(1, case) for case in SAVED if case in ON_TWO]
+TO_TWO = ["fp32-zero0", "bf16-zero0", "fp32-zero1", "bf16-zero2-offload", "fp32-zero3", "bf16-zero3-lora"]
+RESHARDED += [(2, case) for case in SAVED if case.name.removeprefix("saved-") in TO_TWO]
+
+
+def continuing(case: Case, prefix: str = "", **changes: Any) -> Case:
+    """A case that continues from the checkpoint of another."""
+    return replace(case, name=prefix + case.name, load=case.name, save_after=(), export=False, **changes)
+
 
 @pytest.fixture(scope="module")
 def resumed(tiny_model: str, engine_directory: Path, results: Results) -> Results:
-    """Resume from the checkpoints in new processes; incomplete later checkpoints are ignored."""
+    """Resume from the checkpoints in new processes; incomplete later checkpoints are ignored.
+
+    The cases named ``resharded-`` load them on two ranks instead of one, and on one instead of two.
+    """
     by_size = {}
     for world_size, launched in ((1, ON_ONE), (2, ON_TWO)):
-        cases = [case for case in SAVED if case in launched]
-        for case in cases:
+        saved = [case for case in SAVED if case in launched]
+        for case in saved:
             checkpoints = run_directory(engine_directory, case.name, world_size) / "checkpoints"
             assert names(checkpoints) == ["000002"]
             (checkpoints / "000003").mkdir()
             (checkpoints / "000004.part").mkdir()
             (checkpoints / "000004.part" / checkpoint.STATE).write_text('{"num_steps": 4}')
-        resuming = [replace(case, load=case.name, save_after=(), export=False) for case in cases]
-        by_size[world_size] = launch(engine_directory, tiny_model, world_size, resuming)
-    return by_size
+        by_size[world_size] = [continuing(case) for case in saved]
+    for world_size, cases in by_size.items():
+        other = 3 - world_size
+        cases += [continuing(case, "resharded-", load_from=other) for to, case in RESHARDED if to == world_size]
+        cases.append(continuing(SAVED[0], "reset-", load_from=other, forget=True))
+    return {size: launch(engine_directory, tiny_model, size, cases) for size, cases in by_size.items()}
 
 
 @pytest.mark.parametrize(("world_size", "name"), on_both(SAVED))
@@ -56,26 +71,6 @@ def test_steps_after_resuming_equal_those_of_an_uninterrupted_run(
         assert torch.equal(actual["weights"][weight], value), weight
 
 
-RESHARDED = [(1, case) for case in SAVED if case in ON_TWO]
-TO_TWO = ["fp32-zero0", "bf16-zero0", "fp32-zero1", "bf16-zero2-offload", "fp32-zero3", "bf16-zero3-lora"]
-RESHARDED += [(2, case) for case in SAVED if case.name.removeprefix("saved-") in TO_TWO]
-
-
-@pytest.fixture(scope="module")
-def resharded(tiny_model: str, engine_directory: Path, resumed: Results) -> Results:
-    """The same checkpoints, loaded on two ranks instead of one, and on one instead of two."""
-    by_size = {}
-    for world_size in (1, 2):
-        cases = [
-            replace(case, load=case.name, load_from=3 - world_size, save_after=(), export=False)
-            for to, case in RESHARDED
-            if to == world_size
-        ]
-        cases += [replace(case, name="reset-moments", forget=True) for case in cases if case.name == "saved-fp32-zero0"]
-        by_size[world_size] = launch(engine_directory, tiny_model, world_size, cases)
-    return by_size
-
-
 def distance(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> float:
     """Largest difference of any weight."""
     return max((one[name] - other[name]).abs().max().item() for name in one)
@@ -83,10 +78,10 @@ def distance(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> fl
 
 @pytest.mark.parametrize(("world_size", "case"), RESHARDED, ids=lambda value: getattr(value, "name", value))
 def test_the_optimizer_state_is_the_same_on_another_number_of_ranks(
-    results: Results, resumed: Results, resharded: Results, world_size: int, case: Case
+    resumed: Results, world_size: int, case: Case
 ) -> None:
     """Weights and moments are bitwise equal."""
-    expected, actual = resumed[3 - world_size][case.name], resharded[world_size][case.name]
+    expected, actual = resumed[3 - world_size][case.name], resumed[world_size][f"resharded-{case.name}"]
     assert actual["state"] == expected["state"]
     assert actual["resumed_at"] == 2
     for before, after in [
@@ -104,9 +99,9 @@ def test_the_optimizer_state_is_the_same_on_another_number_of_ranks(
     ids=lambda value: getattr(value, "name", value),
 )
 def test_steps_are_the_same_up_to_rounding_on_another_number_of_ranks(
-    results: Results, resharded: Results, world_size: int, case: Case
+    results: Results, resumed: Results, world_size: int, case: Case
 ) -> None:
-    expected, actual = results[3 - world_size][case.name], resharded[world_size][case.name]
+    expected, actual = results[3 - world_size][case.name], resumed[world_size][f"resharded-{case.name}"]
     assert [step.keys() for step in actual["metrics"]] == [step.keys() for step in expected["metrics"][2:]]
     for before, after in zip(expected["metrics"][2:], actual["metrics"], strict=True):
         assert after == {name: pytest.approx(value, rel=1e-5) for name, value in before.items()}
@@ -115,8 +110,8 @@ def test_steps_are_the_same_up_to_rounding_on_another_number_of_ranks(
 
 
 @pytest.mark.parametrize("world_size", [1, 2])
-def test_steps_differ_without_the_moments(results: Results, resharded: Results, world_size: int) -> None:
-    expected, reset = results[3 - world_size]["saved-fp32-zero0"], resharded[world_size]["reset-moments"]
+def test_steps_differ_without_the_moments(results: Results, resumed: Results, world_size: int) -> None:
+    expected, reset = results[3 - world_size]["saved-fp32-zero0"], resumed[world_size]["reset-saved-fp32-zero0"]
     assert distance(expected["weights"], reset["weights"]) > 1e-3  # a thousand times the rounding error
 
 

@@ -6,6 +6,7 @@ import json
 import math
 import zlib
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,6 @@ from raft.functional.rounding import dither
 from raft.models.loading import fingerprint
 from tests.engine.cases import (
     BF16,
-    CHECKPOINTING,
     FULL,
     GENERATING,
     LORA,
@@ -175,6 +175,7 @@ def test_the_trajectory_equals_a_plain_loop(
 @pytest.mark.parametrize("name", [case.name for case in SHIPPED])
 def test_every_shipped_settings_file_trains(results: Results, reference: dict[str, Any], name: str) -> None:
     assert_same_metrics(results[1][name], reference, RELATIVE)
+    assert_same_weights(results[1][name], reference)
 
 
 @pytest.mark.parametrize(("world_size", "name"), on_both(BF16))
@@ -204,15 +205,8 @@ def test_lora_does_not_depend_on_stage_accumulation_and_ranks(results: Results, 
     assert all(weight.abs().max() > LEARNING_RATE for weight in mine["weights"].values())  # B starts at 0
 
 
-@pytest.mark.parametrize("name", [case.name for case in CHECKPOINTING])
-def test_gradient_checkpointing_changes_nothing(results: Results, name: str) -> None:
-    expected = results[1]["lora-zero0" if "lora" in name else "zero0-accumulation1"]
-    assert_same_metrics(results[1][name], expected, RELATIVE)
-    assert_same_weights(results[1][name], expected)
-
-
 @pytest.mark.parametrize(("world_size", "name"), on_both(GENERATING))
-def test_generating_does_not_change_training(results: Results, world_size: int, name: str) -> None:
+def test_gradient_checkpointing_and_generating_change_nothing(results: Results, world_size: int, name: str) -> None:
     expected = results[1]["lora-zero0" if "lora" in name else "zero0-accumulation1"]
     assert_same_metrics(results[world_size][name], expected, RELATIVE)
     assert_same_weights(results[world_size][name], expected)
@@ -246,13 +240,14 @@ def test_generating_supports_a_kv_cache(results: Results, world_size: int, name:
     torch.testing.assert_close(generated["logits"], results[1][same]["generated"]["logits"], rtol=1e-4, atol=1e-4)
 
 
-def poisoned_loop(tiny_model: str, case: Case, take: Sequence[int]) -> dict[str, Any]:
-    """The plain loop in the dtype of a case, taking only some of the steps."""
-    model = load_plain(tiny_model, torch.bfloat16 if case.dtype == "bf16" else torch.float32)
+@cache
+def poisoned_loop(tiny_model: str, dtype: str, max_grad_norm: float, take: tuple[int, ...]) -> dict[str, Any]:
+    """The plain loop, taking only some of the steps."""
+    model = load_plain(tiny_model, torch.bfloat16 if dtype == "bf16" else torch.float32)
     masters: dict[str, Any] = dict(model.named_parameters())
-    if case.dtype == "bf16":
+    if dtype == "bf16":
         masters = dithered_masters(model)
-    return plain_loop(model, masters, case.max_grad_norm, take)
+    return plain_loop(model, masters, max_grad_norm, take)
 
 
 @pytest.mark.parametrize(("world_size", "name"), on_both(POISONED))
@@ -261,9 +256,9 @@ def test_a_nonfinite_step_is_skipped_on_all_ranks(
 ) -> None:
     """The other steps equal those of a loop that computes the step, but does not take it."""
     (case,) = [case for case in POISONED if case.name == name]
-    mine, expected = results[world_size][name], poisoned_loop(tiny_model, case, take=(0, 2, 3))
+    mine, expected = results[world_size][name], poisoned_loop(tiny_model, case.dtype, case.max_grad_norm, (0, 2, 3))
     skipped = mine["metrics"].pop(1)
-    del expected["metrics"][1]
+    expected = expected | {"metrics": [expected["metrics"][step] for step in (0, 2, 3)]}
     assert math.isnan(skipped["loss"])
     assert (skipped["weight"], skipped["skipped_steps"]) == (0.0, 1)
     assert [metrics.pop("skipped_steps", 0) for metrics in mine["metrics"]] == [0, 1, 1]
@@ -276,7 +271,7 @@ def test_a_nonfinite_step_stops_all_ranks_and_changes_nothing(
     results: Results, tiny_model: str, engine_directory: Path, world_size: int, name: str
 ) -> None:
     (case,) = [case for case in STOPPING if case.name == name]
-    mine, expected = results[world_size][name], poisoned_loop(tiny_model, case, take=(0,))
+    mine, expected = results[world_size][name], poisoned_loop(tiny_model, case.dtype, case.max_grad_norm, (0,))
     assert len(mine["metrics"]) == 1
     (assert_similar_weights if case.dtype == "bf16" else assert_same_weights)(mine, expected)
     file = run_directory(engine_directory, name, world_size) / "nonfinite/step-000002.json"

@@ -28,6 +28,7 @@ TOKENIZER = {"tokenizer.json", "tokenizer_config.json", "chat_template.jinja"}
 PLAIN = """
 import gc; gc.disable()  # for speed
 import json, sys, torch
+sys.modules |= dict.fromkeys(["bitsandbytes", "scipy", "sklearn"])  # optional, and slow to import
 from transformers import AutoModelForCausalLM, AutoTokenizer
 base, results = sys.argv[1:3]
 logits, dtypes = {}, {}

@@ -54,10 +54,11 @@ def start(model: str, folder: Path, zero: dict[str, Any], dtype: str = "fp32", *
     return build_policy(ModelConfig(model, dtype=dtype), LoraConfig(), training, seed=0, total_steps=4)
 
 
-def train(engine: Engine) -> list[dict[str, float]]:
+def train(engine: Engine, num_epochs: int = 1) -> list[dict[str, float]]:
+    """Take two steps in each epoch."""
     replay = Replay([row(40, 2, 3)], 0.5, 0, padded(0))  # its gradient is there before the OOM
-    options: dict[str, Any] = {"epochs": range(2), "seed": 0, "save": None, "nonfinite": None, "replay": replay}
-    return list(train_steps(engine, ROWS, next_token_loss, padded(0), **options))
+    options: dict[str, Any] = {"seed": 0, "save": None, "nonfinite": None, "replay": replay}
+    return list(train_steps(engine, ROWS, next_token_loss, padded(0), epochs=range(num_epochs), **options))
 
 
 def exhaust(*_: object) -> None:
@@ -104,7 +105,8 @@ def test_a_repeated_step_equals_one_with_small_micro_batches(
 def test_a_limit_changes_only_rounding_also_from_a_later_step_on(tiny_model: str, tmp_path: Path) -> None:
     engine = start(tiny_model, tmp_path, {"stage": 0})
     limit_memory(engine, 25, in_backward=True, from_pass=4)
-    torch.testing.assert_close(train(engine), train(start(tiny_model, tmp_path, {"stage": 0})), rtol=1e-5, atol=0)
+    expected = train(start(tiny_model, tmp_path, {"stage": 0}), num_epochs=2)
+    torch.testing.assert_close(train(engine, num_epochs=2), expected, rtol=1e-5, atol=0)
     assert engine.batch_limits["max_tokens"] == 20
 
 
