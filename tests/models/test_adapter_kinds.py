@@ -121,12 +121,13 @@ KINDS: dict[str, list[Settings]] = {
 }
 # Kinds that depend on tied embeddings are tested on all bases.
 ON_ALL = {"LoRA of `lm_head` or the embeddings", "`trainable_token_indices`", "`modules_to_save`", "`use_dora`"}
+BY_LAYER = "LoRA of linear layers"  # it needs two layers, which only the untied base has
 CASES = [
     pytest.param(base, make(base), id=f"{re.sub('[^A-Za-z_]+', ' ', name).strip()}-{i}-{base}")
     for name, variants in KINDS.items()
     for i, make in enumerate(variants)
     for base in BASES
-    if base == "tied" or name in ON_ALL or (base == "gpt2" and not i)
+    if base == ("untied" if name == BY_LAYER else "tied") or name in ON_ALL or (base == "gpt2" and not i)
 ]
 
 
@@ -144,10 +145,11 @@ def build_base(directory: Path, kind: str) -> None:
     torch.manual_seed(0)
     ends: dict[str, Any] = {"vocab_size": len(tokenizer), "bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 0}
     if kind == "gpt2":
-        more = {"n_embd": 32, "n_layer": 2, "n_head": 4, "n_positions": 256, "initializer_range": 0.2}
+        more = {"n_embd": 32, "n_layer": 1, "n_head": 4, "n_positions": 256, "initializer_range": 0.2}
         model: Any = GPT2LMHeadModel(GPT2Config(**ends, **more))
     else:
-        model = LlamaForCausalLM(Config(**ends, **SMALL, attention_bias=True, tie_word_embeddings=kind == "tied"))
+        sizes = SMALL | {"num_hidden_layers": 1} if kind == "tied" else SMALL
+        model = LlamaForCausalLM(Config(**ends, **sizes, attention_bias=True, tie_word_embeddings=kind == "tied"))
     randomize(model, 0.1, where=lambda name: name.endswith("bias"))
     model.save_pretrained(directory)
 
@@ -223,7 +225,7 @@ def test_logits_equal_those_of_peft_when_it_saved(
     bases: dict[str, str], base: str, settings: dict[str, Any], tmp_path: Path
 ) -> None:
     adapted = train(bases[base], adapter := tmp_path / "adapter", **settings)
-    expected, plain = logits(adapted), logits(base_model(bases[base]))
+    expected, plain = logits(adapted), logits(loaded(bases[base]))
     assert (expected - plain).abs().max() > 0.2, "the adapter must matter"
     assert_same(logits(load_adapter(base_model(bases[base]), str(adapter))), expected)
     merged = load_merged(ModelConfig(model_name_or_path=str(adapter)), AutoModelForCausalLM, dtype=torch.float32)
@@ -296,7 +298,7 @@ def test_the_base_is_resized_to_the_vocabulary_of_the_adapter(
     bases: dict[str, str], base: str, variant: int, tokens: int, tmp_path: Path
 ) -> None:
     settings = RESIZED[variant](base)
-    rows = base_model(bases[base]).config.vocab_size
+    rows = loaded(bases[base]).config.vocab_size
     if variant == 1:
         settings = {"trainable_token_indices": [rows + tokens - 1, 3]}
     adapted = train(bases[base], adapter := tmp_path / "adapter", tokens=tokens, **settings)

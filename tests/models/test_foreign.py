@@ -46,8 +46,8 @@ def raft(line):
 
 
 def sft(model, flags="", out="run"):
-    line = f"sft --model_name_or_path {model} --dataset_path one.jsonl --dtype fp32 --output_dir {out} {flags}"
-    assert raft(line) == families.YES
+    line = f"sft --model_name_or_path {model} --dataset_path one.jsonl --dtype fp32 --skip checks --output_dir {out}"
+    assert raft(f"{line} {flags}") == families.YES
     return next(json.loads(row) for row in Path(out, "metrics.jsonl").read_text().splitlines() if "grad_norm" in row)
 
 
@@ -128,6 +128,7 @@ def test_ppo_runs_and_resumes_with_a_value_head_under_zero3(tmp_path, no_curves)
     write_reward_model("deepspeed-chat")
     flags = ["--model_name_or_path", tmp_path / "tiny", "--reward_model_or_path", tmp_path / "rm", "--resume", "auto"]
     flags += ["--output_dir", tmp_path / "run[v1]", "--deepspeed", "raft:zero3", "--raft_batch_size", 2]
+    flags += ["--dataset_path", tmp_path / "pairs.jsonl", "--validation_split_percentage", 20]
     flags += ["--output_max_length", 3, "--num_eval_prompts", 2, "--perplexity_num_texts", 0, "--num_train_epochs", 1]
     run_raft("ppo", *flags, "--num_raft_iteration", 1)
     run_raft("ppo", *flags, "--num_raft_iteration", 2)
@@ -256,7 +257,8 @@ def test_the_router_loss_is_that_of_transformers(flags):
 @pytest.mark.parametrize("family", ["Mixtral", "Qwen3 MoE", "DeepSeek-V2"])
 def test_the_usual_lora_settings_train_experts(family):
     families.build(family, Path("moe"))
-    sft("moe", "--use_lora --lora_dropout 0.1 --lora_target_modules o_proj,gate_proj,up_proj,down_proj")
+    targets = "o_proj,gate_proj,up_proj,down_proj"
+    sft("moe", f"--use_lora --lora_dropout 0.1 --lora_target_modules {targets} --kl_loss_coefficient 0")
     before, after = (load_causal_lm(ModelConfig(name)).model.layers[1].mlp.experts for name in ("moe", "run/final"))
     assert not any(map(torch.equal, before.parameters(), after.parameters()))
 
@@ -295,8 +297,8 @@ def test_a_trainers_deepspeed_file_and_the_umask():
     settings = {"fp16": {"enabled": "auto", "loss_scale": 0}, "optimizer": {"type": "AdamW", "params": {"lr": "auto"}}}
     settings["scheduler"] = {"type": "WarmupDecayLR", "params": {"total_num_steps": "auto", "last_batch_iteration": -1}}
     Path("ds.json").write_text(json.dumps(settings))
-    sft("tiny", "--deepspeed ds.json")
-    sft("tiny", out="plain")
+    sft("tiny", "--deepspeed ds.json --kl_loss_coefficient 0")
+    sft("tiny", "--kl_loss_coefficient 0", "plain")
     weights = Path("run/final/model.safetensors")
     assert weights.read_bytes() == Path("plain/final/model.safetensors").read_bytes()
     assert weights.stat().st_mode == Path("ds.json").stat().st_mode
@@ -345,7 +347,7 @@ def test_published_4bit_weights_train_and_merge():
     settings = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
     AutoModelForCausalLM.from_pretrained("tiny", quantization_config=settings).save_pretrained("nf4")
     step = sft("nf4", "--use_lora --learning_rate 0.01")
-    assert sft("nf4", out="full")["train/loss"] == pytest.approx(step["train/loss"], rel=1e-3)
+    assert sft("nf4", "--kl_loss_coefficient 0", "full")["train/loss"] == pytest.approx(step["train/loss"], rel=1e-3)
     assert raft("merge --adapter run/final --output_dir restored") == families.YES
     assert raft("merge --adapter run/final --model_name_or_path tiny --output_dir merged") == families.YES
     expected = peft.PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("tiny"), "run/final")
@@ -357,10 +359,10 @@ def test_published_4bit_weights_train_and_merge():
     assert "another base" in raft("merge --adapter run/final --model_name_or_path other --output_dir wrong")
 
 
-@pytest.mark.parametrize("flags", ["", "--no_use_lora --template human_assistant"])
+@pytest.mark.parametrize("flags", ["", "--no_use_lora --template human_assistant --score_head_init small"])
 def test_the_card_of_a_reward_model_computes_its_scores(flags):
     line = "reward --model_name_or_path tiny --dataset_path pairs.jsonl --dtype fp32 --learning_rate 0.01"
-    assert raft(f"{line} --output_dir run {flags}") == families.YES
+    assert raft(f"{line} --skip best checks --output_dir run {flags}") == families.YES
     names = {}
     exec(re.search(r"(?s)```python\n(.*?)```", Path("run/final/README.md").read_text())[1], names)
     assert names["score"](*(turn["content"] for turn in CHAT)) == pytest.approx(score("run/final"), abs=1e-5)

@@ -46,26 +46,23 @@ def foreign_adapter(model, folder):
     return adapted
 
 
-@pytest.mark.parametrize("family", [*families.FAMILIES, *families.MORE_MIXTURES])
-def test_a_saved_model_equals_its_base(family, tmp_path):
-    base = build(family, tmp_path / "base")
-    export(base, tmp_path / "saved")
-    torch.testing.assert_close(tensors(tmp_path / "saved"), tensors(base), atol=0, rtol=0)
-    assert declared(tmp_path / "saved") == 1
-
-
-@pytest.mark.usefixtures("no_reports")
-@pytest.mark.parametrize("family", [*families.FAMILIES, *families.MORE_MIXTURES])
-def test_final_best_and_merged_have_every_tensor(family, tmp_path):
-    base, texts = build(family, tmp_path / "base"), tmp_path / "texts.txt"
+def sft(base, run, **flags):
+    """Take one step."""
+    texts = run.with_suffix(".txt")
     texts.write_text("the cat sat")
-    flags = {"model_name_or_path": base, "dataset_path": texts, "dtype": "fp32", "learning_rate": 1e-3}
-    raft("sft", **flags, eval_dataset_path=texts, num_train_epochs=2, eval_steps=1, output_dir=tmp_path / "full")
-    raft("sft", **flags, use_lora=True, output_dir=tmp_path / "lora")
-    raft("merge", adapter=tmp_path / "lora/final", dtype="fp32", output_dir=tmp_path / "merged")
-    for name in ("full/final", "full/best", "merged"):
-        assert tensors(tmp_path / name).keys() == tensors(base).keys(), name
-        assert declared(tmp_path / name) == 1
+    raft("sft", model_name_or_path=base, dataset_path=texts, dtype="fp32", skip="checks", output_dir=run, **flags)
+    return run / "final"
+
+
+@pytest.mark.parametrize("family", [*families.FAMILIES, *families.MORE_MIXTURES])
+def test_final_and_merged_have_every_tensor(family, tmp_path):
+    base, merged = build(family, tmp_path / "base"), tmp_path / "merged"
+    final = sft(base, tmp_path / "full", learning_rate=0)
+    torch.testing.assert_close(tensors(final), tensors(base), atol=0, rtol=0)
+    adapter = sft(base, tmp_path / "lora", use_lora=True, learning_rate=1e-3)
+    raft("merge", adapter=adapter, dtype="fp32", output_dir=merged)
+    assert tensors(merged).keys() == tensors(base).keys()
+    assert declared(final) == declared(merged) == 1
 
 
 def test_a_draft_layer_after_the_last_one_keeps_its_separate_experts(tmp_path):
@@ -85,10 +82,8 @@ def test_a_draft_layer_in_a_file_outside_the_index_is_kept(tmp_path):
 
 def test_a_merge_after_quantised_training_leaves_the_vision_weights(tmp_path):
     base = build("Gemma 3", tmp_path / "base")
-    families.write_data(tmp_path)
-    flags = {"model_name_or_path": base, "dataset_path": tmp_path / "chats.jsonl", "dtype": "fp32", "max_steps": 1}
-    raft("sft", **flags, use_lora=True, load_in_8bit=True, output_dir=tmp_path / "run")
-    raft("merge", adapter=tmp_path / "run/final", dtype="fp32", output_dir=tmp_path / "merged")
+    adapter = sft(base, tmp_path / "run", use_lora=True, load_in_8bit=True, learning_rate=1e-3)
+    raft("merge", adapter=adapter, dtype="fp32", output_dir=tmp_path / "merged")
     before, after = tensors(base), tensors(tmp_path / "merged")
     assert {"vision" in name for name in before if not before[name].equal(after[name])} == {False}
 
@@ -104,10 +99,9 @@ def test_a_base_without_the_prefix_does_not_bring_its_old_weights_back(tmp_path)
 
 def test_training_and_merging_keep_the_draft_layer(tmp_path, monkeypatch):
     base = build("Qwen3.5", tmp_path / "base")
-    families.write_data(tmp_path)
-    flags = {"model_name_or_path": base, "dataset_path": tmp_path / "chats.jsonl", "dtype": "fp32", "max_steps": 2}
-    raft("sft", **flags, eval_dataset_path=tmp_path / "chats.jsonl", eval_steps=1, output_dir=tmp_path / "full")
-    raft("sft", **flags, use_lora=True, add_tokens="<answer>", output_dir=tmp_path / "lora")
+    flags = {"num_train_epochs": 2, "learning_rate": 1e-3}
+    sft(base, tmp_path / "full", **flags, eval_dataset_path=tmp_path / "full.txt", eval_steps=1)
+    sft(base, tmp_path / "lora", **flags, use_lora=True, add_tokens="<answer>")
     monkeypatch.setattr(_on_disk, "SHARD_BYTES", 20_000)
     monkeypatch.setattr(_on_disk, "_SINGLE_BYTES", 20_000)
     raft("merge", adapter=tmp_path / "lora/final", dtype="bf16", output_dir=tmp_path / "merged")
@@ -115,6 +109,7 @@ def test_training_and_merging_keep_the_draft_layer(tmp_path, monkeypatch):
         found = tensors(folder)
         assert found.keys() == tensors(base).keys()
         assert all(found[name].equal(DRAFT[name]) for name in DRAFT)
+        assert declared(folder) == 1
     index = json.loads((tmp_path / "merged/model.safetensors.index.json").read_text())
     assert all(name in load_file(tmp_path / "merged" / index["weight_map"][name]) for name in found)
     assert index["metadata"]["total_size"] == sum(one.nbytes for one in found.values())
