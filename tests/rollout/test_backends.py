@@ -239,7 +239,7 @@ def test_each_rollout_samples_from_the_current_weights(
     backend: Backend, models: list[Any], encoded: list[list[int]]
 ) -> None:
     sampling = SamplingParams(temperature=0.0, max_tokens=8)
-    answers = []
+    answers, expected = [], [[greedy(model, prompt, 8) for prompt in encoded] for model in models]
     for which in (1, 0, 1, 0):
         opened: list[bool] = []
         with backend.sampling_from(watched(models[which], opened)):
@@ -248,7 +248,7 @@ def test_each_rollout_samples_from_the_current_weights(
             )
             assert opened == ([True] if isinstance(backend, NativeBackend) else [True, False])
         assert opened == [True, False]
-        assert answers[-1] == [greedy(models[which], prompt, 8) for prompt in encoded]
+        assert answers[-1] == expected[which]
     assert answers[0] != answers[1]
 
 

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.rollout.decoding import generate as sampler
@@ -43,8 +44,11 @@ def test_each_different_beginning_is_decoded_once(tiny_model, cache, seed, monke
 
     found, shapes = sample(), []  # the first call also probes the model
     assert sampler.can_share_prompts(model) == (cache == "shared prompts")
-    for row, response, numbers in zip(rows, found, uniforms, strict=True):
-        logits = model(torch.tensor([PROMPTS[row] + response.tokens])).logits[0, len(PROMPTS[row]) - 1 : -1]
+    texts = [torch.tensor(PROMPTS[row] + response.tokens) for row, response in zip(rows, found, strict=True)]
+    with torch.no_grad():
+        plain = model(pad_sequence(texts, batch_first=True)).logits  # padded on the right: no mask needed
+    for row, response, numbers, of_text in zip(rows, found, uniforms, plain, strict=True):
+        logits = of_text[len(PROMPTS[row]) - 1 :][: len(response.tokens)]
         expected = (logits.softmax(-1).cumsum(-1) <= numbers[: len(logits), None]).sum(-1)
         assert response.tokens == expected.tolist()
 

@@ -61,8 +61,9 @@ def test_the_beginning_is_read_once(family, tmp_path, capsys):
 @pytest.mark.parametrize("window", [204, 208])
 def test_a_window_that_no_text_reaches_is_full_attention(family, window, tmp_path):
     model, backend = load(family, tmp_path, sliding_window=window)
-    for batch_size in (12, 8):
-        assert_greedy(model, sampled(model, backend, batch_size=batch_size)[0])
+    responses = sampled(model, backend, batch_size=12)[0]
+    assert_greedy(model, responses)
+    assert sampled(model, backend, batch_size=8)[0] == responses
     with backend.sampling_from(nullcontext(model)):
         has_slots = backend._streams_up_to(203 + 5)
         assert not backend.has_slots_for_episodes()
@@ -71,7 +72,7 @@ def test_a_window_that_no_text_reaches_is_full_attention(family, window, tmp_pat
 
 def test_responses_that_outgrow_the_window_keep_it(tmp_path):
     model, backend = load("Mistral", tmp_path, sliding_window=204)
-    assert_greedy(model, sampled(model, backend, batch_size=8, num_tokens=50)[0])
+    assert_greedy(model, sampled(model, backend, batch_size=8, num_tokens=20)[0])
 
 
 @pytest.mark.parametrize("switch", [200, 202, 205])

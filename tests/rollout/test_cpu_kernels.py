@@ -2,6 +2,7 @@
 
 import platform
 from contextlib import nullcontext
+from copy import deepcopy
 
 import pytest
 import torch
@@ -34,7 +35,8 @@ def products(monkeypatch):
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc" or not of_torch.can_pack(), reason="needs glibc and oneDNN")
 def test_the_memory_of_packed_weights_is_free_again_for_training():
     """The outputs lie between the packed copies in the heap, as a sampler's KV cache does."""
-    layers, outputs = torch.nn.ModuleList(torch.nn.Linear(512, 512) for _ in range(200)), []
+    first = torch.nn.Linear(512, 512)
+    layers, outputs = torch.nn.ModuleList(deepcopy(first) for _ in range(200)), []
     torch.empty(2**22)  # after freeing this, glibc takes smaller blocks from the heap
     before = resident_memory()
     with torch.no_grad(), of_torch.packed_weights(layers):

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.config import LoraConfig
@@ -88,10 +89,11 @@ def test_the_mean_log_ratio_of_samples_at_temperature_1_estimates_the_same(
     with backend.sampling_from(nullcontext(policy)):
         drawn = rollout(backend, [[5, 9, 7]], num_samples=num_samples, sampling=sampling, **options)
     rows = [TokenRow([5, 9, 7, *one.tokens], [False] * 3 + [True] * len(one.tokens)) for one in drawn]
-    ratios = []
-    for row in rows:
-        p, q, tokens = logprobs(policy, row), logprobs(reference, row), torch.tensor(row.tokens[3:])
-        ratios.append(float((p - q).gather(1, tokens[:, None]).sum()))
+    tokens = pad_sequence([torch.tensor(row.tokens) for row in rows], batch_first=True)  # on the right: no mask needed
+    is_target = pad_sequence([torch.tensor(row.loss_mask) for row in rows], batch_first=True)[:, 1:]
+    with torch.no_grad():
+        p, q = (model(tokens[:, :-1]).logits.double().log_softmax(-1) for model in (policy, reference))
+    ratios = ((p - q).gather(2, tokens[:, 1:, None])[..., 0] * is_target).sum(1).tolist()
     error = np.std(ratios) / math.sqrt(num_samples)
     assert error < 0.1 * np.mean(ratios)
     assert statistics(policy, reference, rows, 100)["kl_response"] == pytest.approx(np.mean(ratios), abs=4 * error)

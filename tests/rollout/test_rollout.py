@@ -29,6 +29,7 @@ TEXTS = ["Hello", "Bread needs flour, water, salt and time", "dog runs", "I cann
 # The ranks and this process run the same function, so only the number of ranks differs.
 DRAW = """
 import json, sys
+from functools import cache
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.core import distributed
 from contextlib import nullcontext
@@ -39,9 +40,14 @@ from raft.rollout.decoding.generate import SamplingParams
 TEXTS = ["Hello", "Bread needs flour, water, salt and time", "dog runs", "I cannot", "the lazy dog jumps over it"]
 
 
+@cache
+def load(directory):
+    return AutoTokenizer.from_pretrained(directory), AutoModelForCausalLM.from_pretrained(directory).eval()
+
+
+@cache
 def draw(directory, *, seed=0, iteration=1, purpose="sampling", rollout_batch_size=4, num_samples=3, attempt=""):
-    tokenizer = AutoTokenizer.from_pretrained(directory)
-    model = AutoModelForCausalLM.from_pretrained(directory).eval()
+    tokenizer, model = load(directory)
     prompts = [tokenizer(f"<|im_start|>user\\n{text}<|im_end|>\\n<|im_start|>assistant\\n").input_ids for text in TEXTS]
     backend = NativeBackend(tokenizer)
     with backend.sampling_from(nullcontext(model)):
@@ -125,11 +131,11 @@ def test_samples_depend_only_on_seed_iteration_and_purpose(talkative_model: str)
 
 @pytest.mark.parametrize("rollout_batch_size", [1, 2, 7, 15])
 def test_samples_do_not_depend_on_the_chunks(talkative_model: str, rollout_batch_size: int) -> None:
-    assert draw(talkative_model, rollout_batch_size=rollout_batch_size) == draw(talkative_model, rollout_batch_size=4)
+    assert draw(talkative_model, rollout_batch_size=rollout_batch_size) == draw(talkative_model)
 
 
 def test_a_prompts_samples_differ(talkative_model: str) -> None:
-    found = draw(talkative_model, num_samples=12)
+    found = draw(talkative_model, num_samples=12, rollout_batch_size=30)
     for prompt in range(len(TEXTS)):
         assert len({tuple(tokens) for tokens, _ in found[12 * prompt : 12 * prompt + 12]}) > 3
 

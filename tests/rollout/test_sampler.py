@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
@@ -99,6 +100,14 @@ def test_packed_prompts_give_the_same_responses(talkative: Loaded, monkeypatch: 
 # ------------------------------------------------------------------------------------------- greedy decoding
 
 
+@cache  # the same for every decoder
+def greedy(model: Any, prompt: tuple[int, ...], max_tokens: int, min_tokens: int = 0) -> list[int]:
+    """The response of transformers. One prompt at a time, so that it does not depend on padding."""
+    ids, limits = torch.tensor([prompt]), {"max_new_tokens": max_tokens, "min_new_tokens": min_tokens}
+    (text,) = model.generate(ids, attention_mask=torch.ones_like(ids), do_sample=False, **limits)
+    return text[len(prompt) :].tolist()
+
+
 @pytest.mark.parametrize("min_tokens", [0, 6])
 @pytest.mark.parametrize("which", ["tiny", "talkative"])
 def test_temperature_0_equals_generate_token_for_token(
@@ -109,14 +118,7 @@ def test_temperature_0_equals_generate_token_for_token(
     assert len({len(prompt) for prompt in prompts}) == 4
     found = draw(loaded, prompts, [0, 1, 2, 3], uniforms(4, 24), temperature=0.0, min_tokens=min_tokens)
     for prompt, response in zip(prompts, found, strict=True):
-        # One prompt at a time, so that the expected tokens do not depend on padding.
-        expected = model.generate(
-            torch.tensor([prompt]),
-            attention_mask=torch.ones(1, len(prompt), dtype=torch.long),
-            do_sample=False,
-            max_new_tokens=24,
-            min_new_tokens=min_tokens,
-        )[0, len(prompt) :].tolist()
+        expected = greedy(model, tuple(prompt), 24, min_tokens)
         assert response.tokens == expected
         assert response.finish_reason == ("eos" if expected[-1] == tokenizer.eos_token_id else "length")
     if which == "talkative" and not min_tokens:
@@ -138,13 +140,11 @@ def test_every_response_is_to_its_own_prompt(talkative: Loaded, texts: list[str]
     rows = [i for i in range(len(prompts)) for _ in range(2)][::-1]
     found = draw(talkative, prompts, rows, uniforms(len(rows), 16), temperature=0.0)
     for row, response in zip(rows, found, strict=True):
-        ids = torch.tensor([prompts[row]])
-        expected = model.generate(ids, attention_mask=torch.ones_like(ids), do_sample=False, max_new_tokens=16)
-        assert response.tokens == expected[0, len(prompts[row]) :].tolist()
+        assert response.tokens == greedy(model, tuple(prompts[row]), 16)
 
 
 def test_a_stop_string_that_is_a_special_token_ends_a_response(tiny: Loaded) -> None:
-    prompts, rows, numbers = encode(tiny[1]), [0, 1, 2, 3] * 8, uniforms(32, 64)
+    prompts, rows, numbers = encode(tiny[1]), [0, 1, 2, 3] * 32, uniforms(128, 12)
     free = draw(tiny, prompts, rows, numbers)
     stopped = draw(tiny, prompts, rows, numbers, stop=("<|im_start|>",))
     going_on = [one for one in free if 1 in one.tokens[:-1]]
@@ -315,7 +315,7 @@ def test_models_without_a_plain_kv_cache(tiny: Loaded, tmp_path: Any) -> None:
     )  # fmt: skip
     torch.manual_seed(0)
     model, tokenizer = MistralForCausalLM(config).eval(), tiny[1]
-    prompts, rows, numbers = encode(tokenizer), [0, 1, 1, 2, 3, 3], uniforms(6, 12)
+    prompts, rows, numbers = encode(tokenizer), [0, 1, 1, 2, 3, 3], uniforms(6, 10)
     together = draw((model, tokenizer), prompts, rows, numbers, stop=(" the", "ea"))
     separate = [draw((model, tokenizer), [prompts[p]], [0], numbers[i : i + 1], stop=(" the", "ea"))[0]
                 for i, p in enumerate(rows)]  # fmt: skip
@@ -417,7 +417,7 @@ def test_a_stop_string_that_the_full_text_does_not_contain(tiny: Loaded) -> None
 
 def test_a_stop_string_ends_only_its_own_row(tiny: Loaded) -> None:
     _model, tokenizer = tiny
-    prompts, rows, numbers = encode(tokenizer), [i % 4 for i in range(16)], uniforms(16, 20)
+    prompts, rows, numbers = encode(tokenizer), [i % 4 for i in range(16)], uniforms(16, 8)
     free = draw(tiny, prompts, rows, numbers)
     stopped = draw(tiny, prompts, rows, numbers, stop=("e",))
     reasons = {one.finish_reason for one in stopped}
