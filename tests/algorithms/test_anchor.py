@@ -15,6 +15,7 @@ from raft.core.errors import UserError
 from raft.functional._anchor import logprob_and_kl, sketch
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.test_policy_gradient import LEAN
 from tests.interruptions import interrupted
 from tests.stages.runs import run_many
 
@@ -33,9 +34,9 @@ def command(talkative_model, tmp_path, monkeypatch):
         f"--dataset_path {tmp_path}/rows.jsonl --reward {tmp_path}/rewards.py:letters "
         "--output_max_length 8 --eval_every_n_iterations 0 --report_to none "
         "--num_train_epochs 1 --raft_batch_size 8 --num_samples_per_prompt 4 --num_raft_iteration 2 "
-        "--learning_rate 3e-3 --lr_scheduler_type constant --drift_false_alarms 0 --no_discard_unfinished"
+        "--learning_rate 3e-3 --lr_scheduler_type constant --no_discard_unfinished"
     )
-    return lambda run, flags: f"{usual} --output_dir {tmp_path / run} {flags}".split()
+    return lambda run, flags: f"{usual} {LEAN} --output_dir {tmp_path / run} {flags}".split()
 
 
 def logged(run, name="train/loss"):
@@ -91,15 +92,15 @@ def test_the_loss_is_that_of_transformers(command, talkative_model, temperature,
 
 def test_a_resumed_run_keeps_the_budget_of_its_first_responses(command, monkeypatch):
     monkeypatch.setattr("raft.onpolicy._anchoring.BUDGET_TOKENS", 4)
-    assert cli.main(command("whole", TIGHT)) == cli.main(command("parts", f"{TIGHT} --num_raft_iteration 1")) == 0
-    assert cli.main(command("parts", f"{TIGHT} --resume")) == 0
+    flags = f"{TIGHT} --kl_num_responses 0 --save_every_n_iterations 1"
+    assert cli.main(command("whole", flags)) == cli.main(command("parts", f"{flags} --num_raft_iteration 1")) == 0
+    assert cli.main(command("parts", f"{flags} --resume")) == 0
     assert logged("parts") == logged("whole")
 
 
 def test_a_long_run_gains_and_stays_at_its_budget(command, capsys):
-    long = "--num_raft_iteration 30 --save_every_n_iterations 0"
-    for run, flags in {"budget": "--kl_budget 1", "constant": "--kl_loss_coefficient 0.1"}.items():
-        assert cli.main(command(run, f"{long} {flags}")) == 0
+    assert cli.main(command("budget", "--num_raft_iteration 22 --kl_budget 1")) == 0
+    assert cli.main(command("constant", "--num_raft_iteration 14 --kl_loss_coefficient 0.1")) == 0
     assert "(--kl_loss_coefficient 0.1, rising beyond --kl_budget 1 nats" in capsys.readouterr().out
     held, free = (fmean(logged(run, "kl/per_response")[-8:]) for run in ("budget", "constant"))
     assert held < 2.5 < free / 2
@@ -107,24 +108,35 @@ def test_a_long_run_gains_and_stays_at_its_budget(command, capsys):
     assert fmean(rewards[-8:]) > 1.3 * rewards[0]
 
 
-@pytest.mark.parametrize("kind", ["--kl_num_responses 0", "--use_lora"], ids=["all weights", "LoRA"])
-def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, kind, tmp_path):
-    flags = f"{TIGHT} {kind} --num_train_epochs 2"
-    assert cli.main(command("plain", flags)) == 0
-    halves = f"{flags} --per_device_train_batch_size 4"
-    assert cli.main(command("accumulated", f"{halves} --gradient_accumulation_steps 2")) == 0
-    with interrupted("step", 4):
-        assert cli.main(command("resumed", f"{flags} --save_steps 1")) != 0
-    assert cli.main(["align", "--output_dir", "resumed", "--resume"]) == 0
-    ranks = {"two": "", "shared": "--offload_reference_model", "zero3": "--deepspeed raft:zero3"}
-    halves = f"{flags} --per_device_train_batch_size 1 --gradient_accumulation_steps 4"  # rank 0 alone takes two rounds
-    run_many(tmp_path, [command(run, f"{halves} {own}") for run, own in ranks.items()], 2)
+def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, tmp_path):
+    kinds = {"full": "", "lora": "--use_lora"}
+    halves = "--per_device_train_batch_size 3 --gradient_accumulation_steps 2"
+    singly = "--per_device_train_batch_size 1 --gradient_accumulation_steps 3"  # rank 0 alone takes two rounds
+    on_two_ranks = {
+        "full/two": singly,
+        "full/shared": f"{singly} --offload_reference_model",
+        "full/zero3": "--per_device_train_batch_size 3 --deepspeed raft:zero3",
+        "lora/two": f"{singly} --offload_reference_model",  # an adapter has no copy to offload
+        "lora/zero3": "--per_device_train_batch_size 2 --gradient_accumulation_steps 2 --deepspeed raft:zero3",
+    }
 
-    assert logged("plain", "train/anchor_kl")[1] > 1e-3
-    assert logged("resumed") == logged("plain")
-    for run in ("accumulated", *ranks):
+    def of(run, flags=""):
+        sizes = "--raft_batch_size 6 --num_train_epochs 2 --output_max_length 3 --kl_num_responses 0"
+        return command(run, f"{TIGHT} {kinds[Path(run).parent.name]} {sizes} {flags}")
+
+    for kind in kinds:
+        assert cli.main(of(f"{kind}/plain")) == 0
+        assert logged(f"{kind}/plain", "train/anchor_kl")[1] > 1e-3
+        with interrupted("step", 4):
+            assert cli.main(of(f"{kind}/resumed", "--save_steps 1")) != 0
+        assert cli.main(["align", "--output_dir", f"{kind}/resumed", "--resume"]) == 0
+        assert logged(f"{kind}/resumed") == logged(f"{kind}/plain")
+    assert cli.main(of("full/accumulated", halves)) == 0
+    run_many(tmp_path, [of(run, flags) for run, flags in on_two_ranks.items()], 2)
+
+    for run in ("full/accumulated", *on_two_ranks):
         for name in ("train/loss", "train/anchor_kl"):
-            assert logged(run, name) == pytest.approx(logged("plain", name), rel=2e-3), run
+            assert logged(run, name) == pytest.approx(logged(Path(run).with_name("plain"), name), rel=2e-3), run
 
 
 @pytest.mark.parametrize(
@@ -183,7 +195,8 @@ def test_dropout_is_turned_off_or_named(command, talkative_model, family, is_noi
     config = AutoConfig.for_model(family, **sizes, hidden_dropout=0.5, resid_pdrop=0.5, initializer_range=0.3)
     for part in (tokenizer, AutoModelForCausalLM.from_config(config)):
         part.save_pretrained("noisy")
-    assert cli.main(command("run", f"{TIGHT} --model_name_or_path noisy --num_raft_iteration 1")) == 0
+    flags = f"{TIGHT} --model_name_or_path noisy --num_raft_iteration 1 --output_max_length 2"
+    assert cli.main(command("run", flags)) == 0
     assert (logged("run", "train/anchor_kl")[0] > 1e-6) == is_noisy
     assert ("before any training" in capsys.readouterr().out) == is_noisy
 

@@ -42,7 +42,7 @@ def settings(tiny_model: str, prompts: str, tmp_path: Path) -> dict[str, Any]:
     return {
         "model_name_or_path": tiny_model, "dataset_path": prompts, "eval_dataset_path": "none",
         "validation_split_percentage": 20, "reward": f"{rewards}:length", "raft_batch_size": 3,
-        "num_samples_per_prompt": 4, "num_raft_iteration": 2, "output_max_length": 10, "dtype": "fp32",
+        "num_samples_per_prompt": 4, "num_raft_iteration": 2, "output_max_length": 3, "dtype": "fp32",
         "learning_rate": 1e-3, "num_train_epochs": 1, "kl_num_responses": 0, "perplexity_num_texts": 0,
         "report_to": "none", "output_dir": str(tmp_path / "run"),
     }  # fmt: skip

@@ -21,7 +21,7 @@ from tests.conftest import skip_reports
 
 ONE_STEP = {
     "algorithm": "online-dpo", "per_device_train_batch_size": 8, "lr_scheduler_type": "constant",
-    "output_min_length": 3,
+    "output_min_length": 3, "output_max_length": 8,
 }  # fmt: skip
 
 
@@ -111,7 +111,7 @@ def test_pairs_of_a_run_train_a_reward_model_with_their_margins(
         command = {
             "model_name_or_path": talkative_model, "dataset_path": file, "validation_split_percentage": 0,
             "dtype": "fp32", "max_steps": 1, "report_to": "none", "output_dir": tmp_path / str(weight),
-            "margin_weight": weight,
+            "margin_weight": weight, "score_head_init": "small", "skip": "best,checks,report",
         }  # fmt: skip
         assert (
             cli.main(["reward", *(text for name, value in command.items() for text in (f"--{name}", str(value)))]) == 0

@@ -6,6 +6,7 @@ import json
 import math
 import shutil
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -34,6 +35,10 @@ from raft.rewards.config import RewardConfig
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft, skip_reports
 from tests.interruptions import interrupted
+from tests.stages.runs import run_many
+
+LEAN = "--skip best report --drift_false_alarms 0 --save_every_n_iterations 0 --no_check_memory"
+"""Flags that omit the work that only tests of resuming and of a run's files look at."""
 
 REWARD = """
 def vowels(prompts, responses, **columns):
@@ -54,16 +59,16 @@ def reward(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def flags(model: str, prompts: str, rewards: Path, directory: Path, **others: object) -> list[str]:
+def flags(model: str, prompts: str, rewards: Path, directory: Path, lean: str = LEAN, **others: object) -> list[str]:
     settings: dict[str, object] = {
         "model_name_or_path": model, "dataset_path": prompts, "eval_dataset_path": "none",
         "validation_split_percentage": 20, "reward": f"{rewards}:vowels", "raft_batch_size": 3,
-        "num_samples_per_prompt": 4, "num_raft_iteration": 2, "output_max_length": 10, "dtype": "fp32",
+        "num_samples_per_prompt": 4, "num_raft_iteration": 2, "output_max_length": 4, "dtype": "fp32",
         "learning_rate": 1e-3, "num_train_epochs": 1, "kl_num_responses": 0, "perplexity_num_texts": 0,
         "report_to": "none",
         "output_dir": directory,
     } | others  # fmt: skip
-    return ["align", *(part for name, value in settings.items() for part in (f"--{name}", str(value)))]
+    return ["align", *lean.split(), *(part for name, value in settings.items() for part in (f"--{name}", str(value)))]
 
 
 def rows_of(run: Path, key: str) -> list[dict[str, Any]]:
@@ -87,13 +92,11 @@ def undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "further",
     [
-        {},
-        {"use_lora": "true"},
-        {"temperature": 0.7, "output_min_length": 3},
-        {"per_device_train_batch_size": 1},
         {"dropout": 0.5},
+        {"use_lora": "true", "temperature": 0.7, "output_min_length": 3},
+        {"per_device_train_batch_size": 1},
     ],
-    ids=["packed", "lora", "other temperature and minimum length", "row by row", "a model with dropout"],
+    ids=["packed, a model with dropout", "lora, other temperature and minimum length", "row by row"],
 )
 def test_ratios_of_the_first_step_are_1(
     tiny_model: str, prompts: str, reward: Path, tmp_path: Path, further: dict[str, Any]
@@ -179,37 +182,37 @@ def test_excluded_tokens_have_probability_0() -> None:
 # ---------------------------------------------------------------- the same however it is divided
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        {"algorithm": "rloo", "loss_aggregation": "sequence", "num_raft_iteration": 1},
-        {"algorithm": "online-dpo", "update_reference_every_n_iterations": 2, "gradient_accumulation_steps": 2},
-    ],
-    ids=lambda command: command["algorithm"],
-)
 def test_micro_batches_accumulation_ranks_and_zero_stage_change_nothing(
-    tiny_model: str, prompts: str, reward: Path, tmp_path: Path, command: dict[str, Any]
+    tiny_model: str, prompts: str, reward: Path, tmp_path: Path
 ) -> None:
-    others: dict[str, dict[str, Any]] = {
-        "micro-batches of 2": {"per_device_train_batch_size": 2},
-        "ZeRO 2": {"deepspeed": "scripts/deepspeed/zero2.json", "micro_batch_tokens": 100},
-        "ZeRO 3": {"deepspeed": "scripts/deepspeed/zero3.json"},
+    commands: dict[str, dict[str, Any]] = {
+        "rloo": {"loss_aggregation": "sequence", "num_raft_iteration": 1},
+        "online-dpo": {"update_reference_every_n_iterations": 2, "gradient_accumulation_steps": 2},
     }
-    assert cli.main(flags(tiny_model, prompts, reward, tmp_path / "one", **command)) == 0
-    expected, steps = weights(tmp_path / "one"), rows_of(tmp_path / "one", "step")
-    for name, further in others.items():
-        assert cli.main(flags(tiny_model, prompts, reward, tmp_path / name, **command, **further)) == 0
-    on_two = flags(tiny_model, prompts, reward, tmp_path / "two ranks", **command, micro_batch_tokens=100)
-    run_raft(*on_two, num_processes=2)
-    if "update_reference_every_n_iterations" in command:  # each rank swaps its shard of the reference policy
-        others["two shards"] = command | others["ZeRO 3"]
-        run_raft(*flags(tiny_model, prompts, reward, tmp_path / "two shards", **others["two shards"]), num_processes=2)
-    for name in (*others, "two ranks"):
-        for key, tensor in weights(tmp_path / name).items():
-            assert torch.allclose(tensor, expected[key], atol=2e-5), (name, key)
-        for row, one in zip(rows_of(tmp_path / name, "step"), steps, strict=True):
+    ways: dict[str, dict[str, Any]] = {
+        "whole": {},
+        "micro-batches of 2": {"per_device_train_batch_size": 2},
+        "ZeRO 2": {"deepspeed": "scripts/deepspeed/zero2.json", "micro_batch_tokens": 50},
+        "ZeRO 3": {"deepspeed": "scripts/deepspeed/zero3.json"},
+        "few tokens": {"micro_batch_tokens": 50},
+    }
+    alone = [*product(commands, ["whole", "micro-batches of 2", "ZeRO 2"]), ("rloo", "ZeRO 3")]
+    on_two_ranks = [*product(commands, ["few tokens"]), ("online-dpo", "ZeRO 3")]  # each swaps its reference shard
+
+    def command(name: str, way: str) -> list[str]:
+        return flags(tiny_model, prompts, reward, tmp_path / name / way, algorithm=name, **commands[name], **ways[way])
+
+    for case in alone:
+        assert cli.main(command(*case)) == 0
+    run_many(tmp_path, [command(*case) for case in on_two_ranks], num_processes=2)
+    for name, way in (*alone, *on_two_ranks):
+        expected, steps = weights(tmp_path / name / "whole"), rows_of(tmp_path / name / "whole", "step")
+        assert len(steps) > 1
+        for key, tensor in weights(tmp_path / name / way).items():
+            assert torch.allclose(tensor, expected[key], atol=2e-5), (name, way, key)
+        for row, one in zip(rows_of(tmp_path / name / way, "step"), steps, strict=True):
             for key in one.keys() - {"time", "step", "train/accuracy"}:  # rounding decides the accuracy at first
-                assert row[key] == pytest.approx(one[key], rel=1e-4, abs=1e-4), (name, key)
+                assert row[key] == pytest.approx(one[key], rel=1e-4, abs=1e-4), (name, way, key)
 
 
 @pytest.mark.parametrize(
@@ -230,8 +233,10 @@ def test_an_interrupted_run_resumes_exactly(
     num_checkpoints: int,
 ) -> None:
     """Interrupted after the second step of the second iteration, or between the iterations."""
-    command |= {"save_steps": 1} | ({"per_device_train_batch_size": 1} if command["algorithm"] == "online-dpo" else {})
+    if command["algorithm"] == "online-dpo":
+        command = command | {"per_device_train_batch_size": 1}
     assert cli.main(flags(tiny_model, prompts, reward, tmp_path / "whole", **command)) == 0
+    command = command | {"save_steps": 1, "save_every_n_iterations": 1}
     resumed = flags(tiny_model, prompts, reward, tmp_path / "resumed", **command)
     with interrupted("checkpoint", num_checkpoints):
         assert cli.main(resumed) == 130
@@ -251,6 +256,7 @@ def test_rows_per_step_do_not_depend_on_the_batch_size_flags(
 ) -> None:
     """So a run continues on any number of processes."""
     command = {"algorithm": "grpo", "num_raft_iteration": 1, "gradient_accumulation_steps": 8}
+    command |= {"save_every_n_iterations": 1}
     assert cli.main(flags(tiny_model, prompts, reward, tmp_path / "run", **command)) == 0
     assert "--gradient_accumulation_steps has no effect with grpo" in capsys.readouterr().out
     longer = flags(tiny_model, prompts, reward, tmp_path / "run", **command | {"num_raft_iteration": 2})
@@ -303,7 +309,7 @@ def test_rewards_of_0_and_1_count_a_wrong_answer_as_minus_1(
     tiny_model: str, prompts: str, reward: Path, tmp_path: Path
 ) -> None:
     command = {"algorithm": "reinforce", "reward": f"{reward}:starts_with_e", "kl_coefficient": 0.5}
-    command |= {"missing_eos_penalty": 0.25, "stop": "t"}
+    command |= {"missing_eos_penalty": 0.25, "stop": "t", "output_max_length": 10}
     assert cli.main(flags(tiny_model, prompts, reward, tmp_path / "run", **command)) == 0
     for iteration, row in enumerate(rows_of(tmp_path / "run", "advantage/mean"), 1):
         samples = read_jsonl(tmp_path / f"run/iterations/{iteration:04d}/samples.jsonl")

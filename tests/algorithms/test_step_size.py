@@ -14,11 +14,17 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.argument import to_yaml
 from raft.core.errors import UserError
+from raft.data.tokens.encoding import TokenRow
+from raft.models.movement import kl_since
+from raft.onpolicy._rate_search import RateSearch
 from raft.onpolicy.config import AlignConfig
+from raft.onpolicy.progress import Progress
+from raft.onpolicy.step_size import Evidence, StepSize
 from raft.reports.changes import causes_of_no_change
-from raft.runs.files import read_jsonl
-from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
-from tests.conftest import run_raft
+from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.test_policy_gradient import LEAN, rows_of, undrawn  # noqa: F401
+from tests.algorithms.test_step_size_at_scale import ENGINE
+from tests.conftest import SENTENCES, run_raft
 from tests.interruptions import interrupted
 
 REWARDS = """
@@ -28,6 +34,7 @@ def noise(responses):
     return [crc32(text.encode()) / 2**32 + place / 1e6 for place, text in enumerate(responses)]
 """
 WARNING = "moved the model by"
+SMALL = "--raft_batch_size 8 --num_samples_per_prompt 2 --output_max_length 1"  # an iteration has two steps
 
 
 @pytest.fixture
@@ -35,13 +42,13 @@ def command(talkative_model, prompts, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("rewards.py").write_text(REWARDS)
 
-    def make(name, flags="", data=prompts):
+    def make(name, flags="", data=prompts, lean=LEAN):
         return (
             f"align --model_name_or_path {talkative_model} --reward {tmp_path}/rewards.py:noise "
             "--raft_batch_size 32 --num_samples_per_prompt 4 --num_raft_iteration 2 --output_max_length 10 "
             "--num_train_epochs 1 --per_device_train_batch_size 4 --lr_scheduler_type constant --temperature 1 "
             "--no_discard_unfinished --kl_num_responses 0 --eval_every_n_iterations 0 --dtype fp32 --report_to none "
-            f"--dataset_path {data} --output_dir {tmp_path}/{name}/run {flags}"
+            f"--dataset_path {data} --output_dir {tmp_path}/{name}/run {lean} {flags}"
         ).split()
 
     return make
@@ -87,6 +94,7 @@ def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensit
     assert rates("sensitive")[-1] < 5e-5
 
     settings, flags = Path("fixed.yaml"), "--config fixed.yaml --output_min_length 10 --num_samples_per_prompt 2"
+    flags += " --num_raft_iteration 1"
     settings.write_text("learning_rate: 0.3\ntarget_step: 0\n")
     assert cli.main(command("fixed", flags)) == 0
     assert {*rates("fixed")} == {0.3}
@@ -104,13 +112,35 @@ def test_one_default_serves_a_sensitive_model_and_a_sluggish_one(command, sensit
 
 
 def measuring(monkeypatch, steps):
-    """The steps are fractions of the largest one: after the first step of eight, and after iterations 1, 2 and 5."""
+    """The steps are fractions of the largest one: after the first step, and after iterations 1, 2 and 5."""
     measured = iter(steps)
     monkeypatch.setattr(
         "raft.onpolicy.step_size.kl_since",
         lambda record, model, rows, batching: next(measured) * 4 * log(2) * len(rows),
     )
-    return "--num_samples_per_prompt 2 --num_raft_iteration 6 --output_max_length 1"
+
+
+@pytest.fixture
+def control(monkeypatch):
+    """Call a control as the trainer does, for six iterations of eight steps. Return their mean rates and warnings."""
+    monkeypatch.setattr("raft.onpolicy.step_size.record_of", lambda *arguments: {})
+
+    def run(kind, steps, target_step=4):
+        measuring(monkeypatch, steps)
+        flags = f"--reward rule:math --raft_batch_size 32 --dtype fp32 --learning_rate 2e-6 --target_step {target_step}"
+        config, progress = parse(AlignConfig, flags.split(), prog=""), Progress()
+        rows, means, warnings = [TokenRow([0, 0], [False, True])] * 32, [], []
+        for _ in range(6):
+            step_size = kind(config, ENGINE, None, progress, rows, Evidence(log(2), 1, 0), num_steps=8)
+            step_size.start()
+            for _ in range(8):
+                step_size.count_step(step_size.peak)
+            metrics, warning = step_size.end()
+            means.append(metrics["step_size/learning_rate"])
+            warnings.append(warning)
+        return means, warnings
+
+    return run
 
 
 @pytest.mark.parametrize(
@@ -121,32 +151,50 @@ def measuring(monkeypatch, steps):
         ([4, 1, 1, 1], [9 / 16, *[1 / 2] * 5]),
     ],
 )
-def test_a_measurement_only_lowers_the_rate_of_the_rule(steps, expected, command, by_rule, monkeypatch, capsys):
-    assert cli.main(command("run", f"{measuring(monkeypatch, steps)} {by_rule}")) == 0
-    assert logged("run", "step_size/learning_rate") == pytest.approx([6e-4 * factor for factor in expected])
+def test_a_measurement_only_lowers_the_rate_of_the_rule(steps, expected, control):
+    assert control(StepSize, steps)[0] == pytest.approx([2e-6 * factor for factor in expected])
+
+
+def test_a_fixed_rate_that_is_far_too_high_gets_one_warning(control):
+    means, warnings = control(StepSize, [1, 16, 16], target_step=0)
+    assert means == pytest.approx([2e-6] * 6)
+    assert [WARNING in warning for warning in warnings] == [False, True, False, False, False, False]
+
+
+def test_a_run_by_the_rule_keeps_a_lowered_rate(command, by_rule, monkeypatch, capsys):
+    measuring(monkeypatch, [4, 1e-6, 1e-6])
+    assert cli.main(command("run", f"{SMALL} {by_rule}")) == 0
+    assert rates("run") == pytest.approx([6e-4, 3e-4, 3e-4, 3e-4])
     assert "0.0006, 6 times the usual rate with LoRA, because the model's weights are large" in capsys.readouterr().out
 
 
+def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):
+    measuring(monkeypatch, [4, 1e-6, 1e-6])
+    assert cli.main(command("run", SMALL)) == 0
+    assert rates("run") == pytest.approx([2e-6, 1e-6, 2e-6, 2e-6])
+
+
 def test_with_lora_a_reward_that_is_no_checker_keeps_the_search(command, monkeypatch):
-    assert cli.main(command("run", f"{measuring(monkeypatch, [1e-6] * 4)} --use_lora")) == 0
-    assert rates("run")[0] == pytest.approx(1e-4)
-    assert rates("run")[-1] == pytest.approx(1e-3)
+    measuring(monkeypatch, [1e-6] * 3)
+    assert cli.main(command("run", f"{SMALL} --use_lora")) == 0
+    assert rates("run") == pytest.approx([1e-4, 1e-3, 1e-3, 1e-3])
 
 
 def test_a_falling_schedule_does_not_magnify_a_step(command, by_rule, monkeypatch):
-    assert cli.main(command("run", f"{measuring(monkeypatch, [0.9] * 4)} {by_rule} --lr_scheduler_type linear")) == 0
-    assert rates("run") == pytest.approx([6e-4 * (1 - step / 48) for step in range(48)])
+    measuring(monkeypatch, [0.9] * 3)
+    assert cli.main(command("run", f"{SMALL} {by_rule} --lr_scheduler_type linear")) == 0
+    assert rates("run") == pytest.approx([6e-4 * (1 - step / 4) for step in range(4)])
 
 
 def test_a_resumed_run_keeps_its_control(command, by_rule, monkeypatch):
     monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *arguments: 1e-9)
-    once = f"{by_rule} --num_raft_iteration 1"
+    once = f"{SMALL} {by_rule} --num_raft_iteration 1 --save_every_n_iterations 1"
     assert cli.main(command("rule", once)) == 0
     assert cli.main(command("given", f"{once} --learning_rate 1e-6 --target_step 4")) == 0
     for name, flags in {"rule": "--learning_rate 6e-4 --target_step 4", "given": ""}.items():
         assert cli.main(f"align --output_dir {name}/run --resume --num_raft_iteration 2 {flags}".split()) == 0
-    assert rates("rule") == pytest.approx([6e-4] * 16)
-    assert rates("given")[0] < rates("given")[7] < rates("given")[-1]
+    assert rates("rule") == pytest.approx([6e-4] * 4)
+    assert rates("given")[0] < rates("given")[1] < rates("given")[-1]
 
 
 @pytest.mark.parametrize(
@@ -159,14 +207,13 @@ def test_a_resumed_run_keeps_its_control(command, by_rule, monkeypatch):
         ([1e-6, 16 * 87.625 / 100, 1e-6, 1e-6], [8.875, *[2.5] * 5]),  # it never returns to a raised rate that overshot
     ],
 )
-def test_the_rate_changes_only_outside_the_range(steps, expected, command, monkeypatch):
-    assert cli.main(command("run", measuring(monkeypatch, steps))) == 0
-    assert logged("run", "step_size/learning_rate") == pytest.approx([2e-6 * factor for factor in expected])
+def test_the_rate_changes_only_outside_the_range(steps, expected, control):
+    assert control(RateSearch, steps)[0] == pytest.approx([2e-6 * factor for factor in expected])
 
 
 def test_the_schedule_reaches_its_end_if_samples_are_discarded(command, monkeypatch):
     monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *arguments: nan)  # the peak stays
-    assert cli.main(command("few", "--lr_scheduler_type linear --discard_below 0.9")) == 0
+    assert cli.main(command("few", "--lr_scheduler_type linear --discard_below 0.9 --output_max_length 2")) == 0
     first, second = (ceil(count / 4) for count in logged("few", "samples/num_selected"))
     assert first < 8, "of the planned steps"
     fractions = [step / first / 2 for step in range(first)] + [(1 + step / second) / 2 for step in range(second)]
@@ -210,26 +257,34 @@ def test_a_teacher_justifies_more_and_a_low_temperature_does_not(command, prompt
 
 
 def test_the_rounding_of_bf16_does_not_count_as_a_step(command, monkeypatch):
+    """Many tokens make the estimate exact enough. Given ones need no sampling."""
+    texts = [" ".join([*SENTENCES[i:], *SENTENCES[:i]]) for i in range(4)]
+    write_jsonl(Path("gold.jsonl"), ({"prompt": f"Say {i}", "gold": text} for i, text in enumerate(texts)))
+    Path("rewards.py").write_text("def noise(responses):\n    return [len(text) for text in responses]")
+    raw = []
+    monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *given: raw.append(kl_since(*given)) or raw[-1])
     flags = "--dtype bf16 --raft_batch_size 4 --num_raft_iteration 1 --use_lora --learning_rate 1e-5"
-    flags += " --output_max_length 100 --output_min_length 100"
-    assert cli.main(command("corrected", flags)) == 0
-    monkeypatch.setattr("raft.onpolicy.step_size.rounding_kl", lambda *arguments: 0.0)
-    assert cli.main(command("raw", flags)) == 0
-    assert logged("corrected", "step_size/kl")[0] < logged("raw", "step_size/kl")[0] / 3
+    flags += " --candidates column:gold --output_max_length 200 --num_samples_per_prompt 1"
+    assert cli.main(command("run", f"{flags} --eval_dataset_path gold.jsonl", "gold.jsonl")) == 0
+    assert {row["source"] for row in read_jsonl(Path("run/run/iterations/0001/selected.jsonl"))} == {"gold"}
+    (of_four_responses,) = raw
+    assert logged("run", "step_size/kl")[0] < of_four_responses / 4 / 3
 
 
 def test_it_resumes_exactly_and_does_not_depend_on_ranks_or_zero(command, sensitive_model):
-    flags = f"--model_name_or_path {sensitive_model} --raft_batch_size 12 --num_raft_iteration 3"
+    flags = f"--model_name_or_path {sensitive_model} --raft_batch_size 12 --output_max_length 4"
     flags += " --lr_scheduler_type linear"
-    assert cli.main(command("whole", flags)) == 0
+    assert cli.main(command("whole", flags, lean="")) == 0
     for steps in (1, 2, 2):  # after the early measurement, at an iteration's last step, and inside a later one
         with interrupted("step", steps, by=signal.SIGTERM):
-            assert cli.main(command("resumed", f"{flags} --resume auto")) == 128 + signal.SIGTERM
-    assert cli.main(command("resumed", f"{flags} --resume")) == 0
+            assert cli.main(command("resumed", f"{flags} --resume auto", lean="")) == 128 + signal.SIGTERM
+    assert cli.main(command("resumed", f"{flags} --resume", lean="")) == 0
     assert differences(Path("whole/run"), Path("resumed/run")) == []
 
     run_raft(*command("ranks", f"{flags} --per_device_train_batch_size 2 --deepspeed raft:zero3"), num_processes=2)
-    assert rates("ranks")[:6] == pytest.approx(rates("whole")[:6], rel=0.02)
+    assert rates("ranks") == pytest.approx(rates("whole"), rel=0.02)
+    # The rates alone would not show a wrong measurement, because they grow at most tenfold.
+    assert logged("ranks", "step_size/kl")[0] == pytest.approx(logged("whole", "step_size/kl")[0], rel=0.02)
 
 
 def settings(flags):
@@ -263,7 +318,7 @@ def test_a_given_rate_is_obeyed(flags, expected, tmp_path, monkeypatch):
 
 def test_a_rate_that_is_edited_into_a_stored_config_is_not_overruled_in_silence(command, capsys):
     Path("edited.yaml").write_text("learning_rate: 1.0e-5\ntarget_step: 4\n")
-    assert cli.main(command("edited", "--config edited.yaml --raft_batch_size 2 --num_raft_iteration 1")) == 0
+    assert cli.main(command("edited", f"--config edited.yaml {SMALL} --num_raft_iteration 1")) == 0
     assert "warning: with --target_step 4, --learning_rate 1e-05 is only the first rate" in capsys.readouterr().out
 
 
@@ -275,7 +330,7 @@ def test_other_algorithms_refuse_the_flag():
 def test_the_steps_of_lora_do_not_depend_on_its_scale(command, by_rule):
     scales = {"usual": "", "small": "--lora_alpha 1", "large": "--use_rslora"}  # 1/32 and 4 times the usual one
     for name, flags in scales.items():
-        assert cli.main(command(name, f"{by_rule} --num_raft_iteration 1 {flags}")) == 0
+        assert cli.main(command(name, f"{SMALL} {by_rule} --num_raft_iteration 1 --output_max_length 3 {flags}")) == 0
     assert [rates(name)[0] for name in scales] == pytest.approx([6e-4, 32 * 6e-4, 6e-4 / 4], rel=0.02)
     moved = [logged(name, "step_size/kl")[0] for name in scales]
     assert max(moved) < 10 * min(moved)  # the KL grows with the square of the scale
@@ -288,7 +343,7 @@ def test_an_iteration_of_ties_does_not_end_the_search(command):
         + "    is_first = trainer_state.global_step == 0 and len(responses) > 8\n"
         + "    return [1.0] * len(responses) if is_first else varied(responses)\n"
     )
-    assert cli.main(command("tied", "--num_raft_iteration 3 --num_eval_prompts 3")) == 0
+    assert cli.main(command("tied", f"{SMALL} --num_raft_iteration 3")) == 0
     assert logged("tied", "step_size/learning_rate") == pytest.approx([2e-6, 2e-6, 2e-5])
 
 

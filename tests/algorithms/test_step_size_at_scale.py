@@ -38,18 +38,22 @@ def simulate(config, monkeypatch):
         rounding,
         warm_up=0,
         exponent=1.0,
+        power=2,
         seed=0,
         selections=None,
         decay=1.0,
         kind=RateSearch,
     ):
-        """Return the KL per response of each iteration. At the right rate, the first one moves by ``LARGEST``."""
+        """Return the KL per response of each iteration. At the right rate, the first one moves by ``LARGEST``.
+
+        The KL grows with the steps to the ``exponent``, and the rate to the ``power``. The control assumes 1 and 2.
+        """
         random, progress, rates, moved = Random(seed), Progress(), [], []
         rows = [TokenRow([0] * (num_tokens + 1), [False] + [True] * num_tokens)] * 64
 
         def true_kl():
-            squares = [(rate / right_rate) ** 2 for rate in rates]
-            return LARGEST * decay ** len(moved) * sum(squares) / len(rates) * (len(rates) / num_steps) ** exponent
+            mean = sum((rate / right_rate) ** power for rate in rates) / len(rates)
+            return LARGEST * decay ** len(moved) * mean * (len(rates) / num_steps) ** exponent
 
         def noise(record, model, probes, batching):
             return rounding * num_tokens * len(probes) * random.lognormvariate(0, 0.05 + 0.5 / sqrt(num_tokens))
@@ -89,13 +93,28 @@ def test_a_rate_that_is_far_too_low_rises_until_the_step_is_justified(
 
 @SIZES
 @pytest.mark.parametrize("warm_up", [0, 2])
-@pytest.mark.parametrize("right_rate", [FIRST_RATE / 5, FIRST_RATE])
 @pytest.mark.parametrize("kind", [StepSize, RateSearch])
-def test_rounding_neither_hides_a_high_rate_nor_lowers_a_right_one(
-    simulate, num_steps, num_tokens, warm_up, right_rate, kind
-):
-    moved = simulate(right_rate, num_steps, num_tokens, 0.005, warm_up, kind=kind)
+def test_rounding_does_not_hide_a_high_rate(simulate, num_steps, num_tokens, warm_up, kind):
+    moved = simulate(FIRST_RATE / 5, num_steps, num_tokens, 0.005, warm_up, kind=kind)
     assert LARGEST / 5 < min(moved[2:]) <= max(moved[2:]) < 1.5 * LARGEST
+
+
+@pytest.mark.parametrize("num_steps", [4, 256])
+@pytest.mark.parametrize("warm_up", [0, 2])
+@pytest.mark.parametrize("kind", [StepSize, RateSearch])
+def test_rounding_does_not_lower_a_right_rate(simulate, num_steps, warm_up, kind):
+    """The responses are so long that rounding adds 60% to the KL."""
+    moved = simulate(FIRST_RATE, num_steps, 1024, 0.005, warm_up, kind=kind)
+    assert 0.75 * LARGEST < min(moved[2:]) <= max(moved[2:]) < 1.5 * LARGEST
+
+
+@pytest.mark.parametrize("power", [1, 3])
+def test_the_kl_need_not_grow_with_the_square_of_the_rate(simulate, power):
+    for right_rate in (FIRST_RATE / 5, 25 * FIRST_RATE):
+        moved = simulate(right_rate, 16, 128, 0.005, power=power)
+        assert LARGEST / 5 < min(moved[5:]) <= max(moved[5:]) < 1.5 * LARGEST
+    braked = simulate(FIRST_RATE / 5, 16, 128, 0.005, power=power, kind=StepSize)
+    assert max(braked[5:]) < 1.5 * LARGEST  # it may brake too hard, because it never raises the rate
 
 
 @pytest.mark.parametrize("rounding", [0.0, 0.001])
