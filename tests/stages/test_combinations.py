@@ -62,8 +62,8 @@ STOPS = [("step", 2, signal.SIGTERM), ("record", 2, InterruptedError), ("checkpo
 BASE = {
     "model_name_or_path": "model", "dataset_path": "train.jsonl", "eval_dataset_path": "held.jsonl", "dtype": "fp32",
     "reward": ["own.py:mixed"], "num_raft_iteration": ITERATIONS, "raft_batch_size": 3, "num_samples_per_prompt": 4,
-    "output_max_length": 40, "prompt_max_length": 400, "learning_rate": 1e-3, "per_device_train_batch_size": 2,
-    "num_train_epochs": 1,
+    "output_max_length": 6, "prompt_max_length": 400, "learning_rate": 1e-3, "per_device_train_batch_size": 2,
+    "num_train_epochs": 1, "num_eval_prompts": 2, "kl_num_responses": 2,
 }  # fmt: skip
 
 
@@ -115,6 +115,8 @@ def work(talkative_model, tmp_path, monkeypatch, no_reports):
 
 def start(flags, output_dir, **more):
     settings = BASE | flags | more
+    if "reply" in flags:  # room for a second turn
+        settings["output_max_length"] = 40
     return getattr(raft, settings.pop("command", "align"))(**settings, output_dir=output_dir)
 
 

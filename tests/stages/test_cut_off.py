@@ -8,7 +8,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.algorithms.test_policy_gradient import undrawn  # noqa: F401
+from tests.algorithms.test_policy_gradient import LEAN, undrawn  # noqa: F401
 
 REWARDS = """
 def length(responses, finish_reasons):
@@ -76,6 +76,7 @@ def align(in_a_folder, talkative_model, prompts):
     def run(reward, flags=""):
         line = f"align --model_name_or_path {talkative_model} --dataset_path rows.jsonl --reward rewards.py:{reward}"
         line += " --num_raft_iteration 1 --raft_batch_size 16 --output_max_length 6 --kl_num_responses 0 --dtype fp32"
+        line += f" --num_train_epochs 1 --per_device_train_batch_size 16 {LEAN}"
         assert cli.main(f"{line} --report_to none --output_dir run {flags}".split()) == 0
         folder = Path("run/iterations/0001")
         return read_jsonl(folder / "samples.jsonl"), json.loads((folder / "metrics.json").read_text())
@@ -118,7 +119,7 @@ def test_a_finished_candidate_wins_a_tie_with_responses_that_were_cut_off(align)
 
 @pytest.mark.parametrize("flags", ["--model_name_or_path BASE", "--algorithm grpo"])
 def test_base_models_and_policy_gradients_keep_all_responses(align, tiny_model, flags):
-    rows, _ = align("length", flags.replace("BASE", tiny_model))
+    rows, _ = align("length", f"{flags} --raft_batch_size 4".replace("BASE", tiny_model))
     assert any(row["selected"] and row["finish_reason"] == "length" for row in rows)
     assert not any(row["discarded"] for row in rows)
 
@@ -192,7 +193,7 @@ def test_a_run_prefers_finished_responses_to_thoughts_that_its_prompt_opened(
 ):
     template = shutil.copytree(talkative_model, Path("thinker")) / "chat_template.jinja"
     template.write_text(template.read_text() + "{% if add_generation_prompt %}<think>{% endif %}")
-    rows, _ = align("length", f"--model_name_or_path thinker {flags}")
+    rows, _ = align("length", f"--model_name_or_path thinker --raft_batch_size 8 {flags}")
     can_finish = {row["prompt_id"] for row in rows if row["finish_reason"] == "eos"}
     ends = {row["finish_reason"] for row in rows if row["selected"] and row["prompt_id"] in can_finish}
     assert (ends == {"eos"}) == prefers_answers

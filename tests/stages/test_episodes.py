@@ -30,6 +30,7 @@ from raft.rollout.samplers.interface import Draw
 from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
+from tests.algorithms.test_policy_gradient import LEAN
 
 END, CALL, SCHEMAS = "<|im_end|>", {"name": "calc", "arguments": {"expression": "2*3"}}, schemas_for({"calc": calc})
 TURNS = [
@@ -172,7 +173,7 @@ def caller(tiny_model, tmp_path_factory):
     )
     write_jsonl(folder / "rows.jsonl", (ROW | {"messages": chat} for chat in chats))
     line = f"sft --model_name_or_path {tiny_model} --dataset_path {folder}/rows.jsonl --dtype fp32"
-    line += f" --output_dir {folder}/sft"
+    line += f" --output_dir {folder}/sft --skip best checks report"
     assert families.run([*line.split(), "--learning_rate=0.01", "--num_train_epochs=120"], folder) == families.YES
     return folder
 
@@ -188,7 +189,8 @@ def flags_of(caller, out):
 )
 def test_every_algorithm_trains_on_the_masked_rows(caller, command, tmp_path):
     flags = [f"--{name}={value}" for name, value in flags_of(caller, tmp_path).items()]
-    flags += ["--tools=raft.examples.calculator", "--reward=rule:regex,pattern=No", "--logging_steps=1"]
+    flags += ["--tools=raft.examples.calculator", "--reward=rule:regex,pattern=No", "--num_train_epochs=1"]
+    flags += ["--kl_num_responses=2", "--num_eval_prompts=2", *LEAN.split()]
     assert families.run(command.split() + flags, caller) == families.YES
     metrics, file = (
         json.loads((tmp_path / "iterations/0001/metrics.json").read_text()),
@@ -206,7 +208,7 @@ def test_every_algorithm_trains_on_the_masked_rows(caller, command, tmp_path):
         assert sum(row.num_targets for row in again.rows) == num_own
 
 
-def test_an_environment_has_state_and_is_not_called_twice_on_resume(caller, tmp_path):
+def test_an_environment_has_state_and_is_not_called_twice_on_resume(caller, tmp_path, no_reports):
     used, fails = [], [True]
 
     class Counting:

@@ -35,8 +35,9 @@ def align(talkative_model, tmp_path, monkeypatch, capsys):
 
     def run(flags="", code=0):
         usual = f"align --model_name_or_path {talkative_model} --dataset_path rows.jsonl --eval_dataset_path held.jsonl"
-        usual += " --reward rewards.py:check --raft_batch_size 12 --num_raft_iteration 2 --output_max_length 16"
+        usual += " --reward rewards.py:check --raft_batch_size 12 --num_raft_iteration 2 --output_max_length 8"
         usual += " --learning_rate 1e-6 --eval_every_n_iterations 0 --report_to none --dtype fp32 --kl_num_responses 0"
+        usual += " --per_device_train_batch_size 12 --skip best --drift_false_alarms 0"
         assert cli.main([*usual.split(), "--output_dir", "run", *flags.split()]) == code
         return "".join(capsys.readouterr())
 
