@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from functools import cache
 from pathlib import Path
 
 import peft
@@ -18,7 +19,8 @@ from raft.internals.of_peft import add_adapters_before_rounding, merged_copies
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach, load_adapter, merged_weights
 from raft.rewards.models.reward_model import load_reward_model
-from tests.conftest import SENTENCES, run_raft, run_ranks
+from tests.conftest import SENTENCES, run_ranks
+from tests.families import raft
 from tests.stages.runs import read_metrics, run_many
 
 ZERO = ["zero0", "zero1", "zero2", "zero3", "zero2_offload", "zero3_offload"]
@@ -37,36 +39,32 @@ def runs(tiny_model, tmp_path_factory):
     sizes = {"hidden_size": 128, "intermediate_size": 256, "initializer_range": 0.1}
     config = AutoConfig.from_pretrained(tiny_model, num_hidden_layers=2, **sizes)
     AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(root / "base")
-    (root / "text.jsonl").write_text(2 * (json.dumps({"text": TEXT}) + "\n"))
+    for name, num_rows in (("one", 1), ("two", 2)):  # a row for each rank
+        (root / f"{name}.jsonl").write_text(num_rows * (json.dumps({"text": TEXT}) + "\n"))
 
-    def sft(name, dtype, *flags):
-        data = ["--dataset_path", root / "text.jsonl", "--eval_dataset_path", root / "text.jsonl", "--no_packing"]
-        steps = ["--learning_rate", 1e-5, "--lr_scheduler_type", "constant", "--num_train_epochs", 2]
+    def sft(name, dtype, *flags, data="one"):
         return [
-            "sft",
-            "--model_name_or_path",
-            root / "base",
-            *data,
-            *steps,
-            "--dtype",
-            dtype,
+            *("sft", "--model_name_or_path", root / "base", "--dataset_path", root / f"{data}.jsonl", "--no_packing"),
+            *("--learning_rate", 1e-5, "--lr_scheduler_type", "constant", "--num_train_epochs", 2, "--dtype", dtype),
+            *("--validation_split_percentage", 0, "--skip", "best", "checks", "report", "--output_dir", root / name),
             *flags,
-            *("--skip", "checks", "report"),
-            "--output_dir",
-            root / name,
         ]
 
     frozen = ["--learning_rate", 0, "--model_name_or_path", root / "fp32/final/exact"]
-    on_one = [sft("fp32", "fp32"), sft("unrounded", "fp32", "--export_rounding", "none")]
+    measured = ["--eval_dataset_path", root / "one.jsonl", "--eval_steps", 0]
+    measured_between = ["--eval_dataset_path", root / "two.jsonl", "--eval_steps", 1]  # which rounds the weights
+    on_one = [sft("fp32", "fp32", *measured_between), sft("unrounded", "fp32", "--export_rounding", "none")]
     on_one += [sft(zero, "bf16", "--deepspeed", f"raft:{zero}") for zero in ZERO]
     on_one += [sft("padded", "bf16", "--gradient_checkpointing")]  # batches as on a GPU
     on_one += [sft("lr0", "bf16", "--learning_rate", 0), sft("next", "bf16", *frozen)]
-    on_one += [sft(f"{kind}-{dtype}", dtype, *LORA, *ADAPTERS[kind]) for kind in ADAPTERS for dtype in ("fp32", "bf16")]
+    on_one += [sft(f"{kind}-bf16", "bf16", *LORA, *flags) for kind, flags in ADAPTERS.items()]
+    on_one += [sft(f"{kind}-fp32", "fp32", *LORA, *flags, *measured) for kind, flags in ADAPTERS.items()]
     on_one += [["merge", "--adapter", root / "plain-fp32/final", "--dtype", "bf16", "--output_dir", root / "merged"]]
     run_many(root, on_one)
-    on_two = [sft(f"two-{zero}", "bf16", "--deepspeed", f"raft:{zero}") for zero in ON_TWO]
-    on_two += [sft("two-fp32", "fp32", "--deepspeed", "raft:zero3", "--eval_steps", 1)]
-    run_many(root, [*on_two, sft("two-next", "bf16", *frozen, "--deepspeed", "raft:zero3")], 2)
+    on_two = [sft(f"two-{zero}", "bf16", "--deepspeed", f"raft:{zero}", data="two") for zero in ON_TWO]
+    on_two += [sft("two-fp32", "fp32", "--deepspeed", "raft:zero3", *measured_between, data="two")]
+    on_two += [sft("two-next", "bf16", *frozen, "--deepspeed", "raft:zero3", "--max_steps", 1, data="two")]
+    run_many(root, on_two, 2)
     return root
 
 
@@ -74,12 +72,20 @@ def plain(path, dtype=torch.float32):
     return AutoModelForCausalLM.from_pretrained(path, dtype=dtype)
 
 
+@cache
+@torch.no_grad()
+def before_training(runs):
+    """The tokens of the text, and their loss."""
+    tokenizer = AutoTokenizer.from_pretrained(runs / "base")
+    ids = torch.tensor([[*tokenizer(TEXT).input_ids, tokenizer.eos_token_id]])
+    return ids, plain(runs / "base")(ids, labels=ids).loss
+
+
 @torch.no_grad()
 def gain(runs, model):
     """Rise of the text's mean log-probability, in fp32 arithmetic."""
-    tokenizer = AutoTokenizer.from_pretrained(runs / "base")
-    ids = torch.tensor([[*tokenizer(TEXT).input_ids, tokenizer.eos_token_id]])
-    return float(plain(runs / "base")(ids, labels=ids).loss - model.float()(ids, labels=ids).loss)
+    ids, loss = before_training(runs)
+    return float(loss - model.float()(ids, labels=ids).loss)
 
 
 def reported_gain(run):
@@ -177,7 +183,7 @@ def test_faster_adapters_compute_what_peft_does(has_bias):
     torch.testing.assert_close(model(inputs), expected)
 
 
-def test_merging_into_bf16_keeps_the_gain(runs):
+def test_merging_into_bf16_keeps_the_gain(runs, tmp_path, capsys):
     adapter, learned = str(runs / "plain-fp32/final"), pytest.approx(reported_gain(runs / "plain-fp32"), rel=0.1)
     assert gain(runs, plain(runs / "merged")) == learned
     assert gain(runs, load_causal_lm(ModelConfig(adapter), dtype=torch.bfloat16)) == learned
@@ -193,20 +199,22 @@ def test_merging_into_bf16_keeps_the_gain(runs):
                 unit = torch.eye(layer.in_features, dtype=torch.bfloat16)
                 layer.weight.copy_(sampling.get_base_model().get_submodule(name)(unit).T)
     assert gain(runs, in_vllm) == learned
-    assert "merge with --dtype bf16" in run_raft("merge", "--adapter", adapter, "--output_dir", runs / "wide").stdout
+    raft("merge", adapter=adapter, output_dir=tmp_path / "wide")
+    assert "merge with --dtype bf16" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("lora", ["true", "false"])
 def test_a_reward_model_keeps_its_update_in_bf16(runs, preferences, tmp_path, lora):
     flags = ["--dataset_path", preferences, "--use_lora", lora, "--learning_rate", 1e-5, "--dtype", "fp32"]
-    run_many(tmp_path, [["reward", "--model_name_or_path", runs / "base", *flags, "--output_dir", tmp_path / "run"]])
+    raft("reward", *flags, "--skip", "best", model_name_or_path=runs / "base", output_dir=tmp_path / "run")
     final = tmp_path / "run/final"
     exact = final if lora == "true" else final / "exact"
     flat = torch.nn.utils.parameters_to_vector
+    initial = flat(plain(runs / "base").model.parameters())
 
     def update(path, dtype):  # loading also compares the scores with the recorded ones
         body = load_reward_model(str(path), base=None, batch_size=4, dtype=dtype).model.classifier.model
-        return (flat(body.parameters()) - flat(plain(runs / "base").model.parameters())).detach()
+        return (flat(body.parameters()) - initial).detach()
 
     learned = update(exact, "fp32")
     for path, dtype in {(final, "fp32"), (final, "bf16"), (exact, "bf16")}:
@@ -214,7 +222,7 @@ def test_a_reward_model_keeps_its_update_in_bf16(runs, preferences, tmp_path, lo
 
 
 def test_many_micro_batches_give_the_right_gradient(tmp_path):
-    """The gradient is 1 for each of 16 weights, so its norm is 4. A bf16 sum of 512 equal terms stops at 256."""
+    """A bf16 sum stops at 256 if the other terms are 1. The norm of 16 equal gradients is four times their value."""
     (tmp_path / "bf16.json").write_text('{"data_types": {"grad_accum_dtype": "bf16"}}')
     for num_processes, names in ((1, ZERO), (2, ["zero1", "zero2"])):
         files = [f"scripts/deepspeed/{name}.json" for name in names]
@@ -230,15 +238,16 @@ from raft.core.config import TrainingConfig
 from raft.engine.engine import Engine
 from raft.engine.sums import LossSums
 
-batch = SimpleNamespace(weight=1, to=lambda device: torch.ones(16, dtype=torch.bfloat16))
-errors = []
+def batch(weight, gradient):
+    return SimpleNamespace(weight=weight, to=lambda device: torch.full([16], gradient, dtype=torch.bfloat16))
+
+small, large = batch(1, 1), batch(32, 256)  # the weights of a step add up to a power of two, which divides exactly
+steps = [([large] + [small] * 96, 4 * (256 + 96) / (32 + 96)), ([small] * 2, 4)]
+loss_fn, errors = lambda model, x: LossSums(model(x).sum().float()), []
 for file in [*sys.argv[2:], sys.argv[1]]:
-    training = TrainingConfig(gradient_accumulation_steps=512, deepspeed=file)
+    training = TrainingConfig(gradient_accumulation_steps=97, deepspeed=file)
     engine = Engine(torch.nn.Linear(16, 1, bias=False), training, total_steps=2, bf16=True)
-    engine.take_step(engine.accumulate([batch] * 3, lambda model, x: LossSums(model(x).sum() * torch.nan)))
-    for count in (512, 2):
-        norm = engine.train_step([batch] * count, lambda model, x: LossSums(model(x).sum().float()))["grad_norm"]
-        error = abs(norm / 4 - 1) if count == 512 else max(error, abs(norm / 4 - 1))
-    errors.append(error)
+    engine.take_step(engine.accumulate([small] * 3, lambda model, x: LossSums(model(x).sum() * torch.nan)))
+    errors.append(max(abs(engine.train_step(batches, loss_fn)["grad_norm"] / norm - 1) for batches, norm in steps))
 print(json.dumps(errors))
 """
