@@ -152,16 +152,16 @@ def outcome(command: str, work: Path) -> str:
     }  # fmt: skip
     on_policy: dict[str, object] = common | {
         "eval_dataset_path": "none", "validation_split_percentage": 10, "raft_batch_size": 2,
-        "reward": "rule:length,max=5,unit=characters",
-        "num_samples_per_prompt": 2, "num_raft_iteration": 1, "output_max_length": 12, "num_train_epochs": 1,
-        "perplexity_num_texts": 0, "kl_num_responses": 2,
+        "reward": "rule:length,max=2,unit=characters",
+        "num_samples_per_prompt": 2, "num_raft_iteration": 1, "output_max_length": 4, "num_train_epochs": 1,
+        "perplexity_num_texts": 0, "kl_num_responses": 2, "skip": "best",
     }  # fmt: skip
     flags: dict[str, dict[str, object]] = {
         "sft": common | {"dataset_path": work.parent / "chats.jsonl", "max_steps": 1, "use_lora": True},
         "reward": common | {"max_steps": 1},
         "align": on_policy,
         "ppo": on_policy,
-        "dpo": common | {"max_steps": 1, "kl_num_responses": 2, "output_max_length": 12},
+        "dpo": common | {"max_steps": 1, "kl_num_responses": 2, "output_max_length": 4},
         "merge": {"lora_path": work / "sft/final", "output_dir": work / "merge"},
         "chat": {"max_new_tokens": 4},
         "compare": {"max_new_tokens": 4, "dataset_path": common["dataset_path"]},
