@@ -1,4 +1,4 @@
-"""One-layer random bodies under the real tokenizer files of published models, and the code of model cards."""
+"""One-layer random bodies under the tokenizers of published models, and the code of model cards."""
 
 from __future__ import annotations
 
@@ -28,10 +28,11 @@ MODELS = {  # name on the hub, and what makes its configuration tiny
     "ModernBERT": ("answerdotai/ModernBERT-base", BERT),
 }
 FILES = ["config.json", "tokenizer*.json", "special_tokens_map.json", "vocab.*", "merges.txt"]
+NUM_COMMON = 3000  # tokens or merges that a tokenizer keeps
 
 
 def build(family: str, directory: Path) -> None:
-    """Save a pre-trained model of a family as it is published. DeBERTa gets the tokenizer of BERT."""
+    """Save a pre-trained model of a family as it is published, but tiny. DeBERTa gets the tokenizer of BERT."""
     from huggingface_hub import snapshot_download
 
     if reason := hub.unreachable():
@@ -41,6 +42,7 @@ def build(family: str, directory: Path) -> None:
     directory.mkdir(parents=True)
     for file in (file for pattern in FILES for file in source.glob(pattern)):
         shutil.copyfile(file, directory / file.name)
+    drop_rare_tokens(directory)
     edit(directory / "config.json", **sizes, initializer_range=0.2, dtype="float32", torch_dtype="float32")
     config = transformers.AutoConfig.from_pretrained(directory)
     if family == "DeBERTa":
@@ -50,6 +52,40 @@ def build(family: str, directory: Path) -> None:
     torch.manual_seed(0)
     kind = "CausalLM" if family in ("GPT-2", "SmolLM2") else "MaskedLM"
     getattr(transformers, f"AutoModelFor{kind}").from_config(config).save_pretrained(directory)
+
+
+def drop_rare_tokens(directory: Path) -> None:
+    """Shorten the vocabulary, which every command loads several times. All else in the files stays as published."""
+    tokenizer = json.loads((directory / "tokenizer.json").read_bytes())
+    model, added = tokenizer["model"], {token["content"]: token["id"] for token in tokenizer["added_tokens"]}
+    if "merges" in model:
+        merged = [merge.replace(" ", "") for merge in model["merges"]]
+        rare = {*merged} - {*merged[:NUM_COMMON], *added}
+        del model["merges"][NUM_COMMON:]
+    else:
+        rare = {token for token, i in model["vocab"].items() if i >= NUM_COMMON and len(token.removeprefix("##")) > 1}
+    kept = sorted(i for token, i in (model["vocab"] | added).items() if token not in rare)
+    new_ids = {old: new for new, old in enumerate(kept)}
+    model["vocab"] = {token: new_ids[i] for token, i in model["vocab"].items() if token not in rare}
+
+    def renumbered(text: str) -> str:
+        """Change the IDs of the added tokens that end a vocabulary."""
+        moved = {str(i): str(new_ids[i]) for i in added.values()}
+        return re.sub(r"\d+", lambda number: moved.get(number[0], number[0]), text)
+
+    for name in ("config.json", "tokenizer_config.json"):
+        (directory / name).write_text(renumbered((directory / name).read_text()))
+    edit(directory / "config.json", vocab_size=len(kept))
+    steps = json.loads(renumbered(json.dumps(tokenizer | {"model": None})))
+    texts = {
+        "tokenizer.json": json.dumps(steps | {"model": model}),
+        "vocab.json": json.dumps(model["vocab"]),
+        "vocab.txt": "\n".join([*model["vocab"], ""]),
+        "merges.txt": "\n".join(["#version: 0.2", *model.get("merges", ()), ""]),
+    }
+    for name, text in texts.items():
+        if (directory / name).exists():
+            (directory / name).write_text(text, encoding="utf-8")
 
 
 def edit(file: Path | str, **values) -> None:

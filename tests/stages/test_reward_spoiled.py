@@ -4,6 +4,7 @@ import json
 import math
 import shutil
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import pytest
@@ -22,6 +23,7 @@ from raft.runs.files import read_jsonl
 from raft.stages._reward.spoiled_pairs import with_spoiled
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.reward_modeling import preference_loss
+from tests.conftest import skip_curves
 from tests.published import build, raft
 from tests.stages.runs import read_metrics
 
@@ -39,10 +41,13 @@ def runs(tiny_model, tmp_path_factory):
     (root / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     data = f"--dataset_path {root}/pairs.jsonl --validation_split_percentage 10"
     flags = f"--model_name_or_path {tiny_model} --dtype fp32 --no_use_lora --learning_rate 1e-3 --num_train_epochs 4"
-    for name, flag in (("with", ""), ("without", "--spoiled_pairs false"), ("weak", "--max_steps 1")):
-        raft(f"reward {data} {flags} {flag} --save_steps 50 --output_dir {root}/{name}")
+    variants = {"with": "--skip checks", "without": "--skip checks --spoiled_pairs false", "weak": "--max_steps 1"}
+    for name, flag in variants.items():
+        raft(f"reward {data} {flags} {flag} --eval_steps 0 --save_steps 50 --skip report --output_dir {root}/{name}")
         reward = f"--reward {root}/{name}/final --reward_dtype fp32"
-        raft(f"evaluate-reward {data} {reward} --output_dir {root}/{name}/evaluation")
+        with pytest.MonkeyPatch.context() as patch:
+            skip_curves(patch)
+            raft(f"evaluate-reward {data} {reward} --output_dir {root}/{name}/evaluation")
     return root
 
 
@@ -133,9 +138,10 @@ def test_nothing_is_truncated_and_no_answer_that_may_fit_is_unrelated(tiny_model
 
 
 @pytest.mark.parametrize("flag", ["", "--spoiled_pairs true"])
-def test_an_encoder_gets_them_only_on_request(flag, preferences, tmp_path):
-    build("BERT", tmp_path / "bert")
-    raft(f"reward --model_name_or_path {tmp_path}/bert --dataset_path {preferences} {flag} --output_dir {tmp_path}/run")
+def test_an_encoder_gets_them_only_on_request(flag, made_once, preferences, tmp_path):
+    bert = made_once("published/BERT", partial(build, "BERT"))
+    flags = f"{flag} --skip checks report --output_dir {tmp_path}/run"
+    raft(f"reward --model_name_or_path {bert} --dataset_path {preferences} {flags}")
     assert bool(read(tmp_path / "run/summary.json")["num_spoiled"]) == bool(flag)
 
 
@@ -158,7 +164,7 @@ def test_a_template_that_refuses_some_damage_stops_nothing(runs, tiny_reward_mod
     refusal = "{% if 'Good Good' in messages[-1].content %}{{ raise_exception('once') }}{% endif %}"
     template.write_text(refusal + template.read_text())
     flags = f"--dataset_path {runs}/pairs.jsonl --max_steps 1 --output_dir {tmp_path}/run"
-    raft(f"reward --model_name_or_path {template.parent} {flags}")
+    raft(f"reward --model_name_or_path {template.parent} {flags} --validation_split_percentage 4 --skip report")
     assert read(tmp_path / "run/summary.json")["num_spoiled"] > 50
 
 

@@ -22,6 +22,8 @@ from tests.published import edit, raft, run_card, scores
 
 PAIRS = [{"prompt": f"How is film {i}?", "chosen": "Fine.", "rejected": "Dull" + ", slow" * (i % 3)} for i in range(24)]
 TRAIN = "reward --dataset_path pairs.jsonl --validation_split_percentage 25 --max_length 24 --output_dir run"
+TRAIN += " --skip report"
+PLAIN = "--score_head_init small --skip checks"  # each takes longer than the rest of a run
 DIALOGUES = [("How is it?", "Fine."), ("Why " * 40, "No [SEP] </s> idea"), ("Why?", "because " * 40 + "so")]
 DIALOGUES += [("", "No prompt.")]
 
@@ -42,11 +44,11 @@ def encoder(made_once):
     [
         *((family, "") for family in ("BERT", "DistilBERT", "RoBERTa", "DeBERTa", "ModernBERT")),
         ("BERT", "--no_use_lora --gradient_checkpointing"),
-        ("RoBERTa", "--template raw --score_head_init zero --lr_scheduler_type constant"),
+        ("RoBERTa", "--template raw --score_head_init zero --lr_scheduler_type constant --num_train_epochs 9"),
     ],
 )
 def test_an_encoder_learns_and_scores_as_in_training_and_as_its_card(encoder, family, flags, capsys):
-    learn = "--learning_rate 1e-2 --num_train_epochs 5 --save_steps 15 --dtype fp32"
+    learn = "--learning_rate 1e-2 --num_train_epochs 3 --save_steps 9 --eval_steps 0 --dtype fp32"
     raft(f"{TRAIN} --model_name_or_path {encoder(family)} {learn} {flags}")
     assert "warning" not in capsys.readouterr().err
     summary = Run("run").summary
@@ -71,7 +73,7 @@ def test_an_encoder_learns_and_scores_as_in_training_and_as_its_card(encoder, fa
 
 def test_an_encoder_keeps_the_pad_token_from_which_it_counts_positions(encoder):
     edit(f"{shutil.copytree(encoder('RoBERTa'), 'model')}/config.json", pad_token_id=0)  # its tokenizer has 1
-    raft(f"{TRAIN} --model_name_or_path model --max_steps 1 --dtype fp32")
+    raft(f"{TRAIN} --model_name_or_path model --max_steps 1 --dtype fp32 {PLAIN}")
     raft("merge --adapter run/final --output_dir merged")
     assert scores("merged", DIALOGUES) == pytest.approx(scores("run/final", DIALOGUES), abs=1e-4)
 
@@ -82,6 +84,7 @@ def test_an_encoder_trains_in_bf16_and_rewards_a_sharded_decoder(encoder, tiny_m
     raft(line)
     line = f"ppo --model_name_or_path {tiny_model} --dataset_path {prompts} --reward run/final --deepspeed raft:zero3"
     line += " --num_raft_iteration 1 --raft_batch_size 2 --output_max_length 4 --validation_split_percentage 20"
+    line += " --num_train_epochs 1 --lora_target_modules q_proj --kl_num_responses 0 --skip best report"
     published.in_processes(f"{line} --output_dir aligned", 2)
     samples = [*Run("aligned").samples()]
     expected = scores("run/final", [(sample["prompt"], sample["response"]) for sample in samples])
@@ -112,7 +115,7 @@ def test_a_model_that_ranks_well_by_a_hair_says_so(tiny_model, capsys, rate, war
     model.save_pretrained("start")
     AutoTokenizer.from_pretrained(tiny_model).save_pretrained("start")
     write_jsonl(Path("pairs.jsonl"), [{"prompt": f"Is {i} odd?", "chosen": "Yes", "rejected": "No"} for i in range(64)])
-    flags = "--validation_split_percentage 25 --spoiled_pairs false --output_dir run"
+    flags = "--validation_split_percentage 25 --spoiled_pairs false --skip checks report --output_dir run"
     raft(f"reward --model_name_or_path start --dataset_path pairs.jsonl --learning_rate {rate} {flags}")
     printed = capsys.readouterr()
     assert "held-out accuracy 100.0%" in printed.out
@@ -123,19 +126,20 @@ def test_pairs_that_lose_their_whole_prompt_are_counted(tiny_model, capsys):
     rows = [PAIRS[0], PAIRS[1] | {"prompt": "Why " * 200}, PAIRS[2] | {"rejected": "dull " * 200}]
     write_jsonl(Path("pairs.jsonl"), rows)
     flags = "--validation_split_percentage 0 --max_length 64 --output_dir run"
-    raft(f"reward --model_name_or_path {tiny_model} --dataset_path pairs.jsonl {flags}")
+    raft(f"reward --model_name_or_path {tiny_model} --dataset_path pairs.jsonl {flags} {PLAIN}")
     assert "1 of 3 training pairs lose their whole prompt" in capsys.readouterr().err
 
 
 def test_a_model_at_chance_level_says_so_wherever_it_is_used(tiny_model, prompts, capsys):
     contradictions = [{"prompt": "Hi", "chosen": a, "rejected": b} for a, b in (("Yes", "No"), ("No", "Yes"))]
     write_jsonl(Path("pairs.jsonl"), contradictions * 8)
-    raft(f"{TRAIN} --model_name_or_path {tiny_model}")
+    raft(f"{TRAIN} --model_name_or_path {tiny_model} {PLAIN}")
     warning = "not measurably above chance: it ranks 50.0% of 4 held-out pairs"
     assert warning in capsys.readouterr().err.splitlines()[-1]
     assert "not measurably above chance" in Path("run/final/README.md").read_text()
     align = f"align --model_name_or_path {tiny_model} --dataset_path {prompts} --reward run/final --raft_batch_size 2"
-    align += " --num_raft_iteration 1 --output_max_length 2 --validation_split_percentage 20 --output_dir"
+    align += " --num_raft_iteration 1 --output_max_length 2 --validation_split_percentage 20 --num_samples_per_prompt 2"
+    align += " --kl_num_responses 0 --kl_loss_coefficient 0 --skip best report --output_dir"
     raft(align, "first")
     assert warning in capsys.readouterr().err
     edit("run/final/reward_model.json", accuracy=0.7, num_pairs=100)
@@ -160,7 +164,7 @@ def test_pairs_from_scored_responses(length, tiny_model, capsys):
     assert paired() == [("xxxxx", "x", 4), ("yy", "y", 1)]
     assert paired("--min_margin 2") == [("xxxxx", "x", 4)]
     assert "1 with fewer than two scored responses, 1 below --min_margin" in capsys.readouterr().out
-    raft(f"reward --model_name_or_path {tiny_model} --dataset_path made.jsonl --validation_split_percentage 0")
+    raft(f"reward --model_name_or_path {tiny_model} --dataset_path made.jsonl --validation_split_percentage 0 {PLAIN}")
 
 
 def test_scored_pairs_are_labelled_again(length, capsys):
