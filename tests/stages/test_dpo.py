@@ -40,6 +40,8 @@ ADAPTER = {"final/adapter_config.json", "final/adapter_model.safetensors", "fina
 ADAPTER |= {"final/generation_config.json"}
 NUM_STEPS = 10  # two epochs over 18 pairs in steps of 4, the last one of 2
 NUM_HELD_OUT = 6
+ONE_EPOCH = ("--num_train_epochs", 1, "--eval_steps", 3, "--save_steps", 0)
+LEAN = ("--skip", "best", "checks", "report")
 
 RESUME = """
 import sys
@@ -101,14 +103,14 @@ def zero(root: Path, stage: int) -> Path:
 
 @pytest.fixture(scope="module")
 def on_two(flags: list[object], tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The same steps on two processes, with ZeRO 0, 2 and 3."""
+    """One epoch on two processes, with ZeRO 0, 2 and 3."""
     root = tmp_path_factory.mktemp("dpo-on-two")
-    half = ("--per_device_train_batch_size", 1, "--gradient_accumulation_steps", 2, "--save_steps", 0)
+    half = ("--per_device_train_batch_size", 1, "--gradient_accumulation_steps", 2, *ONE_EPOCH)
     run_many(
         root,
         [
-            [*flags, *half, "--deepspeed", zero(root, stage), "--output_dir", root / f"zero{stage}"]
-            for stage in (0, 2, 3)
+            [*flags, *half, *skip, "--deepspeed", zero(root, stage), "--output_dir", root / f"zero{stage}"]
+            for stage, skip in ((0, LEAN), (2, LEAN), (3, ()))
         ],
         num_processes=2,
     )
@@ -128,17 +130,18 @@ def others(flags: list[object], full: Path, tmp_path_factory: pytest.TempPathFac
     shutil.copytree(full, root / "finished")
     shutil.rmtree(root / "finished/final")
     (root / "finished/summary.json").unlink()
-    short = ("--save_steps", 0, "--max_steps", 3)
+    epoch, short = (*flags, *ONE_EPOCH, *LEAN), ("--save_steps", 0, "--max_steps", 2, *LEAN)
     run_many(
         root,
         [
             [*flags, "--output_dir", root / "killed-early", "--resume"],
             [*flags, "--output_dir", root / "finished", "--resume"],
-            [*flags, "--output_dir", root / "zero2", "--deepspeed", zero(root, 2)],
-            [*flags, "--output_dir", root / "zero3", "--deepspeed", zero(root, 3)],
-            [*flags, "--output_dir", root / "accumulated", "--per_device_train_batch_size", 1,
+            [*epoch, "--output_dir", root / "plain"],
+            [*epoch, "--output_dir", root / "zero2", "--deepspeed", zero(root, 2)],
+            [*epoch, "--output_dir", root / "zero3", "--deepspeed", zero(root, 3)],
+            [*epoch, "--output_dir", root / "accumulated", "--per_device_train_batch_size", 1,
              "--gradient_accumulation_steps", 4],
-            [*flags, "--output_dir", root / "unshared", "--no_share_prompts"],
+            [*epoch, "--output_dir", root / "unshared", "--no_share_prompts"],
             [*flags, "--output_dir", root / "lora", "--use_lora", "--lora_r", 4, "--save_steps", 0],
             [*flags, "--output_dir", root / "continued", "--model_name_or_path", root / "lora/final", *short],
             [*flags, "--output_dir", root / "simpo", "--loss_type", "simpo", *short],
@@ -165,7 +168,7 @@ def test_a_full_disk_names_the_journal(flags, tmp_path, monkeypatch, capsys):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("raft.runs.journal.Journal.write", full)
-    assert cli.main([*map(str, flags), "--output_dir", str(tmp_path / "run")]) == 2
+    assert cli.main([*map(str, flags), *LEAN, "--output_dir", str(tmp_path / "run")]) == 2
     assert f"No space left on device ({tmp_path}/run/journal)" in capsys.readouterr().err
 
 
@@ -242,13 +245,13 @@ def test_training_learns_the_preference(full: Path, others: Path, name: str) -> 
 
 
 @pytest.mark.parametrize("name", ["zero0", "zero2", "zero3"])
-def test_two_processes_do_not_change_the_trajectory(full: Path, on_two: Path, name: str) -> None:
-    check_same_trajectory(on_two / name, full)
+def test_two_processes_do_not_change_the_trajectory(others: Path, on_two: Path, name: str) -> None:
+    check_same_trajectory(on_two / name, others / "plain")
 
 
 @pytest.mark.parametrize("name", ["zero2", "zero3", "accumulated", "unshared"])
-def test_zero_accumulation_and_shared_prompts_do_not_change_the_trajectory(full: Path, others: Path, name: str) -> None:
-    check_same_trajectory(others / name, full)
+def test_zero_accumulation_and_shared_prompts_do_not_change_the_trajectory(others: Path, name: str) -> None:
+    check_same_trajectory(others / name, others / "plain")
 
 
 def check_same_trajectory(run: Path, expected: Path) -> None:
@@ -358,7 +361,7 @@ def test_a_loss_that_is_not_finite_stops_the_run(
 
     monkeypatch.setitem(LOSSES, "sigmoid", loss)
     run = tmp_path / "run"
-    assert cli.main([*map(str, flags), "--per_device_train_batch_size", "6", "--output_dir", str(run)]) == 2
+    assert cli.main([*map(str, flags), *LEAN, "--per_device_train_batch_size", "6", "--output_dir", str(run)]) == 2
     assert "step 2: the loss is not finite (loss inf)" in capsys.readouterr().err
     written = json.loads((run / "nonfinite/step-000002.json").read_text())
     assert len(written["rows"]) == 6

@@ -17,7 +17,8 @@ from raft.rewards.models.reward_model import load_reward_model
 def train(path: str | Path, preferences: str, run: Path, *flags: str) -> int:
     """Take one step in this process; returns the exit code."""
     given = ["--model_name_or_path", str(path), "--dataset_path", preferences, "--output_dir", str(run)]
-    return cli.main(["reward", *given, "--dtype", "fp32", "--max_steps", "1", *flags])
+    short = ["--max_steps", "1", "--score_head_init", "small", "--skip", "report"]
+    return cli.main(["reward", *given, "--dtype", "fp32", *short, *flags])
 
 
 @pytest.fixture

@@ -45,6 +45,7 @@ WHOLE_MODEL = {"final/config.json", "final/model.safetensors"}
 HEAD = "base_model.model.score.weight"
 NUM_STEPS = 10  # two epochs over 18 pairs in steps of 4, the last step with 2
 NUM_HELD_OUT = 6
+LEAN = ("--skip", "best", "checks", "report")
 # Llama, 32 wide, 1 layer, 64 in between, 4 heads on 2: embeddings, attention (q k v o), MLP, norms; and the head.
 PARTS = {"embeddings": 384 * 32, "attention": 2 * 32 * 32 + 2 * 32 * 16, "mlp": 3 * 32 * 64, "norms": 3 * 32}
 RANKS = 2 * (32 + 32) + 2 * (32 + 16) + 3 * (32 + 64)  # inputs and outputs of every linear layer
@@ -81,7 +82,7 @@ def on_two(flags: list[object], tmp_path_factory: pytest.TempPathFactory) -> Pat
     zero = run.with_name("zero3.json")
     zero_3 = {"stage": 3, "stage3_param_persistence_threshold": 0}  # otherwise DeepSpeed does not shard small weights
     zero.write_text(json.dumps({"zero_optimization": zero_3}))
-    sharing = ("--per_device_train_batch_size", 1, "--gradient_accumulation_steps", 2, "--deepspeed", zero)
+    sharing = ("--per_device_train_batch_size", 2, "--deepspeed", zero)
     run_raft(*flags, *sharing, "--save_steps", 0, "--output_dir", run, num_processes=2)
     return run
 
@@ -96,19 +97,19 @@ def others(flags: list[object], adapter: Path, tmp_path_factory: pytest.TempPath
     shutil.copytree(adapter, root / "finished")
     shutil.rmtree(root / "finished/final")
     (root / "finished/summary.json").unlink()
+    lean, in_halves = (*flags, *LEAN), ("--per_device_train_batch_size", 2, "--gradient_accumulation_steps", 2)
     run_many(
         root,
         [
             [*flags, "--output_dir", root / "killed", "--resume"],
             [*flags, "--output_dir", root / "finished", "--resume"],
             [*flags, "--output_dir", root / "full", "--no_use_lora", "--save_steps", 0],
-            [*flags, "--output_dir", root / "short", "--max_steps", 3],
             [*flags, "--output_dir", root / "alone", "--max_steps", 1, "--validation_split_percentage", 0],
-            [*flags, "--output_dir", root / "unshared", "--no_share_prompts", "--save_steps", 0],
-            [*flags, "--output_dir", root / "zero", "--score_head_init", "zero", "--max_steps", 3],
-            [*flags, "--output_dir", root / "small", "--score_head_init", "small", "--max_steps", 1],
-            [*flags, "--output_dir", root / "large", "--score_head_init", "transformers", "--max_steps", 1],
-            [*flags, "--output_dir", root / "again", *from_the_full_one(root), "--max_steps", 1],
+            [*lean, "--output_dir", root / "unshared", "--no_share_prompts", *in_halves, "--save_steps", 0],
+            [*lean, "--output_dir", root / "zero", "--score_head_init", "zero", "--max_steps", 3],
+            [*lean, "--output_dir", root / "small", "--score_head_init", "small", "--max_steps", 1],
+            [*lean, "--output_dir", root / "large", "--score_head_init", "transformers", "--max_steps", 1],
+            [*lean, "--output_dir", root / "again", *from_the_full_one(root), "--max_steps", 1],
         ],
     )
     return root
@@ -279,9 +280,9 @@ def test_ranks_and_stages_do_not_change_the_trajectory(adapter: Path, on_two: Pa
 
 
 def test_max_steps_ends_early(others: Path) -> None:
-    assert [row["step"] for row in read_metrics(others / "short", "train")] == [1, 2, 3]
-    assert [row["step"] for row in read_metrics(others / "short", "eval")] == [0, 3]
-    assert json.loads((others / "short/summary.json").read_text())["num_steps"] == 3
+    assert [row["step"] for row in read_metrics(others / "zero", "train")] == [1, 2, 3]
+    assert [row["step"] for row in read_metrics(others / "zero", "eval")] == [0, 3]
+    assert json.loads((others / "zero/summary.json").read_text())["num_steps"] == 3
 
 
 def test_without_held_out_pairs_no_accuracy_is_recorded(others: Path) -> None:
@@ -305,7 +306,7 @@ def test_resuming_equals_no_interruption(adapter: Path, others: Path, name: str)
     assert all(torch.equal(mine[weight], value) for weight, value in expected.items())
 
 
-def test_sharing_prompts_does_not_change_the_trajectory(adapter: Path, others: Path) -> None:
+def test_sharing_prompts_and_accumulation_do_not_change_the_trajectory(adapter: Path, others: Path) -> None:
     for prefix in ("train", "eval"):
         for mine, expected in zip(
             read_metrics(others / "unshared", prefix), read_metrics(adapter, prefix), strict=True

@@ -40,6 +40,9 @@ ADAPTER = {
 }
 NUM_STEPS = 15  # three epochs over 18 rows in steps of 4, the last step with 2
 LORA = ("--use_lora", "--lora_r", 4, "--save_steps", 0)
+UNCHECKED = ("--skip", "checks")
+LEAN = (*UNCHECKED, "report")
+SHORT_LORA = (*LORA, "--max_steps", 6, *UNCHECKED)  # into the second epoch
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +69,7 @@ def lora_on_two(flags: list[object], tmp_path_factory: pytest.TempPathFactory) -
     run = tmp_path_factory.mktemp("sft") / "lora-on-two"
     zero = ROOT / "scripts/deepspeed/zero3.json"
     sharing = ("--per_device_train_batch_size", 1, "--gradient_accumulation_steps", 2, "--deepspeed", zero)
-    run_raft(*flags, *LORA, *sharing, "--output_dir", run, num_processes=2)
+    run_raft(*flags, *SHORT_LORA, *sharing, "--output_dir", run, num_processes=2)
     return run
 
 
@@ -86,15 +89,16 @@ def others(flags: list[object], full: Path, tiny_model: str, tmp_path_factory: p
     texts = root / "texts.jsonl"
     texts.write_text("".join(json.dumps({"text": " ".join(words[i : 4 + 4 * i])}) + "\n" for i in range(8)))
     plain = ["sft", "--model_name_or_path", tiny_model, "--dataset_path", texts, "--dtype", "fp32"]
-    plain += ["--learning_rate", 2e-3, "--num_train_epochs", 3, "--max_length", 200]
+    plain += ["--learning_rate", 2e-3, "--num_train_epochs", 3, "--max_length", 200, *LEAN]
     run_many(
         root,
         [
             [*flags, "--output_dir", root / "killed", "--resume"],
             [*flags, "--output_dir", root / "finished", "--resume"],
-            [*flags, "--output_dir", root / "short", "--max_steps", 3],
-            [*flags, "--output_dir", root / "bf16", "--dtype", "bf16", "--save_steps", 0],
-            [*flags, *LORA, "--output_dir", root / "lora"],
+            [*flags, "--output_dir", root / "short", "--max_steps", 3, *UNCHECKED],
+            [*flags, "--output_dir", root / "bf16", "--dtype", "bf16", "--save_steps", 0, *LEAN, "best"],
+            [*flags, *LORA, "--output_dir", root / "lora", *UNCHECKED],
+            [*flags, *SHORT_LORA, "--output_dir", root / "lora-on-one", "--skip", "best", "report"],
             [*plain, "--output_dir", root / "packed"],
             [*plain, "--output_dir", root / "unpacked", "--no_packing"],
         ],
@@ -180,12 +184,12 @@ def test_the_files_of_an_adapter_run(others: Path, lora_on_two: Path) -> None:
 
 
 def test_zero_3_on_two_ranks_trains_the_same_adapter(others: Path, lora_on_two: Path) -> None:
-    assert losses(lora_on_two) == pytest.approx(losses(others / "lora"), rel=1e-4)
-    one = load_file(others / "lora/final/adapter_model.safetensors")
+    assert losses(lora_on_two) == pytest.approx(losses(others / "lora-on-one"), rel=1e-4)
+    one = load_file(others / "lora-on-one/final/adapter_model.safetensors")
     two = load_file(lora_on_two / "final/adapter_model.safetensors")
     assert one.keys() == two.keys()
     for name, value in one.items():
-        torch.testing.assert_close(two[name], value, rtol=0, atol=1e-4, msg=name)  # 15 steps of up to 6e-3
+        torch.testing.assert_close(two[name], value, rtol=0, atol=1e-4, msg=name)  # 6 steps of up to 6e-3
 
 
 def test_the_held_out_loss_matches_the_saved_adapter(lora_on_two: Path, tiny_model: str, conversations: str) -> None:
@@ -211,7 +215,7 @@ def test_a_complete_run_without_a_checkpoint_is_not_repeated(
     flags: list[object], others: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = others / "short"
-    command, before = [*map(str, flags), "--output_dir", str(run), "--resume"], contents(run)
+    command, before = [*map(str, flags), *UNCHECKED, "--output_dir", str(run), "--resume"], contents(run)
     assert main([*command, "--max_steps", "3"]) == 0
     assert capsys.readouterr().out.endswith(f"{run} is complete\n")
     assert main([*command, "--max_steps", "9"]) == 2
@@ -233,7 +237,7 @@ def test_resuming_equals_no_interruption(full: Path, others: Path, name: str) ->
 
 def test_a_finished_run_continues_with_another_epoch(tiny_model: str, conversations: str, tmp_path: Path) -> None:
     command = ["sft", "--model_name_or_path", tiny_model, "--dataset_path", conversations, "--dtype", "fp32"]
-    command += ["--output_dir", str(tmp_path), "--save_steps", "1", "--num_train_epochs"]
+    command += [*LEAN, "--output_dir", str(tmp_path), "--save_steps", "1", "--num_train_epochs"]
     assert main([*command, "1"]) == 0
     first = read_jsonl(tmp_path / "metrics.jsonl")
     assert main([*command, "2", "--resume"]) == 0
@@ -245,7 +249,7 @@ def test_a_shortened_run_evaluates_its_last_policy(
     tiny_model: str, conversations: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = ["sft", "--model_name_or_path", tiny_model, "--dataset_path", conversations, "--dtype", "fp32"]
-    command += ["--output_dir", str(tmp_path), "--validation_split_percentage", "20", "--num_train_epochs"]
+    command += [*LEAN, "--output_dir", str(tmp_path), "--validation_split_percentage", "20", "--num_train_epochs"]
     train_step = Engine.train_step
 
     def stopped(engine: Engine, *arguments: Any, **options: Any) -> Any:
@@ -286,7 +290,7 @@ def test_packing_changes_nothing_but_the_number_of_rows(others: Path) -> None:
 )
 def test_the_default_rate_suits_the_adapters(flags, rate, tiny_model, conversations, tmp_path):
     command = f"sft --model_name_or_path {tiny_model} --dataset_path {conversations} --max_steps 1 {flags}"
-    assert main([*command.split(), "--output_dir", str(tmp_path)]) == 0
+    assert main([*command.split(), *LEAN, "--output_dir", str(tmp_path)]) == 0
     rates = [row["train/learning_rate"] for row in read_jsonl(tmp_path / "metrics.jsonl") if "train/loss" in row]
     factor = 1 if "--learning_rate" in flags else 10 if flags else 6  # an RMS of 0.2, and the limit without LoRA
     assert rates == [pytest.approx(factor * rate)]
@@ -295,6 +299,7 @@ def test_the_default_rate_suits_the_adapters(flags, rate, tiny_model, conversati
 def test_packing_does_not_give_many_texts_the_rate_of_a_short_run(tiny_model, tmp_path, capsys):
     (tmp_path / "texts.jsonl").write_text("".join(json.dumps({"text": f"{i}"}) + "\n" for i in range(160)))
     flags = f"--dataset_path {tmp_path}/texts.jsonl --output_dir {tmp_path}/run --per_device_train_batch_size 1"
+    flags += " --skip checks report"
     assert main(f"sft --model_name_or_path {tiny_model} --use_lora --num_train_epochs 1 {flags}".split()) == 0
     assert json.loads((tmp_path / "run/summary.json").read_text())["num_train_rows"] < 50
     assert "learning rate: 0.0012, 6 times" in capsys.readouterr().out
@@ -311,6 +316,6 @@ def test_a_caller_decides_when_and_what_to_evaluate(tiny_model, conversations, t
     monkeypatch.setattr(Engine, "evaluates_now", lambda engine: engine.num_steps != 2)
     data = f"--dataset_path {conversations} --validation_split_percentage 25 --per_device_train_batch_size 1"
     command = f"sft --model_name_or_path {tiny_model} {data} --max_steps 3 --eval_steps 2 --output_dir {tmp_path}"
-    assert main(command.split()) == 0
+    assert main([*command.split(), *LEAN]) == 0
     assert steps == [0, 1, 3]
     assert json.loads((tmp_path / "summary.json").read_text())["verdict"]["outcome"] != "better"

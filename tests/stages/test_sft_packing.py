@@ -65,6 +65,7 @@ def flags(model: str, data: Path) -> list[object]:
     return [
         *("sft", "--model_name_or_path", model, "--dataset_path", data, "--dtype", "fp32", "--max_length", 200),
         *("--learning_rate", 2e-3, "--num_train_epochs", 3, "--per_device_train_batch_size", 8),
+        *("--skip", "checks", "report"),
     ]
 
 
