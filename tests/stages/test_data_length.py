@@ -28,7 +28,7 @@ def limit_of(tmp_path, monkeypatch, tiny_model):
         write_jsonl(
             Path("a.jsonl"), [{"prompt": f"{i}", "chosen": f"{a} yes", "rejected": f"{a} no"} for i, a in texts]
         )
-        flags = "--validation_split_percentage 0 --max_steps 1 --output_dir run"
+        flags = "--validation_split_percentage 0 --max_steps 1 --skip checks report --output_dir run"
         raft(f"{command} --model_name_or_path model --dataset_path a.jsonl {flags}")
         return yaml.safe_load(Path("run/config.yaml").read_text())["data"]["max_length"]
 

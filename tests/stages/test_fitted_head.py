@@ -76,7 +76,7 @@ def runs(tiny_model, tmp_path_factory):
     root = tmp_path_factory.mktemp("fitted")
     rows = [{"prompt": f"Rate {i}.", "chosen": f"{i} is good", "rejected": f"{i} is awful"} for i in range(80)]
     write_jsonl(root / "pairs.jsonl", rows)
-    flags = f"--model_name_or_path {tiny_model} --dataset_path {root}/pairs.jsonl --dtype fp32"
+    flags = f"--model_name_or_path {tiny_model} --dataset_path {root}/pairs.jsonl --dtype fp32 --skip checks report"
     variants = {"fitted": "", "watched": "--export_steps 5 --save_steps 5"}
     variants |= {"trained": "--score_head_init zero --spoiled_pairs false"}
     for name, flag in variants.items():
@@ -107,7 +107,8 @@ def test_a_checkpoint_is_exported_with_its_fitted_head(runs, tmp_path):
 @pytest.mark.parametrize("name", ["fitted", "trained"])
 def test_the_verdict_names_a_reward_model_that_has_hardly_learned(runs, talkative_model, prompts, tmp_path, name):
     flags = f"--model_name_or_path {talkative_model} --dataset_path {prompts} --eval_dataset_path {prompts}"
-    size = "--num_raft_iteration 1 --raft_batch_size 2 --output_max_length 8"
+    size = "--num_raft_iteration 1 --raft_batch_size 2 --num_samples_per_prompt 2 --output_max_length 8"
+    size += " --kl_num_responses 0 --kl_loss_coefficient 0 --skip best report"
     raft(f"align {flags} {size} --reward {runs}/{name}/final --output_dir {tmp_path}/run")
     notes = " ".join(read(tmp_path / "run/summary.json")["verdict"]["notes"])
     assert ("has hardly learned" in notes) == (name == "trained")

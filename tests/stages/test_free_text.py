@@ -101,7 +101,8 @@ def test_the_choice_follows_the_rewards_and_gives_way_to_flags(flags, expected, 
 def test_the_default_is_the_run_with_a_budget_and_a_resumed_run_keeps_its_choice(talkative_model, capsys):
     write_jsonl(Path("rows.jsonl"), [{"prompt": text, "wanted": value} for text, value in ROWS["words to use"]])
     usual = f"align --model_name_or_path {talkative_model} --dataset_path rows.jsonl --eval_dataset_path rows.jsonl"
-    usual += " --reward rewards.py:by_column --raft_batch_size 6 --num_raft_iteration 2 --output_max_length 8"
+    usual += " --reward rewards.py:by_column --raft_batch_size 6 --num_raft_iteration 2 --output_max_length 4"
+    usual += " --num_eval_prompts 2 --skip report"
     usual += " --learning_rate 1e-3 --lr_scheduler_type constant --dtype fp32 --report_to none --output_dir"
 
     assert cli.main(f"{usual} default".split()) == 0

@@ -29,7 +29,7 @@ def sft(tmp_path, monkeypatch, tiny_model):
     monkeypatch.chdir(tmp_path)
     write_jsonl(Path("rows.jsonl"), ROWS)
     line = f"sft --model_name_or_path {tiny_model} --dataset_path rows.jsonl --dtype fp32 --learning_rate 1e-3"
-    return lambda flags: main(f"{line} --per_device_train_batch_size 5 {flags}".split())
+    return lambda flags: main(f"{line} --per_device_train_batch_size 5 --skip checks report {flags}".split())
 
 
 def test_a_resumed_run_encodes_again_only_if_its_rows_or_their_file_changed(sft, monkeypatch, capsys):

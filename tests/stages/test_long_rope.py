@@ -40,18 +40,22 @@ def losses(command, flags, **answers):
     raft(
         f"{command} --model_name_or_path phi --dtype fp32 --dataset_path rows.jsonl --validation_split_percentage 0 "
         "--max_length 256 --learning_rate 1e-20 --num_train_epochs 1 --per_device_train_batch_size 4 "
-        f"--gradient_accumulation_steps 1 --output_dir run --overwrite_output_dir {flags}"
+        f"--gradient_accumulation_steps 1 --output_dir run --overwrite_output_dir --skip report {flags}"
     )
     return [row["train/loss"] for row in read_jsonl(Path("run/metrics.jsonl")) if "train/loss" in row]
 
 
-@pytest.mark.parametrize("flags", ["", "--no_share_prompts"])
+@pytest.mark.parametrize("flags", ["--output_max_length 2", "--no_share_prompts --skip checks"])
 def test_a_policy_equal_to_its_reference_has_a_loss_of_log_2(flags, phi):
     assert losses("dpo", flags, chosen="It is so.", rejected="Not at all.") == pytest.approx([0.69315] * 3, abs=1e-4)
 
 
 @pytest.mark.parametrize(
-    ("command", "answers"), [("sft", {"response": "It is so."}), ("reward", {"chosen": "It is so.", "rejected": "No."})]
+    ("command", "answers"),
+    [
+        ("sft --skip checks", {"response": "It is so."}),
+        ("reward --score_head_init small", {"chosen": "It is so.", "rejected": "No."}),
+    ],
 )
 def test_the_loss_is_that_of_single_rows(command, answers, phi):
     together, single = (losses(command, f"--micro_batch_tokens {limit}", **answers) for limit in (1000, 1))

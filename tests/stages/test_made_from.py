@@ -78,6 +78,7 @@ def began(
         "eval_dataset_path": "held_out.jsonl", "perplexity_dataset_path": "texts.jsonl", "num_raft_iteration": 1,
         "raft_batch_size": 4, "num_samples_per_prompt": 2, "output_max_length": 6, "per_device_train_batch_size": 4,
         "dtype": "fp32", "reward_dtype": "fp32", "output_dir": "run", "resume": "auto", "reward_self_test": "false",
+        "skip": ["best", "report"], "kl_num_responses": 2,
     }  # fmt: skip
     with pytest.MonkeyPatch.context() as patched:
         skip_reports(patched)
@@ -185,8 +186,10 @@ def test_rows_and_weights_of_the_other_stages(
     shutil.copytree(tiny_model, model)
     settings = {
         "model_name_or_path": model, "dataset_path": data, "output_dir": tmp_path / "run", "resume": "auto",
-        "per_device_train_batch_size": 4, "save_steps": 1, "max_steps": 1, "dtype": "fp32",
+        "per_device_train_batch_size": 4, "save_steps": 1, "max_steps": 1, "dtype": "fp32", "num_rows": 10,
+        "skip": ["checks", "report"],
     }  # fmt: skip
+    settings |= {"score_head_init": "small"} if command == "reward" else {}
     assert start(command, settings) == 0
     settings |= {"max_steps": 2}
     lines = data.read_text().splitlines(keepends=True)
@@ -242,6 +245,7 @@ def test_an_initial_adapter_is_identified_by_its_file(
     settings = {
         "model_name_or_path": adapter, "dataset_path": conversations, "output_dir": tmp_path / "run", "resume": "auto",
         "per_device_train_batch_size": 8, "save_steps": 1, "max_steps": 1, "dtype": "fp32",
+        "skip": ["checks", "report"],
     }  # fmt: skip
     assert start("sft", settings) == 0
     inputs = json.loads((tmp_path / "run/environment.json").read_text())["inputs"]

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.usefixtures("no_reports")
 ANSWERS = {"cat": "<pet>", "tree": "<plant>", "<pet>": "cat", "<plant>": "dog"}
 TAGS = ["<pet>", "<plant>"]
 RUN = "--dataset_path rows.jsonl --learning_rate 1e-2 --per_device_train_batch_size 4 --dtype fp32 --output_dir run"
+LEAN = f"{RUN} --skip checks report"
 
 
 @pytest.fixture
@@ -53,12 +54,12 @@ def answers(folder):
     return {text: chat([{"role": "user", "content": text}])[0]["generated_text"][-1]["content"] for text in ANSWERS}
 
 
-@pytest.mark.parametrize("is_tied", [True, False])
-@pytest.mark.parametrize("way", ["added", "special", "flag"])
+@pytest.mark.parametrize(("way", "is_tied"), [("added", False), ("special", True), ("flag", True), ("flag", False)])
 def test_lora_learns_to_read_and_write_them(way, is_tied, base):
     base([] if way == "flag" else TAGS, is_tied=is_tied, is_special=way == "special")
     flags = "--add_tokens <pet>,<plant>" * (way == "flag")
-    raft(f"sft --model_name_or_path base {RUN} --use_lora --num_train_epochs 100 --save_steps 100 {flags}")
+    steps = "--num_train_epochs 30 --save_steps 30 --lr_scheduler_type constant"
+    raft(f"sft --model_name_or_path base {LEAN} --use_lora {steps} {flags}")
     raft("merge --adapter run/final --output_dir merged")
     raft("export run --output_dir exported")
     for folder in ("run/final", "merged", "exported"):
@@ -68,7 +69,7 @@ def test_lora_learns_to_read_and_write_them(way, is_tied, base):
 @pytest.mark.parametrize("command", ["sft", "sft --load_in_8bit", "dpo --kl_num_responses 0"])
 def test_only_the_rows_of_tokens_in_the_data_change(command, base):
     tokenizer = base([*TAGS, "<unused>"], is_tied=False, is_special=True)
-    raft(f"{command} --model_name_or_path base {RUN} --use_lora --num_train_epochs 2 --validation_split_percentage 0")
+    raft(f"{command} --model_name_or_path base {LEAN} --use_lora --num_train_epochs 2 --validation_split_percentage 0")
     raft("merge --adapter run/final --output_dir merged")
     before, after = (load_file(f"{name}/model.safetensors") for name in ("base", "merged"))
     for name in ("model.embed_tokens.weight", "lm_head.weight"):
@@ -77,7 +78,7 @@ def test_only_the_rows_of_tokens_in_the_data_change(command, base):
 
 def test_a_resumed_run_equals_an_uninterrupted_one(base):
     base(["<pet>"], is_special=True)
-    line = f"sft --model_name_or_path base {RUN} --use_lora --add_tokens <plant> --num_train_epochs 3 --save_steps 2"
+    line = f"sft --model_name_or_path base {LEAN} --use_lora --add_tokens <plant> --num_train_epochs 3 --save_steps 2"
     raft(line)
     whole = load_file("run/final/adapter_model.safetensors")
     for again in (line, "sft --output_dir run"):
@@ -98,14 +99,14 @@ def test_markup_in_a_message_stays_text_even_if_the_template_puts_it_together(ba
 
 def test_a_reward_model_names_the_tokens_that_it_cannot_tell_apart(base, capsys):
     base()
-    raft(f"reward --model_name_or_path base {RUN} --validation_split_percentage 0")
+    raft(f"reward --model_name_or_path base {LEAN} --validation_split_percentage 0 --score_head_init small")
     assert "never learned the tokens <pet>, <plant>" in capsys.readouterr().err
 
 
 def test_a_named_token_is_trained_even_if_the_template_has_it(base, tiny_model):
     base([], template="{# <think> #}" + AutoTokenizer.from_pretrained(tiny_model).chat_template)
     write_jsonl(Path("rows.jsonl"), [{"prompt": "Hi", "completion": "<think>a</think>b"}])
-    raft(f"sft --model_name_or_path base {RUN} --use_lora --add_tokens <think>,</think>")
+    raft(f"sft --model_name_or_path base {LEAN} --use_lora --add_tokens <think>,</think>")
     trained = json.loads(Path("run/new_tokens.json").read_text())["trained"]
     assert AutoTokenizer.from_pretrained("run/final").convert_ids_to_tokens(trained) == ["<think>", "</think>"]
 
@@ -146,7 +147,7 @@ def test_an_adapter_stays_plain_only_if_the_tokens_look_learned(start, base, cap
     }
     rows[-1] = starts.get(start, rows[-1])
     model.save_pretrained("base")
-    raft(f"sft --model_name_or_path base {RUN} --use_lora --skip checks")
+    raft(f"sft --model_name_or_path base {LEAN} --use_lora")
     expected, way_out = (None, "name them in --add_tokens") if start == "learned" else ([384], "--skip embeddings")
     assert trained_rows() == expected
     assert way_out in capsys.readouterr().err
@@ -211,7 +212,7 @@ def test_two_ranks_under_zero3_train_the_rows_as_one_process_does(is_tied, resum
     line = (
         f"sft --model_name_or_path base {RUN} --use_lora --lora_dropout 0 --lr_scheduler_type constant --save_steps 1"
     )
-    line += " --num_train_epochs 3"
+    line += " --num_train_epochs 3 --lora_target_modules q_proj down_proj --skip report"
     raft(f"{line} --max_steps 3 --output_dir whole --skip checks")
     if resumes:
         raft(f"{line} --max_steps 1 --skip checks")

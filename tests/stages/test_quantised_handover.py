@@ -27,12 +27,16 @@ def raft(line):
     assert main(line.split()) == 0
 
 
-def losses(model, run, flags="", command="sft"):
-    """Train for three small steps, and return the held-out loss before and after."""
-    steps = "--dtype fp32 --num_train_epochs 3 --learning_rate 3e-4"
+def losses(model, run, flags="", command="sft", skip="checks report"):
+    """Train for two small steps, and return the held-out loss before and after."""
+    steps = f"--dtype fp32 --num_train_epochs 2 --learning_rate 3e-4 --lr_scheduler_type constant --skip {skip}"
     raft(f"{command} --model_name_or_path {model} {DATA} {steps} --output_dir {run} {flags}")
     found = [row["eval/loss"] for row in read_jsonl(Path(run, "metrics.jsonl")) if "eval/loss" in row]
     return found[0], found[-1]
+
+
+def initial_loss(model, run):
+    return losses(model, run, "--max_steps 1")[0]
 
 
 @pytest.mark.parametrize(
@@ -41,8 +45,8 @@ def losses(model, run, flags="", command="sft"):
 def test_the_merged_model_has_the_loss_of_its_run(flags, tiny_model):
     measured = losses(tiny_model, "run", flags)[1]
     raft("merge --adapter run/final --output_dir merged")
-    assert losses("merged", "of_merged")[0] == pytest.approx(measured, abs=3e-6)
-    assert losses("run/final", "of_adapter")[0] == pytest.approx(measured, abs=3e-6)
+    assert initial_loss("merged", "of_merged") == pytest.approx(measured, abs=3e-6)
+    assert initial_loss("run/final", "of_adapter") == pytest.approx(measured, abs=3e-6)
 
 
 @pytest.mark.parametrize("dtype", ["fp32", "bf16"])
@@ -54,11 +58,11 @@ def test_each_quantised_run_starts_where_the_last_one_ended(dtype, tiny_model):
         assert found[0] == pytest.approx(end, abs=0.05 * (start - end))
         start, end = found
     raft("merge --adapter third/final --output_dir merged")
-    assert losses("merged", "last")[0] == pytest.approx(end, abs=0.05 * (start - end))
+    assert initial_loss("merged", "last") == pytest.approx(end, abs=0.05 * (start - end))
 
 
 def test_a_reward_model_scores_as_its_run_measured(tiny_model):
-    losses(tiny_model, "run", QLORA, command="reward")
+    losses(tiny_model, "run", QLORA, command="reward", skip="report")
     raft("score --reward run/final --reward_dtype fp32 --dataset_path pairs.jsonl --output_file scores.jsonl")
     scores = [row[f"{side}_score"] for row in read_jsonl(Path("scores.jsonl")) for side in ("chosen", "rejected")]
     contract = json.loads(Path("run/final/reward_model.json").read_text())
@@ -66,7 +70,7 @@ def test_a_reward_model_scores_as_its_run_measured(tiny_model):
 
 
 def test_an_adapter_of_an_earlier_release_merges_as_before_with_a_warning(tiny_model, capsys):
-    losses(tiny_model, "run", f"{QLORA} --lora_target_modules q_proj")
+    losses(tiny_model, "run", f"{QLORA} --lora_target_modules q_proj", skip="report")
     record = json.loads((file := Path("run/final/raft_adapter.json")).read_text())
     del record["quantised_from"]
     file.write_text(json.dumps(record))

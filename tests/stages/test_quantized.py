@@ -30,7 +30,7 @@ def reward(bits: str, tiny_model: str, preferences: str, tmp_path_factory: pytes
     flags = command_line(
         model_name_or_path=tiny_model, dataset_path=preferences, max_steps=2, lora_r=4, output_dir=run, dtype="fp32"
     )
-    assert main(["reward", bits, *flags]) == 0
+    assert main(["reward", bits, *flags, "--score_head_init", "small", "--skip", "checks", "report"]) == 0
     return run / "final"
 
 
@@ -40,7 +40,7 @@ def align(bits: str, reward: Path, tiny_model: str, prompts: str) -> Callable[..
         model_name_or_path=tiny_model, reward_model_or_path=reward, use_lora=True, lora_r=4, dataset_path=prompts,
         eval_dataset_path="none", validation_split_percentage=25, num_raft_iteration=2, raft_batch_size=2,
         num_samples_per_prompt=2, output_max_length=4, learning_rate=1e-2, lr_scheduler_type="constant",
-        kl_coefficient=0.1, dtype="fp32",
+        kl_coefficient=0.1, dtype="fp32", kl_num_responses=2, skip="report",
     )  # fmt: skip
 
     def run(directory: Path, *more: str) -> Path:

@@ -25,7 +25,7 @@ def test_example_config_runs(
         "config": f"raft:{name}", "model_name_or_path": talkative_model, "output_dir": tmp_path / "run",
         "num_raft_iteration": 1, "raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 4,
         "num_eval_prompts": 2, "prompt_max_length": 400, "dtype": "fp32", "discard_below": -1,
-        "discard_unfinished": "false",
+        "discard_unfinished": "false", "skip": "report", "kl_num_responses": 0,
     }  # fmt: skip
     reply = json.dumps({"choices": [{"message": {"content": "Score: 7"}}]}).encode()
     with server(lambda *_: (200, reply)) as (address, _):
