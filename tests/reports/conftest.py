@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,11 @@ BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stab
 FLAGS = (
     "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run", "--disable-quic",
     "--disable-background-networking", "--disable-component-update", "--disable-sync", "--hide-scrollbars",
-    "--window-size=1400,900",
+    "--window-size=1400,900", "--force-prefers-reduced-motion", "--disable-extensions",
+    # Every page reuses the process and the frame of the one before, and the browser loads no pages of its own.
+    "--disable-site-isolation-trials",
+    "--disable-features=RenderDocument,BackForwardCache,SpareRendererForSitePerProcess,InitialWebUI,WebUIOmniboxPopup,"
+    "WebUIOmniboxAimPopup",
 )  # fmt: skip
 
 
@@ -57,14 +62,26 @@ class Screen:
 
     def open(self, page: Path | str, *, width: int = 1400, height: int = 900, dark: bool = False) -> None:
         """Load a file or address with a window size and colour scheme, and wait until it is ready."""
-        self.driver.get("about:blank")  # an earlier page of `raft watch` may still ask its server
+        if self.driver.current_url.startswith("http"):  # an earlier page of `raft watch` may still ask its server
+            self.driver.get("about:blank")
+        self.js("document.body?.replaceChildren()")  # or the earlier page is laid out again for the new size
         self.driver.get_log("browser")
-        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
-        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+        self._set_size(width, height)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
-        self.driver.get(page if isinstance(page, str) else page.resolve().as_uri())
+        # With the address of the earlier page, the browser would restore its scroll position.
+        self.driver.get(page if isinstance(page, str) else f"{page.resolve().as_uri()}?{time.monotonic_ns()}")
         self.wait(lambda: self.js("return document.documentElement.dataset.ready"))
+
+    def resize(self, width: int, height: int = 900) -> None:
+        """Change the size of the window, and wait until the page has been drawn for it."""
+        self._set_size(width, height)
+        self.wait(lambda: self.js("return innerWidth") == width)
+        self.driver.execute_async_script("requestAnimationFrame(() => requestAnimationFrame(arguments[0]))")
+
+    def _set_size(self, width: int, height: int) -> None:
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
 
     def js(self, script: str, *arguments: Any) -> Any:
         """Run a script in the page and return its result."""
@@ -75,9 +92,12 @@ class Screen:
         found = self.js(f"return [...document.querySelectorAll(arguments[0])].filter({_SEEN})", selector)
         return list(found)
 
-    def one(self, selector: str) -> Any:
-        """The first visible element of a selector."""
-        return self.all(selector)[0]
+    def one(self, selector: str, text: str = "") -> Any:
+        """The first visible element of a selector that has the text."""
+        visible = f"[...document.querySelectorAll(arguments[0])].filter({_SEEN})"
+        found = self.js(f"return {visible}.find((one) => one.textContent.includes(arguments[1]))", selector, text)
+        assert found, (selector, text)
+        return found
 
     def text(self, selector: str) -> str:
         """The text of the first visible element of a selector."""
@@ -90,7 +110,7 @@ class Screen:
 
     def click(self, selector: str, text: str = "") -> None:
         """Scroll to the first element with the text and click on it."""
-        found = next(one for one in self.all(selector) if text in one.text)
+        found = self.one(selector, text)
         self.js("arguments[0].scrollIntoView({block: 'center', behavior: 'instant'})", found)
         found.click()
 
@@ -102,14 +122,13 @@ class Screen:
         self.js("arguments[0].scrollIntoView({block: 'center', behavior: 'instant'})", field)
         field.click()
         field.send_keys(Keys.CONTROL + "a", Keys.DELETE)
-        field.send_keys(text)
+        self.driver.execute_cdp_cmd("Input.insertText", {"text": text[:-1]})  # each key would be a frame to draw
+        field.send_keys(text[-1])
 
     def choose(self, label: str, option: str) -> None:
         """Choose an option of a list in the sample browser."""
-        from selenium.webdriver.support.ui import Select
-
-        field = next(one for one in self.all("#samples label.field") if one.text.startswith(label))
-        Select(field.find_element("css selector", "select")).select_by_visible_text(option)
+        field = self.one("#samples label.field", label)
+        field.find_element("xpath", f".//option[normalize-space() = '{option}']").click()
 
     def wait(self, condition: Any, seconds: float = 60) -> None:
         """Wait for a condition."""

@@ -81,8 +81,7 @@ def test_judges_next_to_the_reward(screen: Screen, page: Callable[..., Path]) ->
 def test_texts_are_not_executed(screen: Screen, page: Callable[..., Path]) -> None:
     screen.open(page("hostile"))
     screen.js("document.querySelectorAll('details').forEach((one) => { one.open = true; })")
-    for row in screen.all(".row-toggle"):
-        screen.js("arguments[0].click()", row)
+    screen.js("arguments[0].forEach((row) => row.click())", screen.all(".row-toggle"))
     while screen.all("#samples .more"):
         screen.click("#samples .more")
     assert screen.driver.title == "hostile · RAFT report"
@@ -202,7 +201,8 @@ def test_an_unfinished_run_is_labelled(screen: Screen, tmp_path: Path) -> None:
 
 
 def legend(screen: Screen, chart: str) -> str:
-    found = next(one for one in screen.all(".chart") if one.text.startswith(chart + "\n"))
+    charts = zip(screen.all(".chart"), screen.texts(".chart"), strict=True)
+    found = next(one for one, text in charts if text.startswith(chart + "\n"))
     return " ".join(found.find_element("css selector", ".legend").text.split())
 
 
@@ -214,11 +214,11 @@ def test_curves_follow_the_pointer(screen: Screen, page: Callable[..., Path], ru
     reward = next(row for row in log if "reward/all_mean" in row)
     held_out = next(row for row in log if "held_out/reward_mean" in row)
     assert legend(screen, "Mean reward").startswith("iteration 6 all samples ")
-    plot = next(one for one in screen.all(".chart") if "Mean reward" in one.text).find_element("css selector", ".plot")
+    plot = screen.one(".chart", "Mean reward").find_element("css selector", ".plot")
     screen.js("arguments[0].scrollIntoView({block: 'center', behavior: 'instant'})", plot)
     width = plot.size["width"]
     # The axis goes from 0 at a tenth of the width to 6 at its end: iteration 1 is at a quarter.
-    ActionChains(screen.driver).move_to_element_with_offset(plot, int(-0.26 * width), 0).perform()
+    ActionChains(screen.driver, duration=0).move_to_element_with_offset(plot, int(-0.26 * width), 0).perform()
     expected = [reward["reward/all_mean"], reward["reward/selected_mean"], held_out["held_out/reward_mean"]]
     words = legend(screen, "Mean reward").split()
     assert words[:2] == ["iteration", "1"]
@@ -228,7 +228,7 @@ def test_curves_follow_the_pointer(screen: Screen, page: Callable[..., Path], ru
     assert legend(screen, "Tokens per response").startswith("iteration 1 all samples 51")
     assert legend(screen, "Loss").startswith("step 27")
     assert screen.js("return document.querySelectorAll('.spot').length") >= 3
-    ActionChains(screen.driver).move_to_element(screen.one("h1")).perform()
+    ActionChains(screen.driver, duration=0).move_to_element(screen.one("h1")).perform()
     assert legend(screen, "Mean reward").startswith("iteration 6 ")
 
 
@@ -251,7 +251,8 @@ def test_every_metric_has_a_curve_and_a_row(screen: Screen, page: Callable[..., 
     assert "of something" not in " ".join(screen.texts("figcaption"))
     screen.click("#curves summary", "All other metrics")
     assert "of something" in screen.texts("figcaption")
-    screen.wait(lambda: all(one.rect["width"] > 100 for one in screen.all(".plot svg")))
+    are_drawn = "return arguments[0].every((one) => one.getBoundingClientRect().width > 100)"
+    screen.wait(lambda: screen.js(are_drawn, screen.all(".plot svg")))
     rows = {text.split()[0]: text.split()[1:] for text in screen.texts("#numbers tbody tr:not(.group)")}
     assert rows["length_mean"][-6:] == ["51", "52", "53", "54", "55", "56"]
     assert screen.texts("#numbers thead th") == ["iteration", "0", "1", "2", "3", "4", "5", "6"]
@@ -457,16 +458,15 @@ def test_a_run_without_responses(screen: Screen, page: Callable[..., Path]) -> N
 # ---------------------------------------------------------------- layout and accessibility
 
 
-@pytest.mark.parametrize("width", [1400, 390])
 @pytest.mark.parametrize("names", ["short", "first", "long", "hostile", "first second", "first second sft"])
-def test_nothing_overflows(screen: Screen, page: Callable[..., Path], names: str, width: int) -> None:
-    screen.open(page(*names.split()), width=width)
-    for row in screen.all(".row-toggle")[:3]:
-        screen.js("arguments[0].click()", row)
+def test_nothing_overflows(screen: Screen, page: Callable[..., Path], names: str) -> None:
+    screen.open(page(*names.split()), width=390)
+    screen.js("arguments[0].forEach((row) => row.click())", screen.all(".row-toggle")[:3])
     screen.js("document.querySelectorAll('details').forEach((one) => { one.open = true; })")
-    assert screen.js("return document.documentElement.scrollWidth") <= width
-    # All labels lie within their charts.
-    assert screen.js(LABELS_OUTSIDE) == []
+    for width in (390, 1400):
+        screen.resize(width)
+        assert screen.js("return document.documentElement.scrollWidth") <= width
+        assert screen.js(LABELS_OUTSIDE) == [], width
     assert screen.complaints() == []
 
 
@@ -504,7 +504,10 @@ def test_a_served_page_reloads_when_the_run_continues(screen: Screen, tmp_path: 
     run = write_align_run(tmp_path / "run", num_iterations=1, texts=HOSTILE, finished=False)
     server = Server(0, LivePage([str(run)]))
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    fast_clock = "const every = setInterval; setInterval = (work, delay) => every(work, delay / 20);"
+    added = screen.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": fast_clock})
     screen.open(f"http://127.0.0.1:{server.server_port}/")
+    screen.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", added)
     assert screen.driver.title == "run · RAFT report"
     assert "It follows the run" in screen.text("#footer")
     screen.js("document.body.dataset.first = 'yes'")
