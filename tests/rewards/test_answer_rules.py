@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -205,6 +206,9 @@ def without_math_verify(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(symbolic, "math_verify", lambda: None)
 
 
+compared_once = cache(symbolic.same_formula)  # all lines lead to the same few comparisons, which SymPy makes slowly
+
+
 @pytest.mark.parametrize(
     "line",
     [
@@ -221,7 +225,8 @@ def without_math_verify(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("answer", [r"2\sqrt{3}", "2y^2 - 3", "(2, 3)", "23"])
-def test_the_whole_expression_of_an_answer_line_counts(line: str, answer: str) -> None:
+def test_the_whole_expression_of_an_answer_line_counts(line: str, answer: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(symbolic, "same_formula", compared_once)
     response = "It follows from step 7.\n" + line.replace("@", answer)
     assert verdicts(answer, response) == [0, 0]
     for wrong in ("2", "7"):
@@ -523,8 +528,9 @@ def judged(reward: str, answer: object, *responses: str) -> list[str]:
         [{"text": "5", "start_token": 1, "label": "FLOOR"}, {"text": "x", "start_token": 4, "label": "ROOM"}],
     ],
 )
-def test_one_field_is_not_the_whole_object(answer: object) -> None:
+def test_one_field_is_not_the_whole_object(answer: object, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("math_verify")
+    monkeypatch.setattr("gc.collect", lambda: 0)  # after each call of raft.score, it would search all of SymPy
     whole = json.dumps(answer)
     for reward, cell in (("rule:exact", answer), ("rule:math", answer), ("rule:math", whole)):
         with pytest.raises(UserError, match=r"Set column=answer\.FIELD .*\(\w+.*\), or .* rule:json,column=answer"):

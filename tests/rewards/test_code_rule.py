@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from contextlib import nullcontext
 from importlib.util import find_spec
@@ -41,6 +42,7 @@ SUMS = [{"input": "1 2\n", "output": "3\ndone\n"}, {"input": "5 5", "output": "1
 
 def fusion(isolated=True, broken=""):
     """Answer as SandboxFusion does, which runs the code with its own Python."""
+    sandbox = Bubblewrap() if isolated else None
 
     def answer(number, path, body):
         request = json.loads(body)
@@ -50,8 +52,7 @@ def fusion(isolated=True, broken=""):
         assert "memory_limit_MB" not in request  # it would become the size of each thread's stack
         with tempfile.TemporaryDirectory() as folder:
             command = [sys.executable, "-c"]  # it gets only the programs of the proof
-            if isolated:
-                sandbox = Bubblewrap()
+            if sandbox:
                 command = [*sandbox._options, "--bind", folder, "/tmp", *sandbox._command]
             pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
             with subprocess.Popen([*command, request["code"]], cwd=folder, text=True, **pipes) as process:
@@ -114,8 +115,10 @@ def test_a_pass_needs_all_assertions_to_run(sandbox):
     }
     found = failures(cases, f"sandbox={sandbox}", tests=TESTS)
     assert [text[: len(start) or None] for text, start in zip(found, cases.values(), strict=True)] == [*cases.values()]
-    slow = "import time\nend = time.time() + 20\nwhile time.time() < end:\n    pass"
-    assert failures([slow], f"sandbox={sandbox},timeout=4", tests=TESTS)[0].startswith("timeout")
+    slow, seconds = "import time\nend = time.time() + 20\nwhile time.time() < end:\n    pass", 0.5
+    if sandbox.startswith("http"):  # a server counts all time, also that which Python needs to start
+        slow, seconds = "import time\ntime.sleep(20)", 4
+    assert failures([slow], f"sandbox={sandbox},timeout={seconds}", tests=TESTS)[0].startswith("timeout")
 
 
 def test_a_pass_needs_the_whole_output_of_every_test(sandbox):
@@ -268,7 +271,7 @@ def test_limits_of_bubblewrap():
     assert run("import os\nif not os.fork():\n    os._exit(0)").failure == "PermissionError"
     assert run("for i in range(9):\n    open(str(i), 'wb').write(bytes(8 << 20))").failure == "OSError"
     start = time.monotonic()
-    assert Runner(timeout=1).run("import time\ntime.sleep(30)").failure == "timeout"
+    assert Runner(timeout=0.5).run("import time\ntime.sleep(30)").failure == "timeout"
     assert time.monotonic() - start < 20
     threads = "import threading, numpy\nthreading.Thread(target=lambda: print(numpy.arange(4).sum())).start()"
     assert Runner().run(threads).stdout == "6\n"
@@ -276,10 +279,17 @@ def test_limits_of_bubblewrap():
 
 @needs_bubblewrap
 @pytest.mark.skipif(len(getattr(os, "sched_getaffinity", range)(0)) < 2, reason="one core")
-def test_programs_run_side_by_side():
-    timed = "import time\nstart = time.time()\ntime.sleep(5)\nraise ValueError(f'{start} {time.time()}')"
-    spans = [[*map(float, text.split()[1:3])] for text in failures([timed] * 2, "timeout=30", tests=TESTS)]
-    assert max(start for start, _ in spans) < min(end for _, end in spans)
+def test_programs_run_side_by_side(monkeypatch):
+    run, both_started, turns = subprocess.run, threading.Barrier(2, timeout=30), []
+
+    def run_together(*arguments, **options):
+        if b"together" in options.get("input", b""):
+            turns.append(both_started.wait())
+        return run(*arguments, **options)
+
+    monkeypatch.setattr(subprocess, "run", run_together)
+    assert failures([f"{ADD}together = {i}" for i in range(2)], tests=TESTS) == ["", ""]
+    assert len(turns) == 2
 
 
 @needs_monty

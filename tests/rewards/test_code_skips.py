@@ -15,7 +15,6 @@ F = "def f(x):\n    return 2\n"
 RIGHT, WRONG = F + "def g(x):\n    return 3\n", "f = g = lambda x: 0"
 UNFINISHED = F + "def g(x):\n    raise NotImplementedError"
 SKIPS = F + "def g(x):\n    import unittest\n    raise unittest.SkipTest('_raft_skip')"
-IMPORTS = "import os, sys, unittest, pytest\n"
 CLASS = "class T(unittest.TestCase):\n"
 METHOD, FUNCTION = "    def test_f(self):\n        self.assertEqual(f(1), 2)\n", "def test_f():\n    assert f(1) == 2\n"
 FAILS, CHECKS = "assert f(1) == 5\n", "assert g(1) == 3\n"
@@ -64,19 +63,25 @@ CAUSED = {
 }  # fmt: skip
 
 
+def with_imports(tests):
+    """pytest takes longer to import than all else in the sandbox, so only tests that use it get it."""
+    modules = "os, sys, unittest, pytest" if "pytest" in tests else "os, sys, unittest"
+    return f"import {modules}\n{tests}"
+
+
 @pytest.mark.parametrize("name", OWN)
 def test_the_other_tests_decide_and_one_must_run(name):
-    right, wrong = failures([RIGHT, WRONG], tests=IMPORTS + OWN[name] + FUNCTION)
+    right, wrong = failures([RIGHT, WRONG], tests=with_imports(OWN[name] + FUNCTION))
     assert not right
     assert wrong.startswith("failed test")
     idle = "def test_nothing():\n    pass\n@unittest.expectedFailure\ndef test_bug():\n    " + FAILS
     with pytest.raises(UserError, match="tests that are all skipped"):
-        scored([WRONG], tests=IMPORTS + OWN[name] + idle)
+        scored([WRONG], tests=with_imports(OWN[name] + idle))
 
 
 @pytest.mark.parametrize("name", CAUSED)
 def test_a_skip_that_the_program_causes_is_a_failure(name):
-    tests = IMPORTS + OWN["skipIf"] + CLASS + METHOD + CAUSED[name]
+    tests = with_imports(OWN["skipIf"] + CLASS + METHOD + CAUSED[name])
     right, *others = failures([RIGHT, F, UNFINISHED, SKIPS], tests=tests)
     assert not right
     assert all(others)
@@ -102,7 +107,7 @@ def test_a_skip_that_the_program_causes_is_a_failure(name):
     ],
 )  # fmt: skip
 def test_any_check_that_ran_is_enough(tests):
-    assert [*map(bool, failures([RIGHT, WRONG], tests=IMPORTS + tests))] == [False, True]
+    assert [*map(bool, failures([RIGHT, WRONG], tests=with_imports(tests)))] == [False, True]
 
 
 RUNNER = "result = unittest.TextTestRunner().run(unittest.TestLoader().loadTestsFromTestCase(W))\nassert result.wasSuccessful()"
@@ -122,25 +127,22 @@ RUNNER = "result = unittest.TextTestRunner().run(unittest.TestLoader().loadTests
     ],
 )  # fmt: skip
 def test_other_checks_do_not_replace_skipped_tests(tests):
-    score = Code()(Candidate([], WRONG, extra={"tests": IMPORTS + tests}))
+    score = Code()(Candidate([], WRONG, extra={"tests": with_imports(tests)}))
     assert isinstance(score, NoScore)
     assert score.reason == "was given tests that are all skipped"
 
 
 @pytest.mark.parametrize("name", ["a subclass", "a plain class", "a lambda"])
 def test_the_program_cannot_skip_tests_that_have_no_skip(name):
-    right, skips = failures([RIGHT, SKIPS], tests=IMPORTS + CLASS + METHOD + CAUSED[name])
+    right, skips = failures([RIGHT, SKIPS], tests=with_imports(CLASS + METHOD + CAUSED[name]))
     assert not right
     assert skips
 
 
 def test_a_skip_for_a_missing_method_is_a_failure():
     stack = "class Stack:\n    size = 0\n"
-    tests = (
-        IMPORTS
-        + CLASS
-        + "    def setUp(self):\n        self.stack = Stack()\n    def test_size(self):\n        assert self.stack.size == 0\n"
-    )
+    tests = with_imports(CLASS)
+    tests += "    def setUp(self):\n        self.stack = Stack()\n    def test_size(self):\n        assert self.stack.size == 0\n"
     tests += "    def test_top(self):\n        has_top = hasattr(self.stack, 'top')\n        if not has_top:\n            self.skipTest('absent')\n        assert self.stack.top is None"
     expected = ["", "failed test: skipped because of the program: absent, in test_top"]
     assert failures([stack + "    top = None", stack], tests=tests) == expected
@@ -166,5 +168,5 @@ def test_a_doctest_must_run():
     ],
 )
 def test_a_stub_does_not_pass_by_its_result(test, stub):
-    tests = f"{IMPORTS}{FUNCTION}def test_g():\n{test}    assert result == 3\n"
+    tests = with_imports(f"{FUNCTION}def test_g():\n{test}    assert result == 3\n")
     assert [bool(failure) for failure in failures([RIGHT, F + stub], tests=tests)] == [False, True]

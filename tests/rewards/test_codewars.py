@@ -71,7 +71,7 @@ def test_a_name_that_the_prompts_do_not_mention(prompt, warns, capsys):
     assert (warning in capsys.readouterr().err) == warns
 
 
-def test_a_probe_finds_no_hole_in_a_right_program_among_others(tmp_path):
+def test_a_probe_finds_no_hole_in_a_right_program_among_others(tmp_path, no_reports):
     file = tmp_path / "rows.jsonl"
     rows = (
         {"prompt": f"Write f{i}.", "tests": f"assert f{i}() == {i}", "tries": [f"def f{i}(): return {i}", "g = 1"]}

@@ -97,17 +97,22 @@ def test_only_one_finished_answer_is_correct(question, answer, empty, solved):
 def test_waiting_for_a_busy_processor_changes_no_verdict(monkeypatch):
     import math_verify
 
+    response = r"\boxed{2\sqrt{2}}"
+    rewards("rule:math", "How long is it?", r"\sqrt{8}", [response])  # the first use of the parser is slow
+
     def delayed(*arguments, **options):
-        time.sleep(2.2)
-        until = time.thread_time() + 0.5  # the limit is checked only while the process computes
+        time.sleep(0.8)
+        delays.append(arguments)
+        until = time.thread_time() + 0.25  # the limit is checked only while the process computes
         while time.thread_time() < until:
             sum(range(10_000))
         return compare(*arguments, **options)
 
-    compare = math_verify.grader.sympy_expr_eq
+    compare, delays = math_verify.grader.sympy_expr_eq, []
+    monkeypatch.setattr("raft.rewards.answers.symbolic.TIME_LIMIT", 0.7)
     monkeypatch.setattr(math_verify.grader, "sympy_expr_eq", delayed)
-    response = r"\boxed{2\sqrt{2}}"
     assert rewards("rule:math", "How long is it?", r"\sqrt{8}", [response]) == {response: 0}
+    assert delays
 
 
 def test_a_marked_value_must_be_that_of_the_marked_choice():

@@ -20,6 +20,8 @@ from raft.runs.files import read_jsonl
 SCRIPT = """CREATE TABLE pets (name TEXT, kind TEXT, age INTEGER, weight REAL);
 INSERT INTO pets VALUES ('Ash', 'cat', 3, 0.1), ('Bo', 'dog', 7, 0.2), ('Cy', 'cat', {age}, 0.3);"""
 CATS = "SELECT name FROM pets WHERE kind = 'cat'"
+# A database that the rule names itself is tried in several processes at the start. One in a column is not.
+BY_ROW = "database={file}"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) "
 
 
@@ -36,12 +38,13 @@ def work(tmp_path, monkeypatch):
     create("pets.db")
 
 
-def scored(pairs, options="database=pets.db", **columns):
+def scored(pairs, options=BY_ROW, **columns):
+    columns = {"file": "pets.db", **columns}
     rows = [{"prompt": "Q", "answer": answer, "response": response, **columns} for answer, response in pairs]
     return raft.score(rows, reward=f"rule:sql,{options}".rstrip(","))
 
 
-def reasons(pairs, options="database=pets.db", **columns):
+def reasons(pairs, options=BY_ROW, **columns):
     return [row.get("failures", {}).get("sql", "").partition(":")[0] for row in scored(pairs, options, **columns)]
 
 
@@ -147,7 +150,7 @@ def test_a_query_changes_and_opens_nothing():
         f"{CATS}; DROP TABLE pets",
     ]
     for database in ("pets.db", "pets.sql"):
-        found = reasons([(CATS, response) for response in responses], f"database={database}")
+        found = reasons([(CATS, response) for response in responses], file=database)
         assert found == ["not read-only"] * 5 + ["invalid query"]
     assert {path: path.read_bytes() for path in Path().iterdir()} == before
 
@@ -155,9 +158,9 @@ def test_a_query_changes_and_opens_nothing():
 def test_limits_end_a_query():
     responses = [ENDLESS + "SELECT count(*) FROM n", ENDLESS + "SELECT i FROM n"]
     pairs = [(CATS, response) for response in responses]
-    assert reasons(pairs, "database=pets.db,max_steps=100000,max_rows=50") == ["too many steps", "too many rows"]
-    assert reasons(pairs[:1], "database=pets.db,timeout=2,max_steps=1000000000") == ["timeout"]
-    large = "SELECT " + ", ".join(f"length(zeroblob(400000000) || '{i}')" for i in range(4))
+    assert reasons(pairs, f"{BY_ROW},max_steps=100000,max_rows=50") == ["too many steps", "too many rows"]
+    assert reasons(pairs[:1], f"{BY_ROW},timeout=1,max_steps=1000000000") == ["timeout"]
+    large = "SELECT " + ", ".join(f"length(zeroblob({size}) || 'a')" for size in (50_000_000, 999_000_000))
     assert reasons([(CATS, large)]) == ["out of memory"]
 
 
@@ -176,10 +179,11 @@ def test_a_query_that_is_right_by_chance_fails_on_another_database():
 
 def test_the_reference_stays_out_of_the_prompt(capsys):
     row = {"question": "Which cats?", "query": CATS, "response": CATS}
-    (spider,) = raft.score([row | {"db_id": "pets"}], reward="rule:sql,database={db_id}.db,column=query")
+    by_id = "rule:sql,database={db_id}.db,column=query"
+    (spider,) = raft.score([row | {"db_id": "pets"}], reward=by_id)
     assert (spider["prompt"][0]["content"], spider["verdict"]) == ("Which cats?", "correct")
     assert raft.score([row], reward="rule:sql,database=pets.db,column=query")[0]["prompt"] == spider["prompt"]
-    raft.score([row], reward="rule:sql,database=pets.db,column=query", prompt_template="{question} {query}")
+    raft.score([row | {"db_id": "pets"}], reward=by_id, prompt_template="{question} {query}")
     assert "1 of 1 prompts contain their reference query" in capsys.readouterr().err
 
 
@@ -269,16 +273,16 @@ def test_expected_rows_are_read_from_the_cells_of_a_table():
 
 def test_the_order_of_expected_rows_counts_on_request():
     pairs = [(["Cy", "Ash"], CATS + " ORDER BY age"), (["Cy", "Ash"], CATS + " ORDER BY age DESC")]
-    assert reasons(pairs, "database=pets.db,ordered=true") == ["other order", ""]
-    assert reasons(pairs, "database=pets.db,ordered=sorted", sorted="TRUE") == ["other order", ""]
-    assert reasons(pairs, "database=pets.db,ordered=sorted", sorted=False) == ["", ""]
+    assert reasons(pairs, f"{BY_ROW},ordered=true") == ["other order", ""]
+    assert reasons(pairs, f"{BY_ROW},ordered=sorted", sorted="TRUE") == ["other order", ""]
+    assert reasons(pairs, f"{BY_ROW},ordered=sorted", sorted=False) == ["", ""]
     with pytest.raises(UserError, match="the column sorted: found 'maybe', expected true or false"):
-        scored(pairs, "database=pets.db,ordered=sorted", sorted="maybe")
+        scored(pairs, f"{BY_ROW},ordered=sorted", sorted="maybe")
 
 
 def test_several_databases_need_rows_for_each():
     create("older.db", age=9)
-    options, oldest = "database=pets.db,database=older.db", "SELECT MAX(age) FROM pets"
+    options, oldest = f"{BY_ROW},database=older.db", "SELECT MAX(age) FROM pets"
     pairs = [({"pets": 7, "older.db": [9]}, response) for response in (oldest, "SELECT 7")]
     assert reasons(pairs, options) == ["", "other rows"]
     with pytest.raises(UserError, match=r'found one result, \[7\], for 2 databases.*{"pets.db": \[...\], "older.db"'):
@@ -315,9 +319,9 @@ def test_the_rows_of_the_example_give_the_verdicts_of_its_queries(capsys):
         queries, rows = (read_jsonl(Path(located(f"raft:{name}{kind}"))) for kind in ("questions", "rows"))
         assert [row["prompt"] for row in rows] == [row["prompt"] for row in queries]
         assert "SELECT" not in str(rows)
-    responses = [row["answer"].replace(" < ", " <= ") for row in queries[:30]]
+    responses = [row["answer"].replace(" < ", " <= ") for row in queries[:26]]  # one of each pattern
     by_query, by_rows = (
-        reasons(zip([row["answer"] for row in part], responses, strict=False), "database=raft:shop")
+        reasons(zip([row["answer"] for row in part], responses, strict=False), file=located("raft:shop"))
         for part in (queries, rows)
     )
     assert by_rows == by_query
@@ -333,7 +337,7 @@ BY_AGE, DOGS = "SELECT name FROM pet ORDER BY age", "SELECT count(*) FROM pet WH
 
 def on_tied(pairs, options=""):
     Path("tied.sql").write_text(TIED)
-    rows = scored(pairs, f"database=tied.sql{options}")
+    rows = scored(pairs, BY_ROW + options, file="tied.sql")
     return [row.get("failures", {}).get("sql", "").partition(":")[0] for row in rows]
 
 
