@@ -138,12 +138,13 @@ def test_cells_are_rounded_as_spreadsheets_do_and_formulas_without_values_are_na
 
 
 @pytest.mark.parametrize("name", ["rows.jsonl.gz", "rows.parquet", "categories.parquet", "rows.arrow"])
-def test_a_file_beyond_the_size_limit_is_refused_before_its_first_row(name):
-    table = pyarrow.table({"text": ["the sea is cold " * 6250] * 700})
+def test_a_file_beyond_the_size_limit_is_refused_before_its_first_row(name, monkeypatch):
+    monkeypatch.setattr("raft.data.files.streams.ALWAYS_ALLOWED", 8 << 20)
+    table = pyarrow.table({"text": ["the sea is cold " * 6250] * 100})
     if name.startswith("categories"):
         table = pyarrow.table({"text": table["text"].dictionary_encode()})
     if name.endswith(".gz"):
-        Path(name).write_bytes(gzip.compress(b'{"text": "the sea is cold"}\n' * 2_500_000))
+        Path(name).write_bytes(gzip.compress(b'{"text": "the sea is cold"}\n' * 350_000))
     elif name.endswith(".parquet"):
         pyarrow.parquet.write_table(table, name)
     else:

@@ -252,12 +252,15 @@ def test_refusals_are_quick(file, monkeypatch):
 @pytest.mark.parametrize(
     "command", ["sft --max_length", "dpo --max_length", "align --reward rule:json --prompt_max_length"]
 )
-def test_a_limit_above_the_context_is_refused_before_all_rows_are_tokenised(raft, file, tiny_model, tmp_path, command):
+def test_a_limit_above_the_context_is_refused_before_all_rows_are_tokenised(
+    file, tiny_model, tmp_path, command, capsys
+):
     rows = [{"prompt": "Q" * (600 if i == 777 else 1), "chosen": "a", "rejected": "b"} for i in range(2000)]
     flags = ["--model_name_or_path", tiny_model, "--dataset_path", file(rows), "--output_dir", tmp_path / "run"]
-    done = raft(*command.split(), 9999, *flags, check=False)
-    assert "the model's context is 512" in done.stderr
-    assert "training" not in done.stdout
+    assert main([*command.split(), "9999", *map(str, flags)]) == 2
+    printed = capsys.readouterr()
+    assert "the model's context is 512" in printed.err
+    assert "training" not in printed.out
 
 
 def test_json_output_has_only_json(file, tmp_path, tiny_model, capsys):

@@ -4,6 +4,7 @@ import json
 import random
 import re
 import shlex
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -24,15 +25,16 @@ CHECKER, FUNCTION = MODEL | {"reward": ["rule:sql"]}, MODEL | {"reward": ["own.p
 LOOP = "it is so very good " * 4
 
 
+@cache
 def prose(seed, length=20, num_words=5000):
     chance = random.Random(seed)
     return " ".join(f"w{chance.randrange(num_words):04d}" for _ in range(length))
 
 
-def responses(seed, merit=0.0, *, text=None, worth=0.0, **fields):
+def responses(seed, merit=0.0, *, text=None, worth=0.0, num=NUM, **fields):
     """Responses with a noisy score. ``text`` and ``fields`` are functions of the prompt's number."""
     chance, samples = random.Random(seed), []
-    for i in range(NUM):
+    for i in range(num):
         response = (text and text(i)) or prose(f"{seed} {i}", chance.randint(12, 28))
         score = merit + worth * len(response.split()) + chance.gauss(0, 0.3)
         changes = {"scores": {"judge": score}} | {name: of(i) for name, of in fields.items()}
@@ -343,14 +345,14 @@ def test_evaluate_and_compare_show_the_same_comparison(tmp_path, monkeypatch, ca
     assert not screen.complaints()
 
 
-def test_the_remedies_are_accepted_by_a_run(tiny_model, tmp_path, monkeypatch, no_curves):
+def test_the_remedies_are_accepted_by_a_run(tiny_model, tmp_path, monkeypatch, no_reports):
     """Each cost is put into the records of a real run, and the command of its verdict is run."""
     monkeypatch.chdir(tmp_path)
     write_jsonl(Path("rows.jsonl"), ({"prompt": f"row {n}"} for n in range(20)))
     flags = (
         f"--model_name_or_path {tiny_model} --dataset_path rows.jsonl --reward rule:eos --num_raft_iteration 1 "
         "--raft_batch_size 2 --num_samples_per_prompt 2 --output_max_length 2 --dtype fp32 --kl_num_responses 0 "
-        "--eval_every_n_iterations 0 --no_discard_unfinished --output_dir run"
+        "--eval_every_n_iterations 0 --no_discard_unfinished --learning_rate 1e-4 --output_dir run"
     )
     assert main(["align", *shlex.split(flags)]) == 0
     summary = toolkit.Run("run").summary

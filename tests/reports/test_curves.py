@@ -147,6 +147,7 @@ def test_a_long_noisy_loss_has_a_raw_and_a_smoothed_curve(tmp_path: Path) -> Non
     assert smoothed[50] == pytest.approx(np.mean([*values[48:50], *values[51:53]]))
 
 
+@pytest.mark.usefixtures("rendered")
 def test_align_plots_are_written(tmp_path: Path) -> None:
     write_log(tmp_path, ALIGN_RECORDS)
     names = ["reward", "diversity", "loss", "time"]
@@ -156,11 +157,13 @@ def test_align_plots_are_written(tmp_path: Path) -> None:
         assert path.read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.usefixtures("rendered")
 def test_training_plots(tmp_path: Path) -> None:
     write_log(tmp_path, [{"step": 1, "train/loss": 2.0}])
     assert draw_training_curves(tmp_path) == [tmp_path / "plots" / "loss.png"]
 
 
+@pytest.mark.usefixtures("rendered")
 def test_preference_pairs_get_a_picture_of_their_own(tmp_path: Path) -> None:
     records = [
         {"step": 0, "eval/rewards/chosen": 0.0, "eval/kl": 0.0},
@@ -185,6 +188,7 @@ def test_preference_pairs_get_a_picture_of_their_own(tmp_path: Path) -> None:
         {"step": 0, "eval/loss": 0.7},
     ],
 )
+@pytest.mark.usefixtures("rendered")
 def test_a_single_point_is_enough_for_a_plot(tmp_path: Path, record: dict[str, Any]) -> None:
     write_log(tmp_path, [record])
     assert len(draw_align_curves(tmp_path)) == 1
@@ -399,8 +403,9 @@ def test_without_judges_there_is_no_common_scale(tmp_path: Path) -> None:
         assert len(figure.axes) == 1
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def rendered(monkeypatch):
+    """Save real pictures. Other tests build the figures and write only their numbers."""
     from raft.reports.canvas import save
 
     monkeypatch.setattr("raft.reports.curves.save", save)

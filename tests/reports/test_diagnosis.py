@@ -2,6 +2,7 @@ import json
 
 import pytest
 
+from raft.cli.main import main
 from raft.reports.changes import no_change
 
 HEALTHY = {"ranking/rewards_differ_share": 0.5, "samples/num": 400, "samples/num_selected": 100}
@@ -34,11 +35,13 @@ def test_the_cause_follows_the_finding(metrics, cause):
     assert f"includes zero. {cause}" in no_change({"ci95": (-0.1, 0.1), "num_prompts": 128}, [HEALTHY | metrics])
 
 
-def test_a_run_that_changes_nothing_says_so(raft, tiny_model, tiny_reward_model, conversations, tmp_path):
+def test_a_run_that_changes_nothing_says_so(tiny_model, tiny_reward_model, conversations, tmp_path, capsys, no_curves):
     models = ["--model_name_or_path", tiny_model, "--reward_model_or_path", tiny_reward_model]
     data = ["--dataset_path", conversations, "--eval_dataset_path", conversations]
     sizes = ["--num_raft_iteration", 1, "--raft_batch_size", 4, "--output_max_length", 4, "--learning_rate", 0]
-    printed = raft("align", *models, *data, *sizes, "--output_dir", tmp_path).stdout
+    sizes += ["--num_samples_per_prompt", 4, "--num_eval_prompts", 12]
+    assert main([*map(str, ["align", *models, *data, *sizes, "--output_dir", tmp_path])]) == 0
+    printed = capsys.readouterr().out
     cause = "Hardly any weight changed (0.00% in bf16 precision): raise --learning_rate."
     assert cause in json.loads((tmp_path / "summary.json").read_text())["no_change"]
     for text in (printed, (tmp_path / "final/README.md").read_text()):

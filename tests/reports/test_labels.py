@@ -24,7 +24,9 @@ right.correct_score = 1
 
 
 @pytest.mark.parametrize("has_labels", [True, False])
-def test_a_model_that_only_gets_the_most_frequent_label_right(tiny_model, tmp_path, monkeypatch, capsys, has_labels):
+def test_a_model_that_only_gets_the_most_frequent_label_right(
+    tiny_model, tmp_path, monkeypatch, capsys, has_labels, no_curves
+):
     monkeypatch.chdir(tmp_path)
     answers = ["Billing"] * 5 + (["Returns"] * 3 if has_labels else ["a", "b", "c"])
     write_jsonl(Path("rows.jsonl"), ({"prompt": f"Q{i}", "answer": answer} for i, answer in enumerate(answers)))

@@ -6,7 +6,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import write_jsonl
-from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
+from tests.algorithms.test_policy_gradient import rows_of
 
 REWARDS = """
 def check(responses, kind):
@@ -21,7 +21,7 @@ STALLED = {"easy": 33, "hard": 12, "mixed": 3}
 
 
 @pytest.fixture
-def align(talkative_model, tmp_path, monkeypatch, capsys):
+def align(talkative_model, tmp_path, monkeypatch, capsys, no_reports):
     """Run iterations that each see all 48 prompts; return what they print."""
     monkeypatch.chdir(tmp_path)
     Path("rewards.py").write_text(REWARDS)
@@ -34,6 +34,7 @@ def align(talkative_model, tmp_path, monkeypatch, capsys):
         usual += " --reward rewards.py:check --raft_batch_size 48 --num_raft_iteration 2 --output_max_length 3"
         usual += " --learning_rate 0 --per_device_train_batch_size 48 --eval_every_n_iterations 0 --report_to none"
         usual += " --dtype fp32 --kl_num_responses 0 --drift_false_alarms 0 --no_discard_unfinished --output_dir run"
+        usual += " --num_samples_per_prompt 2 --skip best"
         assert cli.main([*usual.split(), *flags.split()]) == 0
         return "".join(capsys.readouterr())
 
@@ -67,10 +68,10 @@ def test_prompts_that_are_all_solved_call_for_harder_ones(align):
         ({"easy": 31, "hard": 12, "mixed": 5}, ""),
         ({"hard": 45, "mixed": 3}, ""),
         (STALLED, "--reward rewards.py:check rewards.py:place"),
-        (STALLED, "--collection_strategy top --raft_batch_size 12"),
+        (STALLED, "--collection_strategy top --raft_batch_size 24"),
         (STALLED, "--num_samples_per_prompt 1"),
         (STALLED, "--no_discard_wrong"),
-        (STALLED, "--discard_regex ^.?.?[a-m]"),
+        (STALLED, "--discard_regex ^.?.?[a-m] --num_samples_per_prompt 8"),
     ],
     ids=["a tenth teaches", "slow start", "another reward", "top", "one response", "wrong ones train", "a rule ranks"],
 )

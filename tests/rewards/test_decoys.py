@@ -7,6 +7,7 @@ import pytest
 import raft
 from tests.rewards.test_code_rule import needs_bubblewrap, starts  # noqa: F401
 
+pytestmark = pytest.mark.usefixtures("no_reports")
 WORDS = ["apple", "birch", "cedar", "daisy", "elder", "fern"]
 ROWS = [
     {"prompt": f"Say {word} or stone.", "answer": word, "tries": [f"It is {word}", "It is stone"]} for word in WORDS
@@ -82,6 +83,7 @@ def test_a_run_warns_unless_the_reward_may_cost_money(is_paid, tiny_model, tmp_p
     raft.align(
         model_name_or_path=str(tiny_model), dataset_path="raft:sums", reward=length, output_dir=tmp_path / "run",
         num_raft_iteration=1, raft_batch_size=4, num_samples_per_prompt=2, output_max_length=4, num_eval_prompts=2,
+        learning_rate=1e-4, kl_num_responses=0, skip=["best"],
     )  # fmt: skip
     printed = "".join(capsys.readouterr())
     assert ("A long filler scores as well as the model's best response for 4 of 4" in printed) != is_paid

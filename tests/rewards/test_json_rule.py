@@ -317,6 +317,7 @@ def test_the_probe_finds_the_references_and_a_run_trains_on_correct_responses(ti
     assert found["known_responses"] == {"column": "order", "passing": 1, "num_prompts": 15, "is_bare": False}
     assert not found["holes"]
     small = {"num_raft_iteration": 1, "raft_batch_size": 4, "output_max_length": 96, "kl_num_responses": 0}
+    small |= {"learning_rate": 1e-4, "num_eval_prompts": 1, "skip": ["best"]}
     run = raft.align(model_name_or_path=tiny_model, candidates="teacher.py:Teacher", output_dir="run", **task, **small)
     (selected,) = Path(run.path).rglob("selected.jsonl")
     assert [row["response"][:4] for row in read_jsonl(selected)] == ["Here"] * 4

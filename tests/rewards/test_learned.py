@@ -35,7 +35,7 @@ def work(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_a_function_that_wraps_a_model_trains_and_reports_as_the_model(talkative_model, tiny_reward_model, no_curves):
+def test_a_function_that_wraps_a_model_trains_and_reports_as_the_model(talkative_model, tiny_reward_model, no_reports):
     def wrapped(prompts, responses):
         rows = [{"prompt": prompt, "response": text} for prompt, text in zip(prompts, responses, strict=True)]
         return [row["score"] for row in raft.score(rows, reward=str(tiny_reward_model), reward_dtype="fp32")]
