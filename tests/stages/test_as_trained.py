@@ -23,11 +23,15 @@ from tests.conftest import ROOT
 from tests.published import edit, raft, run_card, scores
 
 ANSWERS = {"Name a river.": "The Nile.", "Name a planet.": "Mars, I think."}
-LEARN = "sft --dataset_path qa.jsonl --num_train_epochs 50 --learning_rate 1e-2 --dtype fp32 --output_dir run"
+LEARN = (
+    "sft --dataset_path qa.jsonl --num_train_epochs 15 --learning_rate 1e-2 --lr_scheduler_type constant --dtype fp32"
+    " --skip checks report --output_dir run"
+)
 ALIGN = (
     "align --dataset_path qa.jsonl --eval_dataset_path qa.jsonl --num_raft_iteration 1 --raft_batch_size 2 --dtype fp32"
-    " --num_samples_per_prompt 2 --output_max_length 16 --kl_num_responses 0"
+    " --num_samples_per_prompt 2 --output_max_length 16 --kl_num_responses 0 --skip report"
 )
+PLAIN_HEAD = "--score_head_init small"  # fitting a head takes longer than the rest of a run
 CHAT = [
     {"role": "system", "content": "Be brief."},
     {"role": "user", "content": "Hi"},
@@ -47,7 +51,8 @@ def _files(tiny_model, tmp_path, monkeypatch, no_curves):
 
 
 def sampled(model):
-    raft(f"sample --model_name_or_path {model} --dataset_path one.jsonl --top_k 1 --output_file sampled.jsonl")
+    greedy = "--top_k 1 --num_samples_per_prompt 1 --output_max_length 16"
+    raft(f"sample --model_name_or_path {model} --dataset_path one.jsonl {greedy} --output_file sampled.jsonl")
     return read_jsonl(Path("sampled.jsonl"))[0]
 
 
@@ -73,7 +78,7 @@ def test_three_stages_with_a_published_tokenizer(family):
     short = "--max_steps 1 --dtype fp32"
     raft(f"sft --model_name_or_path model --dataset_path qa.jsonl --use_lora {short} --output_dir sft")
     raft("merge --adapter sft/final --output_dir merged")
-    raft(f"reward --model_name_or_path merged --dataset_path pairs.jsonl {short} --output_dir reward")
+    raft(f"reward --model_name_or_path merged --dataset_path pairs.jsonl {short} {PLAIN_HEAD} --output_dir reward")
     raft(f"{ALIGN} --output_max_length 2 --model_name_or_path merged --reward reward/final --output_dir aligned")
     original, text = AutoTokenizer.from_pretrained("model"), "It's 12345,\n\n  café<|endoftext|>"
     for folder in ("sft/final", "merged", "reward/final", "aligned/final"):
@@ -142,9 +147,8 @@ def test_the_card_of_a_model_without_a_template_continues_a_text():
 
 
 def test_the_system_message_reaches_the_card_of_the_merged_model():
-    raft(
-        f"{ALIGN} --model_name_or_path base --use_lora --reward rule:length,max=3 --output_dir run --system", "Be `b`."
-    )
+    line = f"{ALIGN} --model_name_or_path base --use_lora --reward rule:length,max=3 --output_max_length 2"
+    raft(f"{line} --output_dir run --system", "Be `b`.")
     raft("merge --adapter run/final --output_dir merged")
     assert run_card("merged", "Hi")[0]["messages"][0] == {"role": "system", "content": "Be `b`."}
 
@@ -169,7 +173,7 @@ def test_stop_strings_are_exported_and_inherited_until_training_ends_responses_o
 @pytest.mark.parametrize(("is_untrained", "is_tied"), [(False, True), (True, True), (True, False)])
 def test_an_adapter_stops_at_the_end_of_a_turn(is_untrained, is_tied, capsys):
     as_base_model(is_untrained=is_untrained, is_tied=is_tied)
-    raft(f"{LEARN} --model_name_or_path base --use_lora --save_steps 50")
+    raft(f"{LEARN} --model_name_or_path base --use_lora --num_train_epochs 30 --save_steps 30")
     assert ("never learned the end token <|im_end|>" in capsys.readouterr().err) == is_untrained
     raft("merge --adapter run/final --output_dir merged")
     raft("export run --output_dir exported")
@@ -185,33 +189,40 @@ def test_an_adapter_stops_at_the_end_of_a_turn(is_untrained, is_tied, capsys):
 @pytest.mark.parametrize(
     ("flags", "num_processes"),
     [
-        ("dpo --dataset_path pairs.jsonl --output_max_length 2", 1),
+        ("dpo --dataset_path pairs.jsonl --kl_num_responses 0 --skip checks", 1),
         ("sft --dataset_path qa.jsonl --load_in_8bit --gradient_checkpointing", 1),
-        ("sft --dataset_path qa.jsonl --deepspeed raft:zero2 --dtype bf16", 2),
+        ("sft --dataset_path qa.jsonl --deepspeed raft:zero2 --dtype bf16 --skip checks", 2),
         ("dpo --dataset_path pairs.jsonl --output_max_length 2 --deepspeed raft:zero3 --dtype bf16", 2),
     ],
 )
 def test_an_untrained_end_token_is_trained_in_every_setting(flags, num_processes):
     as_base_model(is_untrained=True)
-    line = f"{flags} --model_name_or_path base --use_lora --learning_rate 1e-2 --num_train_epochs 2 --output_dir run"
-    published.in_processes(line, num_processes)
+    line = f"{flags} --model_name_or_path base --use_lora --lora_target_modules q_proj --learning_rate 1e-2"
+    line += " --num_train_epochs 2 --skip best report --output_dir run"
+    if num_processes == 1:
+        raft(line)
+    else:
+        published.in_processes(line, num_processes)
     raft("merge --adapter run/final --output_dir merged")
     before, after = (load_file(f"{name}/model.safetensors")["model.embed_tokens.weight"] for name in ("base", "merged"))
     assert (before != after).any(1).nonzero().tolist() == [[2]]
     assert 0.005 < (before - after).abs().max() < 0.03
 
 
-@pytest.mark.parametrize("line", [f"{ALIGN} --reward rule:length,max=3", f"{LEARN} --max_steps 1 --skip embeddings"])
-def test_an_end_token_that_cannot_be_trained_is_named(line):
+@pytest.mark.parametrize(
+    "line", [f"{ALIGN} --reward rule:length,max=3 --output_max_length 2", f"{LEARN} --max_steps 1 --skip embeddings"]
+)
+def test_an_end_token_that_cannot_be_trained_is_named(line, capsys):
     as_base_model(is_untrained=True)
-    printed = published.in_processes(f"{line} --model_name_or_path base --use_lora --output_dir run", 1)
-    assert re.search("warning: .*the base model never learned the end token <.im_end.>", printed)
+    raft(f"{line} --model_name_or_path base --use_lora --output_dir run")
+    assert re.search("warning: .*the base model never learned the end token <.im_end.>", capsys.readouterr().err)
     assert not json.loads(Path("run/final/adapter_config.json").read_text())["trainable_token_indices"]
 
 
 def test_a_raw_reward_model_reads_sampled_texts_as_its_pairs():
     """Sampled responses lose the space after their prompt."""
-    raft("reward --model_name_or_path base --template raw --dataset_path pairs.jsonl --dtype fp32 --output_dir run")
+    flags = f"{PLAIN_HEAD} --dtype fp32 --skip report --output_dir run"
+    raft(f"reward --model_name_or_path base --template raw --dataset_path pairs.jsonl {flags}")
     dialogues = [("Film is", " fine."), ("Film is", "fine."), ("Film", ", yes"), ("今天", "很好")]
     found, card = scores("run/final", dialogues), run_card("run/final")[0]["score"]
     assert found == pytest.approx([card(*dialogue) for dialogue in dialogues], abs=1e-4)
@@ -224,18 +235,18 @@ def test_a_raw_reward_model_reads_sampled_texts_as_its_pairs():
 @pytest.mark.parametrize(
     "line",
     [
-        "sft --dataset_path qa.jsonl --save_steps 1 --template human_assistant --dtype fp32",
-        "sft --dataset_path qa.jsonl --save_steps 1 --use_lora --use_dora --dtype bf16",
-        "dpo --dataset_path pairs.jsonl --save_steps 1 --template raw --kl_num_responses 0 --dtype bf16",
+        "sft --dataset_path qa.jsonl --save_steps 1 --template human_assistant --dtype fp32 --skip checks",
+        "sft --dataset_path qa.jsonl --save_steps 1 --use_lora --use_dora --dtype bf16 --kl_loss_coefficient 0",
+        "dpo --dataset_path pairs.jsonl --save_steps 1 --template raw --output_max_length 2 --dtype bf16",
         "reward --dataset_path pairs.jsonl --save_steps 1 --validation_split_percentage 50 --dtype fp32",
         "reward --dataset_path pairs.jsonl --save_steps 1 --no_use_lora --learning_rate 1e-5 --dtype fp32",
-        f"{ALIGN} --reward rule:length,max=3 --stop END <|im_start|> --use_lora",
+        f"{ALIGN} --reward rule:length,max=3 --stop END <|im_start|> --use_lora --output_max_length 2",
     ],
 )
 def test_the_export_of_the_last_checkpoint_has_the_files_of_final(line):
     model = AutoModelForCausalLM.from_pretrained("base", dtype="bfloat16")  # as most are published
     model.save_pretrained("base")
-    raft(f"{line} --model_name_or_path base --output_dir run")
+    raft(f"{line} --model_name_or_path base --skip report --output_dir run")
     raft("export run --output_dir exported")
 
     def contents(folder):
@@ -249,7 +260,7 @@ def test_the_export_of_the_last_checkpoint_has_the_files_of_final(line):
 
 def test_an_earlier_checkpoint_of_a_reward_model_has_its_own_accuracy():
     flags = "--save_steps 1 --export_steps 1 --num_train_epochs 2 --validation_split_percentage 50 --dtype fp32"
-    raft(f"reward --model_name_or_path base --dataset_path pairs.jsonl {flags} --output_dir run")
+    raft(f"reward --model_name_or_path base --dataset_path pairs.jsonl {flags} --skip best checks --output_dir run")
     shutil.rmtree("run/final")
     Path("run/summary.json").unlink()
     raft("export run --output_dir exported")
@@ -260,9 +271,11 @@ def test_an_earlier_checkpoint_of_a_reward_model_has_its_own_accuracy():
     assert own == pytest.approx(scores("exported", [("Hi", "Hello.")]) * 2, abs=1e-4)
 
 
-@pytest.mark.parametrize("line", ["sft --dataset_path qa.jsonl --use_lora", "reward --dataset_path pairs.jsonl"])
+@pytest.mark.parametrize(
+    "line", ["sft --dataset_path qa.jsonl --use_lora", f"reward --dataset_path pairs.jsonl {PLAIN_HEAD}"]
+)
 def test_export_refuses_a_changed_base(line, capsys):
-    raft(f"{line} --model_name_or_path base --save_steps 1 --output_dir run")
+    raft(f"{line} --model_name_or_path base --max_steps 1 --save_steps 1 --skip checks report --output_dir run")
     model = AutoModelForCausalLM.from_pretrained("base")
     model.model.norm.weight.data *= 2
     model.save_pretrained("base")

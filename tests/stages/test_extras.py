@@ -13,7 +13,7 @@ from raft.cli.main import main
 from raft.core._extras import STRICT
 from raft.runs.manifest import HashedFile, write_manifest
 from tests.conftest import run_ranks
-from tests.stages.test_offline_care import assert_same_weights, crash, logged
+from tests.stages.test_offline_care import DPO, REWARD, assert_same_weights, crash, logged
 from tests.stages.test_offline_care import clock as clock
 from tests.stages.test_offline_care import train as train
 
@@ -21,11 +21,12 @@ pytestmark = pytest.mark.usefixtures("no_curves")
 LEARNS = "--eval_dataset_path pairs.jsonl --num_train_epochs 2 --max_steps 6 --eval_steps 3 --learning_rate 1e-3"
 SAMPLES = "--reward peak.py:score --num_raft_iteration 2 --raft_batch_size 2 --output_max_length 4 --num_eval_prompts 2"
 SAMPLES += " --num_train_epochs 1"  # so an iteration has one step
+SAMPLES += " --num_samples_per_prompt 2"
 SAMPLES += " --eval_every_n_iterations 1 --kl_num_responses 0 --no_discard_unfinished --no_reward_self_test"
 LINES = {
     "sft": f"sft {LEARNS}",
-    "reward": f"reward {LEARNS} --spoiled_pairs false",
-    "dpo": f"dpo {LEARNS} --output_max_length 2",
+    "reward": f"{REWARD} {LEARNS} --spoiled_pairs false",
+    "dpo": f"{DPO} {LEARNS}",
     "align": f"align {SAMPLES}",
     "background": f"align {SAMPLES} --write_in_background true --use_lora false",
     "ppo": f"ppo {SAMPLES}",
@@ -61,7 +62,10 @@ def test_a_quota_costs_only_checkpoints_and_best(train, clock, monkeypatch, caps
     monkeypatch.setattr(CHECKPOINT, quota)
     monkeypatch.setattr(EXPORT, lambda folder: "best.part" in folder.parts and quota())
     monkeypatch.setattr("raft.onpolicy.checkpoints.is_overdue", lambda _, minutes: minutes is not None)
-    summary, said = train(f"{LINES[stage]} --skip checks report"), capsys.readouterr().err
+    line = f"{LINES[stage]} --skip checks report"
+    if stage == "reward":
+        line += " --score_head_init fitted"
+    summary, said = train(line), capsys.readouterr().err
     assert f"a default checkpoint failed ({QUOTA})" in said
     assert f"best/ failed ({QUOTA})" in said
     assert names() & {"final", "best", "checkpoints"} == {"final"}
@@ -69,7 +73,7 @@ def test_a_quota_costs_only_checkpoints_and_best(train, clock, monkeypatch, caps
     if stage == "align":
         assert "the run has no best/" in summary["verdict"]["notes"][-1]
     if stage == "reward":  # the failed export had the fitted head
-        train(f"{LINES[stage]} --skip best checks report --save_steps 0", "plain")
+        train(f"{line} --skip best --save_steps 0", "plain")
         assert logged("train/loss") == logged("train/loss", "plain")
         assert_same_weights("run/final", "plain/final")
 
@@ -174,19 +178,19 @@ def test_a_failure_of_the_default_anchor_is_a_warning(train, monkeypatch, capsys
 
 
 @pytest.mark.parametrize(
-    ("stage", "place", "name"),
+    ("command", "place", "name"),
     [
         ("sft", "stages._offline.writing_check.general_rows", "the writing check"),
         ("sft", "stages._offline.writing_check.generate", "the check of responses"),
-        ("dpo", "stages._offline.writing_check.perplexity_factor", "the writing check"),
-        ("dpo", "stages.dpo.sampled_kl", "the KL"),
-        ("reward", "stages._reward.weaknesses.find", "the search for weaknesses"),
-        ("reward", "stages.reward_modeling.worst_pairs", "the list of the worst pairs"),
+        (DPO, "stages._offline.writing_check.perplexity_factor", "the writing check"),
+        ("dpo --output_max_length 2", "stages.dpo.sampled_kl", "the KL"),
+        (REWARD, "stages._reward.weaknesses.find", "the search for weaknesses"),
+        (REWARD, "stages.reward_modeling.worst_pairs", "the list of the worst pairs"),
     ],
 )
-def test_the_verdict_names_a_failed_check(train, monkeypatch, capsys, stage, place, name):
+def test_the_verdict_names_a_failed_check(train, monkeypatch, capsys, command, place, name):
     monkeypatch.setattr(f"raft.{place}", bug)
-    summary, said = train(f"{stage} --max_steps 1"), capsys.readouterr().err
+    summary, said = train(f"{command} --max_steps 1 --skip report"), capsys.readouterr().err
     assert f"{name} failed (KeyError: 'oops')" in said
     assert said.count(" failed (") == 1
     assert f"lacks {name}" in summary["verdict"]["notes"][-1]
@@ -307,16 +311,16 @@ def run(name, line):
     assert main(f"{line} {files} --deepspeed raft:zero3 --skip report".split()) == 0
 
 checks.Checks.run, SftAnchor.__init__ = counted(checks.Checks.run), counted(SftAnchor.__init__)
-short = "--max_steps 2 --eval_steps 1"
+short, adapter = "--max_steps 2 --eval_steps 1 --per_device_train_batch_size 16", "--lora_target_modules q_proj"
 _keeping.is_overdue = lambda *_: True
 export._check_weights_written = lambda folder: "best.part" in folder.parts and quota()
 if distributed.rank() == 1:
     HashedFile.write = quota
 run("sft", f"{lines['sft']} {short} --kl_loss_coefficient 1")
-run("reward", f"{lines['reward']} {short}")
+run("reward", f"{lines['reward']} {short} {adapter} --score_head_init fitted")
 run("align", lines["background"])
 checks.gathers_whole = lambda *_: distributed.is_main()
-run("large", "reward --max_steps 1")
+run("large", f"reward --max_steps 1 {adapter} --score_head_init small")
 writing_check.perplexity_factor = lambda *_: 1 / 0
 run("failing", "dpo --max_steps 1")
 print(json.dumps(counts))

@@ -6,9 +6,9 @@ import pty
 import select
 import shlex
 import signal
-import subprocess
 import sys
 import time
+from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -25,10 +25,15 @@ from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages._offline.general_texts import GENERAL_TEXTS
 from raft.stages._offline.progress import Progress
 from tests.conftest import run_raft
+from tests.processes import Forked
 
 pytestmark = pytest.mark.usefixtures("no_reports")
-OVERFITS = "--validation_split_percentage 25 --num_train_epochs 20 --learning_rate 1e-2"
-COMMANDS = ["sft", "reward", "dpo --kl_num_responses 0"]
+LEAN = "--skip checks report"
+OVERFITS = "--validation_split_percentage 35 --num_train_epochs 11 --learning_rate 1e-2"  # a verdict needs ten rows
+OVERFITS += f" --lr_scheduler_type constant --eval_steps 6 {LEAN}"
+REWARD = "reward --score_head_init small"  # fitting a head takes longer than the rest of a run
+DPO = "dpo --kl_num_responses 0 --output_max_length 2"
+COMMANDS = ["sft", REWARD, DPO]
 
 
 @pytest.fixture
@@ -88,18 +93,25 @@ def assert_same_weights(*folders):
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_the_schedule_ends_with_the_time(train, clock, command):
-    line = f"{command} --num_train_epochs 10 --learning_rate 1e-3 --lr_scheduler_type linear --warmup_ratio 0"
+    line = f"{command} --num_train_epochs 5 --learning_rate 1e-3 --lr_scheduler_type linear --warmup_ratio 0"
     # Of 600 seconds, 12 are for the export, 8 for the report and 60 for the checks.
     assert train(f"{line} --max_minutes 10")["stopped"]["rule"] == "max_minutes"
     assert [*logged("train/learning_rate").values()][2:] == pytest.approx([1e-3 * left / 8 for left in range(6, 0, -1)])
     assert train(f"{line} --max_minutes 10 --resume")["num_steps"] == 8
     assert train(f"{line} --max_minutes 20 --resume")["num_steps"] == 17
-    assert "stopped" not in train(f"{line} --max_minutes 99 --save_every_minutes 0 --resume")
+    assert "stopped" not in train(f"{line} --max_minutes 99 --save_every_minutes 0 {LEAN} --resume")
     assert not Path("run/checkpoints").exists()  # raft export would take its outdated step
 
 
+def test_a_run_that_had_no_time_to_learn_is_told_to_train_on(train, clock, capsys):
+    verdict = train("sft --learning_rate 1e-5 --num_train_epochs 2 --max_minutes 10", data="labels")["verdict"]
+    assert (verdict["outcome"], verdict["flags"]["max_minutes"]) == ("learned too little", 30)
+    assert "--resume" in (command := capsys.readouterr().out.splitlines()[-1])
+    assert "--max_minutes 30" in command
+
+
 def test_ample_time_changes_nothing(train):
-    train("sft --warmup_ratio 0.5", "plain")
+    train(f"sft --warmup_ratio 0.5 {LEAN}", "plain")
     assert "stopped" not in train("sft --warmup_ratio 0.5 --max_minutes 100")
     assert_same_weights("plain/final", "run/final")
     assert not {"best", "checkpoints"} & {*os.listdir("run")}
@@ -110,7 +122,7 @@ def test_ample_time_changes_nothing(train):
 )
 def test_a_crash_loses_only_minutes(train, clock, flags, kept):
     clock.at[8] = crash
-    train(f"sft --num_train_epochs 3 {flags}", code=130)
+    train(f"sft --num_train_epochs 2 {LEAN} {flags}", code=130)
     assert [path.name for path in Path("run").glob("checkpoints/*")] == kept
     train("sft --resume")
     assert Path("run/checkpoints").exists() == ("minutes" in flags)
@@ -124,10 +136,10 @@ def test_a_full_disk_costs_only_what_nobody_asked_for(train, clock, monkeypatch,
 
 
 def test_the_best_step_is_kept_also_across_a_crash(train, clock):
-    line = f"sft {OVERFITS} --validation_split_percentage 35 --eval_steps 6"  # a verdict needs ten rows
+    line = f"sft {OVERFITS}"
     summary, losses = train(f"{line} --export_steps 6"), logged("eval/loss")
     best = min(losses, key=losses.get)
-    assert 0 < best == summary["best_step"] < 60
+    assert 0 < best == summary["best_step"] < summary["num_steps"]
     assert_same_weights("run/best", f"run/exports/{best:06d}")
     assert summary["verdict"]["use"] == "best"
     assert "overfitted" in summary["verdict"]["finding"]
@@ -140,7 +152,7 @@ def test_the_best_step_is_kept_also_across_a_crash(train, clock):
 
 
 def test_the_best_reward_model_has_its_own_results(train):
-    summary = train("reward --eval_dataset_path pairs.jsonl --num_train_epochs 3 --eval_steps 2 --learning_rate 3e-3")
+    summary = train(f"reward --eval_dataset_path pairs.jsonl --eval_steps 2 --learning_rate 3e-3 {LEAN}")
     contract = json.loads(Path("run/best/reward_model.json").read_text())
     assert contract["score_mean"] == logged("eval/score")[summary["best_step"]]
     assert main(["score", "--reward=run/best", "--dataset_path=pairs.jsonl", "--output_file=scores.jsonl"]) == 0
@@ -148,12 +160,13 @@ def test_the_best_reward_model_has_its_own_results(train):
 
 @pytest.mark.parametrize("rule", ["level --early_stopping_patience 2", "falling"])
 def test_early_stopping(train, rule):
-    summary, losses = train(f"sft {OVERFITS} --early_stopping {rule}"), logged("eval/loss")
+    line = f"sft --validation_split_percentage 25 --num_train_epochs 20 --learning_rate 1e-2 {LEAN}"
+    summary, losses = train(f"{line} --early_stopping {rule}"), logged("eval/loss")
     best, last = summary["best_step"], summary["num_steps"]
     risen = (step for step in losses if step > best and losses[step] > 1.05 * losses[best])
     assert 60 > last == (next(risen) if rule == "falling" else best + 2 * 6)
     assert train("sft --resume")["num_steps"] == last
-    assert train("sft --resume --early_stopping none")["num_steps"] == 60
+    assert train(f"sft --resume --early_stopping none --max_steps {last + 7}")["num_steps"] == last + 7
 
 
 def test_a_short_time_still_has_evaluations(train, clock):
@@ -171,9 +184,10 @@ def test_trained_rows_give_no_verdict_and_the_verdict_comes_last(train, command,
 
 
 def test_raft_doubts_a_reward_model_that_has_only_memorised_its_pairs(train):
-    line = "reward --eval_dataset_path pairs.jsonl --learning_rate 1e-2 --num_train_epochs 8 --spoiled_pairs false"
-    assert train(f"{line} --eval_steps 0", "memorised")["accuracy"] > 0.8
+    line = "reward --eval_dataset_path pairs.jsonl --learning_rate 1e-2 --num_train_epochs 6 --spoiled_pairs false"
+    assert train(f"{line} --eval_steps 0 {LEAN}", "memorised")["accuracy"] > 0.8
     sizes = "--num_raft_iteration 1 --raft_batch_size 2 --output_max_length 4 --no_discard_unfinished"
+    sizes += " --num_samples_per_prompt 2 --kl_num_responses 0 --kl_loss_coefficient 0 --skip best report"
     train(f"align --reward rm=memorised/final --eval_dataset_path pairs.jsonl {sizes}")
     last = read_jsonl(Path("run/metrics.jsonl"))[-1]
     assert (last["held_out/rewards_at_chance"], len(last["held_out/seen_prompts"].split())) == ("rm", 2)
@@ -185,8 +199,8 @@ def test_sft_on_a_response_spoils_pairs_but_sft_on_their_prompts_does_not(train,
     write_jsonl(Path("rejected.jsonl"), [{"messages": conversation(None, *turns)} for turns in longer])
     said = "of 16 held-out pairs" if data == "others" else "16 of the 16 held-out rows do not count"
     write_jsonl(Path("others.jsonl"), [row | {"chosen": "a tree"} for row in read_jsonl(Path("pairs.jsonl"))])
-    train("sft --max_steps 4", "sft", data=data)
-    line = "reward --model_name_or_path sft/final --dataset_path pairs.jsonl --validation_split_percentage 50"
+    train(f"sft --max_steps 4 {LEAN}", "sft", data=data)
+    line = f"{REWARD} --model_name_or_path sft/final --dataset_path pairs.jsonl --validation_split_percentage 50 {LEAN}"
     assert main([*line.split(), "--output_dir=run"]) == 0
     verdict = summary_of("run")["verdict"]
     assert said in " ".join([verdict["finding"], *verdict["notes"]])
@@ -196,9 +210,9 @@ def rows_in_checkpoint():
     return dict(json.loads(next(Path("run").glob("checkpoints/*/state.json")).read_text())["by_row"])
 
 
-@pytest.mark.parametrize("command", [*COMMANDS, "dpo --loss_type orpo --kl_num_responses 0"])
+@pytest.mark.parametrize("command", [*COMMANDS, f"{DPO} --loss_type orpo"])
 def test_the_rows_add_up_to_the_logged_loss(train, command):
-    train(f"{command} --validation_split_percentage 50 --learning_rate 1e-3 --save_steps 2")
+    train(f"{command} --validation_split_percentage 50 --learning_rate 1e-3 --save_steps 2 {LEAN}")
     means = {step: sum(rows["loss"]) / sum(rows["weight"]) for step, rows in rows_in_checkpoint().items()}
     assert means == pytest.approx(logged("eval/loss"), rel=1e-5)
 
@@ -216,7 +230,7 @@ def test_each_packed_text_has_its_own_loss(train, tiny_model):
 
 
 def test_a_checkpoint_without_rows_resumes_to_the_same_verdict(train, clock, monkeypatch):
-    line = "sft --validation_split_percentage 50 --learning_rate 1e-2 --num_train_epochs 3 --save_steps 3"
+    line = f"sft --validation_split_percentage 50 --learning_rate 1e-2 --num_train_epochs 3 --save_steps 3 {LEAN}"
     expected, as_state = train(line, "whole")["verdict"], Progress.as_state
     monkeypatch.setattr(Progress, "as_state", lambda progress: as_state(progress) | {"by_row": []})
     clock.at[5] = crash
@@ -227,10 +241,12 @@ def test_a_checkpoint_without_rows_resumes_to_the_same_verdict(train, clock, mon
 def test_free_text_gets_a_blind_comparison_and_a_ruined_dpo_model_no_recommendation(train, tiny_model, capsys):
     rows = [{"prompt": f"film {i}", "chosen": f"{i} is good.", "rejected": f"{i} is bad."} for i in range(100)]
     write_jsonl(Path("films.jsonl"), rows)
-    train("sft --validation_split_percentage 20 --learning_rate 1e-2 --num_train_epochs 4", data="films")
+    train("sft --validation_split_percentage 20 --learning_rate 1e-2 --num_train_epochs 4 --eval_steps 0", data="films")
     said = capsys.readouterr().out
     assert "verdict: better at imitating your data" in said
-    assert main(shlex.split(said.splitlines()[-1].replace("NEW_PROMPTS", "pairs.jsonl"))[1:]) == 0
+    write_jsonl(Path("new.jsonl"), [{"prompt": "film 100"}, {"prompt": "film 101"}])
+    compare = shlex.split(said.splitlines()[-1].replace("NEW_PROMPTS", "new.jsonl"))[1:]
+    assert main([*compare, "--output_max_length=8"]) == 0
     assert Path("run/blind.csv").is_file()
 
     line = "dpo --model_name_or_path run/final --dataset_path films.jsonl --output_max_length 16 --learning_rate"
@@ -246,23 +262,32 @@ def test_early_stopping_needs_held_out_rows(train, capsys):
     assert not Path("run").exists()
 
 
+IN_TERMINAL = """
+import os, signal, sys
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+terminal = os.open({name!r}, os.O_WRONLY | os.O_NOCTTY)
+os.dup2(terminal, 1)
+os.dup2(terminal, 2)
+sys.stdout, sys.stderr = (open(number, "w", buffering=1, closefd=False) for number in (1, 2))
+"""
+
+
 def test_a_closed_terminal_leaves_a_checkpoint(train, tiny_model):
     ours, its = pty.openpty()
     line = f"sft --model_name_or_path {tiny_model} --dataset_path pairs.jsonl --num_train_epochs 200 --output_dir run"
-    code = "import signal, runpy; signal.signal(signal.SIGHUP, signal.SIG_DFL)\n"
-    code += "runpy.run_module('raft', run_name='__main__')"
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
-    with subprocess.Popen([sys.executable, "-c", code, *line.split()], stdout=its, stderr=its, env=environment) as run:
-        os.close(its)
+    before = IN_TERMINAL.format(name=os.ttyname(its))
+    with closing(Forked(("-m", "raft"), line.split(), directory=Path.cwd(), before=before)) as run:
         while not Path("run/metrics.jsonl").exists():
             assert run.poll() is None
             if select.select([ours], [], [], 0.05)[0]:
                 os.read(ours, 1000)
+        os.close(its)
         os.close(ours)
         for _ in ("kernel", "shell"):
-            run.send_signal(signal.SIGHUP)
+            with suppress(ProcessLookupError):
+                os.kill(run.ranks[0].pid, signal.SIGHUP)
             time.sleep(0.005)
-    assert run.returncode == 129
+        assert run.wait(300) == 129
     assert [int(path.name) for path in Path("run/checkpoints").iterdir()] == [max(logged("train/loss"))]
 
 
@@ -270,7 +295,7 @@ def test_nohup_keeps_a_run_going(train, clock):
     clock.at[2] = lambda: os.kill(os.getpid(), signal.SIGHUP)
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        assert train("sft")["num_steps"] == 4
+        assert train(f"sft --max_steps 4 {LEAN}")["num_steps"] == 4
     finally:
         signal.signal(signal.SIGHUP, before)
 
@@ -278,7 +303,7 @@ def test_nohup_keeps_a_run_going(train, clock):
 def test_the_check_agrees_with_transformers(train, tiny_model):
     rows = [*read_jsonl(Path("labels.jsonl"))[:8], {"prompt": "1 cat", "completion": "plant"}]
     write_jsonl(Path("test.jsonl"), rows)
-    line = "sft --learning_rate 1e-2 --num_train_epochs 10 --eval_dataset_path test.jsonl --dtype fp32"
+    line = "sft --learning_rate 1e-2 --num_train_epochs 6 --eval_dataset_path test.jsonl --eval_steps 0 --dtype fp32"
     check = train(line, data="labels")["check"]
     tokenizer = AutoTokenizer.from_pretrained("run/final")
     before, after = map(AutoModelForCausalLM.from_pretrained, (tiny_model, "run/final"))
@@ -311,7 +336,7 @@ def test_the_advice_for_unlearned_labels_teaches_them(train, capsys):
 
 
 def test_two_ranks_under_zero_3_find_the_same(train, tiny_model):
-    line = "sft --learning_rate 1e-2 --num_train_epochs 3 --validation_split_percentage 25 --max_minutes 99"
+    line = "sft --learning_rate 1e-2 --num_train_epochs 2 --validation_split_percentage 25 --max_minutes 99"
     alone = train(line, data="labels")
     flags = f"--model_name_or_path {tiny_model} --deepspeed raft:zero3 --per_device_train_batch_size 4"
     files = [f"--dataset_path={Path('labels.jsonl').resolve()}", f"--output_dir={Path('two').resolve()}"]

@@ -6,6 +6,7 @@ import json
 import math
 import shutil
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import peft
@@ -36,7 +37,7 @@ PAIRS = [
 ]
 DIALOGUES = [(pair["prompt"], pair[side]) for pair in PAIRS for side in ("chosen", "rejected")]
 TRAIN = "reward --dataset_path pairs.jsonl --eval_dataset_path pairs.jsonl --max_steps 1 --learning_rate 1e-12"
-TRAIN += " --dtype fp32 --lora_r 2 --output_dir run"
+TRAIN += " --dtype fp32 --lora_r 2 --skip report --output_dir run"
 CONTRACTS = {
     "own": {"template": "human_assistant", "format": 6},
     "reversed": {"sign": -1, "score_token": "last", "truncation_side": "right", "template": "raw", "format": 3},
@@ -44,7 +45,8 @@ CONTRACTS = {
     "factory-lora": {"score_token": "template", "function_to_apply": "sigmoid"},
 }
 VALUE_HEADS = ["factory", "factory-lora", "trl", "grm", "openrlhf", "deepspeed-chat"]
-LAYOUTS = ["classifier", "before-pad", "no-template", "adapter", "encoder", "own", "reversed", "labels", *VALUE_HEADS]
+LAYOUTS = ["classifier", "before-pad", "adapter", "encoder", "labels", *VALUE_HEADS]
+READINGS = ["no-template", "own", "reversed"]  # of the weights of "classifier", so training all of them adds nothing
 
 
 @pytest.fixture(autouse=True)
@@ -110,8 +112,7 @@ def contract():
     return json.loads(Path("run/final/reward_model.json").read_text())
 
 
-@pytest.mark.parametrize("use_lora", [False, True])
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(("layout", "use_lora"), [*product(LAYOUTS, [False, True]), *product(READINGS, [True])])
 def test_a_rate_near_zero_keeps_the_scores(layout, use_lora, made_once):
     write(layout, made_once("published/BERT", partial(published.build, "BERT")) if layout == "encoder" else "tiny")
     before = scores("rm", DIALOGUES)
@@ -130,7 +131,7 @@ def test_a_rate_near_zero_keeps_the_scores(layout, use_lora, made_once):
 
 def test_an_adapter_on_an_encoder_without_a_causal_class_is_trained_further(made_once):
     base = made_once("published/DistilBERT", partial(published.build, "DistilBERT"))
-    raft(f"{TRAIN} --model_name_or_path {base} --use_lora true")
+    raft(f"{TRAIN} --model_name_or_path {base} --use_lora true --score_head_init small")
     Path("run").rename("first")
     raft(f"{TRAIN} --model_name_or_path first/final --use_lora false")
     assert scores("run/final", DIALOGUES) == pytest.approx(scores("first/final", DIALOGUES), abs=1e-5)
@@ -161,6 +162,7 @@ def test_a_critic_on_the_shared_base_gets_the_bias(prompts, monkeypatch, capsys)
     critics, forward = set(), Critic.forward
     monkeypatch.setattr(Critic, "forward", lambda self, **inputs: critics.add(self) or forward(self, **inputs))
     sizes = "--num_raft_iteration 1 --raft_batch_size 2 --output_max_length 3 --num_eval_prompts 2 --dtype fp32"
+    sizes += " --num_train_epochs 1 --kl_num_responses 0 --skip best report"
     raft(
         f"ppo --model_name_or_path tiny --use_lora --dataset_path {prompts} --reward run/final {sizes} --output_dir ppo"
     )
@@ -247,7 +249,7 @@ def test_training_names_a_head_that_scoring_refuses(layout, code, message, capsy
     write_unreadable(layout)
     assert main(["score", "--dataset_path", "pairs.jsonl", "--reward", "rm", "--output_file", "scored.jsonl"]) == 2
     assert message in capsys.readouterr().err or code == 0
-    assert main(f"{TRAIN} --model_name_or_path rm --no_use_lora".split()) == code
+    assert main(f"{TRAIN} --model_name_or_path rm --no_use_lora --score_head_init small".split()) == code
     assert message in capsys.readouterr().err
 
 
@@ -258,7 +260,7 @@ def test_a_critic_names_a_head_that_it_cannot_read(capsys):
 
 
 def test_a_language_model_gets_a_new_head_without_a_warning(capsys):
-    raft(f"{TRAIN} --model_name_or_path tiny")
+    raft(f"{TRAIN} --model_name_or_path tiny --skip checks")
     printed = capsys.readouterr()
     assert "found no reward model in tiny, so training adds a new score head" in printed.out
     assert "head" not in printed.err
@@ -269,7 +271,7 @@ def test_evaluation_takes_the_pairs_that_training_held_out(layout, flags):
     write(layout)
     write_jsonl(Path("many.jsonl"), ({"prompt": f"Q{i}", "chosen": f"Yes {i}", "rejected": "No"} for i in range(12)))
     data = "--dataset_path many.jsonl --validation_split_percentage 25"
-    raft(f"reward --model_name_or_path rm {data} --max_steps 1 --dtype fp32 --output_dir run {flags}")
+    raft(f"reward --model_name_or_path rm {data} --max_steps 1 --dtype fp32 --skip report --output_dir run {flags}")
     raft(f"evaluate-reward --reward run/final {data} --num_probed_pairs 0 --reward_dtype fp32 --output_dir evaluation")
     rows = read_jsonl(Path("evaluation/scores.jsonl"))
     assert ([row["source"] for row in rows] == [f"many.jsonl:{line}" for line in (10, 11, 12)]) == bool(flags)

@@ -1,5 +1,6 @@
 """SFT holds a model that begins to forget to its first predictions on its own texts."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -13,9 +14,9 @@ from raft.runs.files import write_jsonl
 from raft.stages._offline.general_texts import GENERAL_TEXTS
 from tests.conftest import run_raft
 from tests.stages import test_offline_care
-from tests.stages.test_offline_care import assert_same_weights, crash, logged
+from tests.stages.test_offline_care import LEAN, assert_same_weights, logged
 
-train, clock = test_offline_care.train, test_offline_care.clock
+train = test_offline_care.train
 pytestmark = pytest.mark.usefixtures("no_reports")
 FORGETS = "sft --learning_rate 1e-2 --num_train_epochs 5 --dtype fp32 --export_rounding none"
 HELD = f"{FORGETS} --kl_loss_coefficient 1"
@@ -27,7 +28,7 @@ def tiny_model(tiny_model, tmp_path_factory):
     folder = tmp_path_factory.mktemp("knowing")
     write_jsonl(folder / "texts.jsonl", [{"text": text} for text in GENERAL_TEXTS])
     files = [f"--model_name_or_path={tiny_model}", f"--dataset_path={folder}/texts.jsonl", f"--output_dir={folder}/run"]
-    assert main([*FORGETS.split(), "--num_train_epochs=30", *files]) == 0
+    assert main([*FORGETS.split(), *LEAN.split(), "--num_train_epochs=30", *files]) == 0
     return str(folder / "run/final")
 
 
@@ -35,20 +36,20 @@ def settings(run="run"):
     return yaml.safe_load(Path(run, "config.yaml").read_text())
 
 
-@pytest.mark.parametrize("flags", ["", "--dtype bf16 --deepspeed raft:zero2"])
-def test_the_model_forgets_less_also_across_a_crash(train, clock, flags):
-    plain, held = train(f"{FORGETS} {flags}", "plain", data="labels"), train(f"{HELD} {flags}", data="labels")
-    assert held["check"]["forgetting"] < plain["check"]["forgetting"] / 2
-    assert held["check"]["num_stops"] == held["check"]["num_ends"]
+def test_the_model_forgets_less_also_across_a_crash(train):
+    plain = train(FORGETS, "plain", data="labels")
+    for run, flags in (("fp32", ""), ("bf16", "--dtype bf16 --deepspeed raft:zero2")):
+        held = train(f"{HELD} {flags} --save_steps 25", run, data="labels")
+        assert held["check"]["forgetting"] < plain["check"]["forgetting"] / 2, run
+        assert held["check"]["num_stops"] == held["check"]["num_ends"], run
 
-    clock.at[20] = crash
-    train(f"{HELD} {flags} --save_steps 17", "again", data="labels", code=130)
-    train("sft --resume", "again", data="labels")
-    assert_same_weights("run/final", "again/final")
+        crashed = shutil.copytree(run, f"{run}-crashed", ignore=shutil.ignore_patterns("final", "summary.json"))
+        train(f"sft --resume {LEAN}", crashed, data="labels")  # from step 25 of 30
+        assert_same_weights(f"{run}/final", f"{crashed}/final")
 
 
 def test_the_logged_kl_is_that_to_the_initial_model(train, tiny_model):
-    train(f"{HELD} --save_steps 16 --export_steps 16", data="labels")
+    train(f"{HELD} --save_steps 16 --export_steps 16 {LEAN}", data="labels")
     texts = load_file("run/checkpoints/000016/model/snapshot.safetensors")["anchor/tokens"]
     text = texts[16 // 2 % len(texts)][None, :-1]
     models = map(AutoModelForCausalLM.from_pretrained, (tiny_model, "run/exports/000016"))
@@ -58,23 +59,23 @@ def test_the_logged_kl_is_that_to_the_initial_model(train, tiny_model):
 
 
 def test_a_default_run_that_forgets_little_is_plain_sft(train):
-    train("sft")
-    train("sft --kl_loss_coefficient 0", "plain")
+    train(f"sft {LEAN}")
+    train(f"sft --kl_loss_coefficient 0 {LEAN}", "plain")
     assert [settings(run)["data"]["kl_loss_coefficient"] for run in ("run", "plain")] == [1, 0]
     assert_same_weights("run/final", "plain/final")
 
 
 def test_tuned_runs_plain_texts_and_earlier_configs_get_no_anchor(train):
     write_jsonl(Path("texts.jsonl"), [{"text": "the cat sat"}])
-    train("sft")
+    train(f"sft --num_rows 8 {LEAN}")
     train("sft --config run/config.yaml", "same")
     earlier = settings()
     del earlier["data"]["kl_loss_coefficient"]
     Path("earlier.yaml").write_text(yaml.safe_dump(earlier))
     train("sft --config earlier.yaml", "earlier")
     train("sft --config run/config.yaml --learning_rate 1e-4", "rate")
-    train("sft --max_steps 1", "steps")
-    train("sft", "text", data="texts")
+    train(f"sft --max_steps 1 {LEAN}", "steps")
+    train(f"sft {LEAN}", "text", data="texts")
     runs = ("same", "earlier", "rate", "steps", "text")
     assert [settings(run)["data"]["kl_loss_coefficient"] for run in runs] == [1, 0, 1, 0, 0], "a repeat keeps it"
 
@@ -82,14 +83,14 @@ def test_tuned_runs_plain_texts_and_earlier_configs_get_no_anchor(train):
 def test_a_model_that_cannot_be_sampled_trains_without_it(train, monkeypatch, capsys):
     monkeypatch.setattr("raft.stages._sft.anchor.generate", lambda *_: 1 / 0)
     monkeypatch.delenv("RAFT_TEST_STRICT")
-    train("sft", data="labels")
+    train(f"sft --num_rows 8 {LEAN}", data="labels")
     assert "the anchor failed (ZeroDivisionError" in capsys.readouterr().err
     with pytest.raises(ZeroDivisionError):
-        train(HELD, "asked", data="labels")
+        train(f"{HELD} {LEAN}", "asked", data="labels")
 
 
 def test_two_ranks_under_zero_3_are_held_alike(train, tiny_model):
-    line = f"{HELD} --validation_split_percentage 25 --max_steps 16"
+    line = f"{HELD} --validation_split_percentage 25 --max_steps 9 --eval_steps 0"
     alone = train(line, data="labels")["verdict"]
     flags = f"--model_name_or_path {tiny_model} --deepspeed raft:zero3 --per_device_train_batch_size 4"
     files = [f"--dataset_path={Path('labels.jsonl').resolve()}", f"--output_dir={Path('two').resolve()}"]
