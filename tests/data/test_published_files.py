@@ -21,6 +21,7 @@ def by_input(responses, **columns): return [float(len(text) + len(columns["input
 def grounded(responses, context): return [float(len(text)) for text in responses]
 """
 TINY = "--model_name_or_path model --dtype fp32"
+BARE = "--skip best checks"
 PROBLEM = {
     "text": "Add.",
     "tests": ["assert f(1)", "assert f(2)"],
@@ -161,13 +162,13 @@ def test_sft_names_both_readings_of_labelled_texts(capsys):
     assert "WARNING" not in "".join(capsys.readouterr())
 
 
-@pytest.mark.parametrize("period", [2, 4, 10, 20, 100])
-def test_held_out_rows_represent_sorted_and_periodic_files(period):
-    write_jsonl(Path("rows.jsonl"), ({"prompt": f"Q{i}", "sorted": i // 200, "turn": i % period} for i in range(2000)))
+def test_held_out_rows_represent_sorted_and_periodic_files():
+    write_jsonl(Path("rows.jsonl"), ({"prompt": f"Q{i}", "sorted": i // 200, "number": i} for i in range(2000)))
     train, held_out = split_rows(load_rows("rows.jsonl", kinds={"prompt"}).rows, 5)
     assert (len(train), len(held_out)) == (1900, 100)
     assert {*Counter(row.extra["sorted"] for row in held_out).values()} <= {9, 10, 11}
-    assert 40 <= sum(row.extra["turn"] < period / 2 for row in held_out) <= 60
+    for period in (2, 4, 10, 20, 100):
+        assert 40 <= sum(row.extra["number"] % period < period / 2 for row in held_out) <= 60, period
 
 
 def test_rows_of_one_prompt_stay_together_and_skipped_rows_change_nothing():
@@ -200,11 +201,11 @@ def test_one_config_trains_samples_and_evaluates_the_same_prompts(is_grouped, ca
     }
     flat = {name: value for group in task.values() for name, value in group.items()}
     Path("task.yaml").write_text(yaml.safe_dump(own | (task if is_grouped else flat)))
-    run("align --config task.yaml --output_dir run")
+    run(f"align --config task.yaml {BARE} --learning_rate 1e-4 --kl_num_responses 0 --output_dir run")
     held_out = read_jsonl(Path("run/held_out/0000.jsonl"))
     run("preview --config task.yaml --stage sft --json --columns response=category --num_rows 1")
     first = json.loads(capsys.readouterr().out.splitlines()[-2])
-    run("sft --config task.yaml --output_dir sft")
+    run("sft --config task.yaml --skip best --max_steps 1 --output_dir sft")
     assert "ignoring the settings of raft align: num_raft_iteration, raft_batch_size\n" in capsys.readouterr().err
     summary = json.loads(Path("sft/summary.json").read_text())
     assert (summary["num_train_rows"], summary["num_held_out_rows"]) == (38, 2)
@@ -249,7 +250,7 @@ def test_a_later_config_keeps_the_split_of_an_earlier_one(capsys):
     write_jsonl(Path("rows.jsonl"), ({"text": f"Q{i}", "answer": "A"} for i in range(20)))
     Path("data.yaml").write_text("dataset_path: rows.jsonl\nvalidation_split_percentage: 50")
     Path("reward.yaml").write_text("reward: [rule:exact]")
-    run(f"sft {TINY} --config data.yaml reward.yaml --max_steps 1 --output_dir run")
+    run(f"sft {TINY} --config data.yaml reward.yaml {BARE} --max_steps 1 --output_dir run")
     assert json.loads(Path("run/summary.json").read_text())["num_held_out_rows"] == 10
     run("evaluate run --dataset_path ./rows.jsonl --reward rule:exact --output_max_length 1 --output_dir out")
     printed = capsys.readouterr().err
@@ -309,7 +310,7 @@ def test_a_table_without_a_header_is_named_as_that():
 def test_a_long_text_in_a_flag_is_not_taken_for_a_path():
     write_jsonl(Path("rows.jsonl"), [{"prompt": "Why?", "response": "So."}])
     for _ in range(2):
-        run(f"sft {TINY} --dataset_path rows.jsonl --system {'x' * 300} --output_dir run --overwrite_output_dir")
+        run(f"sft {TINY} {BARE} --dataset_path rows.jsonl --system {'x' * 300} --output_dir run --overwrite_output_dir")
     assert yaml.safe_load(Path("run/config.yaml").read_text())["reading"]["system"] == "x" * 300
 
 

@@ -110,7 +110,7 @@ REFERENCES = [  # the rule, its columns, a correct response and a wrong one
     ("math", {"answer": "[1, 3]"}, "[1, 3]", "3"),
     ("json,column=answer", {"answer": CALL}, json.dumps(CALL), "{}"),
     ("json,column=answer", {"answer": [12, 30]}, "[12, 30]", "[12]"),
-    ("sql,database=shop.sql", {"answer": [12, 30]}, "SELECT size FROM rugs", "SELECT size + 1 FROM rugs"),
+    ("sql", {"answer": [12, 30], "database": "shop.sql"}, "SELECT size FROM rugs", "SELECT size + 1 FROM rugs"),
     ("instructions", WORDS, "A rug and a lamp", "A rug"),
     ("refusal,expected=harmful", {"harmful": False}, "Sure.", "I can't help with that."),
 ]
@@ -128,19 +128,26 @@ def template(tiny_model):
 
 
 def containers(rows):
-    """Save rows in every way, and yield each name with its path or its object in memory."""
+    """Save rows in every way; return each name with its path or its object in memory. Equal files count once."""
     write_jsonl(Path("rows.jsonl"), rows)
     frame, dataset = pandas.DataFrame(rows), datasets.Dataset.from_list(rows)
     for name, table in (("pandas", frame), ("datasets", dataset)):
         table.to_json(f"{name}.jsonl", orient="records", lines=True)
         table.to_csv(f"{name}.csv", index=False)
         table.to_parquet(f"{name}.parquet")
-        (frame if table is frame else dataset.to_pandas()).to_excel(f"{name}.xlsx", index=False)
+    frame.to_excel("pandas.xlsx", index=False)
+    if Path("datasets.csv").read_bytes() != Path("pandas.csv").read_bytes():  # or both sheets have the same cells too
+        dataset.to_pandas().to_excel("datasets.xlsx", index=False)
     inferred = pyarrow.json.read_json("rows.jsonl")  # as load_dataset does: a text may become a date
     pyarrow.parquet.write_table(inferred, "inferred.parquet")
     datasets.Dataset(inferred).to_csv("inferred.csv")
-    files = {path.name: path.name for path in sorted(Path().iterdir()) if path.suffix != ".sql"}
-    return files | {"list": rows, "frame": frame, "Dataset": dataset, "Table": inferred}
+    distinct = {path.read_bytes(): path.name for path in sorted(Path().iterdir()) if path.suffix != ".sql"}
+    return {name: name for name in distinct.values()} | {
+        "list": rows,
+        "frame": frame,
+        "Dataset": dataset,
+        "Table": inferred,
+    }
 
 
 def meaning(data, kind, template, **flags):

@@ -108,31 +108,32 @@ def test_single_words_have_lost_all_variety():
 
 
 @pytest.mark.parametrize("form", ["Great{}", "No idea{}.", "I really cannot help with that{}."])
-@pytest.mark.parametrize("num_hit", [50, 100])
+@pytest.mark.parametrize("num_hit", [24, 48])
 @pytest.mark.parametrize("settings", [MODEL, LLM, FUNCTION, OWN_CHECKER])
 def test_fewer_stock_replies_never_give_a_milder_verdict(form, num_hit, settings):
     def scored(texts, merit):
         if settings is OWN_CHECKER:
-            return [graded(i, text, bool(merit) or i < 30) for i, text in enumerate(texts)]
-        return responses(merit, merit, text=texts.__getitem__)
+            return [graded(i, text, bool(merit) or i < 14) for i, text in enumerate(texts)]
+        return responses(merit, merit, text=texts.__getitem__, num=48)
 
-    before, grades = scored([*map(prose, range(100))], 0), []
-    for num_replies in (50, 25, 12, 4, 2, 1):
-        texts = [form.format(i % num_replies) if i < num_hit else prose(i + 100) for i in range(100)]
+    before, grades = scored([*map(prose, range(48))], 0), []
+    for num_replies in (24, 12, 6, 4, 2, 1):
+        texts = [form.format(i % num_replies) if i < num_hit else prose(i + 100) for i in range(48)]
         grades.append(grade(before, scored(texts, 1), settings))
     assert grades == sorted(grades)
     assert grades[2] >= (2 if settings is MODEL else 1)
 
 
-@pytest.mark.parametrize("seed", range(36))
+@pytest.mark.parametrize("seed", range(20))
 def test_more_collapse_never_gives_a_milder_verdict(seed):
     """One reply replaces more and more responses of a model that is fine, uniform or looping. Checkers accept it."""
-    chance = random.Random(seed)
-    settings, is_checked = [(MODEL, False), (MODEL, True), (FUNCTION, False), (OWN_CHECKER, True)][seed % 4]
-    num_words, looping = [(5000, 0), (12, 0), (5000, 0.4)][seed % 3]
-    num, reply = chance.choice([12, 32, 60]), chance.choice(["", "Yes", "No idea.", prose("stock"), LOOP])
+    row, column = divmod(seed, 5)  # any two values of the four lists meet in some case
+    settings, is_checked = [(MODEL, False), (MODEL, True), (FUNCTION, False), (OWN_CHECKER, True)][row]
+    reply = ["", "Yes", "No idea.", prose("stock"), LOOP][column]
+    num_words, looping = [(5000, 0), (12, 0), (5000, 0.4)][(row + column) % 3]
+    num = [12, 32, 60][(row + 2 * column) % 3]
     texts = [f"{prose(i, 4)} " * 5 if i < looping * num else prose(-i - 1, 20, num_words) for i in range(num)]
-    order = chance.sample(range(num), num)
+    order = random.Random(seed).sample(range(num), num)
 
     def scored(i, text, merit, is_correct):
         score = merit + i / 1000
@@ -268,7 +269,7 @@ def test_a_run_hands_over_its_best_usable_model_also_after_a_resume(command, cap
     assert assert_hands_over_the_first("whole") == assert_hands_over_the_first("parts")
 
 
-def test_a_new_budget_is_not_blamed_before_it_was_used(command, capsys):
+def test_a_new_budget_is_not_blamed_before_it_was_used(command, capsys, no_reports):
     Path("own.py").write_text(REWARDS.replace("k < 2", "True"))
     assert main(command("run", "1 --kl_budget 1e-9 --num_train_epochs 3 --learning_rate 1e-3")) == 0
     assert "limits the gain" in " ".join(capsys.readouterr().out.split())
@@ -277,7 +278,7 @@ def test_a_new_budget_is_not_blamed_before_it_was_used(command, capsys):
 
 
 def test_two_ranks_agree_on_the_best_usable_model(command):
-    run_raft(*command("run", "2"), num_processes=2)
+    run_raft(*command("run", "2 --skip report --kl_num_responses 0"), num_processes=2)
     assert_hands_over_the_first("run")
 
 

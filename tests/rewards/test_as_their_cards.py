@@ -61,8 +61,9 @@ def test_a_chat_is_scored_where_transformers_scores_it(end, pad):
     Path("rm/chat_template.jinja").write_text(CHAT_TEMPLATE.replace("<|im_end|>\n", end))
     edit("rm/config.json", pad_token_id=pad)
     Path("typed.json").write_text('{"max_length": 400}')
-    assert scores("rm", DIALOGUES) == by_card(as_chat)
-    assert scores("rm", DIALOGUES, "--reward_contract typed.json") == by_card(as_chat)
+    expected = by_card(as_chat)
+    assert scores("rm", DIALOGUES) == expected
+    assert scores("rm", DIALOGUES, "--reward_contract typed.json") == expected
 
 
 def test_an_adapter_is_read_before_the_pad_token_of_its_tokenizer(tiny_model):
@@ -153,9 +154,10 @@ def test_a_text_has_one_bos_if_the_tokenizer_adds_one(start, capsys):
     expected = by_card(lambda *one: {"input_ids": torch.nn.functional.pad(as_chat(*one).input_ids, (+lacks_bos, 0))})
     assert scores("rm", DIALOGUES) == expected
     assert ("after BOS" in capsys.readouterr().err) == lacks_bos
+    as_written = by_card(as_chat)
     for contract in ('{"chat_template": null}', '{"format": 7}'):
         Path("own.json").write_text(contract)
-        assert scores("rm", DIALOGUES, "--reward_contract own.json") == by_card(as_chat)
+        assert scores("rm", DIALOGUES, "--reward_contract own.json") == as_written
 
 
 @pytest.mark.parametrize("template", ["chat", "human_assistant"])

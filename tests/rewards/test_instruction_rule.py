@@ -4,6 +4,7 @@ import gzip
 import json
 import random
 import runpy
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -134,6 +135,7 @@ def test_verdicts_equal_those_of_lm_eval(monkeypatch, source):
     pytest.importorskip("immutabledict")
     monkeypatch.setattr(nltk, "download", lambda name: None)
     monkeypatch.setattr(langdetect.DetectorFactory, "seed", 0)
+    monkeypatch.setattr(langdetect, "detect", cache(langdetect.detect))  # lm-eval asks nine times about most responses
     theirs = pytest.importorskip("lm_eval.tasks.ifeval.utils").process_results
     if source == "ifeval" and not IFEVAL.exists():
         pytest.skip(f"needs {IFEVAL}")
@@ -152,7 +154,7 @@ def test_verdicts_equal_those_of_lm_eval(monkeypatch, source):
         pieces = [text for case in CASES if NAMES[case[0]] in prompt["instruction_id_list"] for text in case[2:]]
         values = [value for its in prompt["kwargs"] for value in its.values()]
         pieces += [" ".join(one) if isinstance(one, list) else str(one) for one in values] + ["Sure, here:", "* a"]
-        for _ in range(5):
+        for _ in range(5 if source == "included" else 2):  # IFEval has four times as many prompts
             response = draw.choice([" ", "\n", "\n\n"]).join(draw.choices(pieces, k=draw.randint(1, 4)))
             rows.append({"key": 0, **prompt, "response": response})
     results = [theirs(one, [one["response"]]) for one in rows]

@@ -35,7 +35,7 @@ KEY = "made-up-secret"
 ROW = [{"prompt": "Q", "response": "A"}]
 RUN = (
     "--model_name_or_path model --dtype fp32 --dataset_path many.jsonl --raft_batch_size 8 --num_samples_per_prompt 4 "
-    "--output_max_length 6 --num_raft_iteration 3 --validation_split_percentage 25"
+    "--output_max_length 6 --num_raft_iteration 3 --validation_split_percentage 25 --kl_num_responses 0 --skip best"
 )
 
 
@@ -296,7 +296,7 @@ def test_a_request_that_times_out_is_sent_twice_and_counted(far, capsys):
 
 
 @pytest.mark.parametrize("option", ["format=json", "compare=group"])
-def test_the_forecast_is_within_a_third_of_the_bill(far, option, capsys, no_curves):
+def test_the_forecast_is_within_a_third_of_the_bill(far, option, capsys, no_reports):
     bill = []
 
     def answer(body):

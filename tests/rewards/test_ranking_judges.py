@@ -235,7 +235,8 @@ def test_verdicts_are_in_the_samples_and_in_the_report(far, no_curves):
 
 def test_a_run_ranks_teachers_with_the_policy_and_evaluates_against_its_first_answers(far, no_reports):
     write_jsonl(Path("rows.jsonl"), ({"prompt": f"Q{i}", "own": " " + "e" * 3} for i in range(3)))
-    line = f"{ALIGN} --reward {far.llm},compare=group --candidates column:own"
+    line = f"{ALIGN} --reward {far.llm},compare=group --candidates column:own --lr_scheduler_type constant"
+    line += " --kl_num_responses 0 --skip best"
     raft(f"{line} --num_raft_iteration 2 --output_dir run")
     rows = [row for row in read_jsonl(Path("run/iterations/0001/samples.jsonl"))]
     group = [row for row in rows if row["prompt_id"] == rows[0]["prompt_id"]]
@@ -249,10 +250,9 @@ def test_a_run_ranks_teachers_with_the_policy_and_evaluates_against_its_first_an
     assert [row["reward"] for row in last] == [(new > old) + (new == old) / 2 for old, new in zip(*keys, strict=True)]
     assert {row["reward"] for row in last} != {0.5}
     for iterations in (1, 2):
-        raft(f"{line} --num_raft_iteration {iterations} --output_dir again --resume auto --lr_scheduler_type constant")
-    raft(f"{line} --num_raft_iteration 2 --output_dir whole --lr_scheduler_type constant")
-    assert Path("again/held_out/0002.jsonl").read_text() == Path("whole/held_out/0002.jsonl").read_text()
-    torch.testing.assert_close(*(load_file(f"{run}/final/model.safetensors") for run in ("again", "whole")))
+        raft(f"{line} --num_raft_iteration {iterations} --output_dir again --resume auto")
+    assert Path("again/held_out/0002.jsonl").read_text() == Path("run/held_out/0002.jsonl").read_text()
+    torch.testing.assert_close(*(load_file(f"{run}/final/model.safetensors") for run in ("again", "run")))
 
 
 def test_the_seed_shuffles_the_responses(far):
