@@ -15,6 +15,12 @@ from tests.adapters import build_adapter
 pytestmark = pytest.mark.usefixtures("no_reports")
 LEAN = "--micro_batch_tokens 1 --gradient_checkpointing"
 RULE = "--reward rule:length,max=3 --no_use_lora"
+SLOTS = "--inference_batch_size_per_device 4"  # choosing them takes two passes through the model
+
+
+@pytest.fixture(scope="module")
+def num_layers():
+    return 1
 
 
 @pytest.fixture
@@ -41,6 +47,7 @@ def write_model(tiny_model, folder, **shape):
 def test_both_share_a_base_by_its_weights(raft, tiny_model, tmp_path, is_copy):
     (shutil.copytree if is_copy else write_model)(tiny_model, base := str(tmp_path / "base"))
     flags = f"--use_lora --reward_model_or_path {build_adapter(base, tmp_path / 'scorer', reward=True)}"
+    flags += f" {SLOTS} --kl_num_responses 0 --num_train_epochs 1 --skip best"
     held = raft("plan ppo", f"{flags} --json")["held"]
     separate = raft("plan ppo", f"{flags} --no_share_base_model --json")["held"]
     for name in ("reward model: weights", "critic: weights"):
@@ -59,7 +66,7 @@ def test_an_encoder_counts_in_fp32(raft, tiny_model):
 
 def test_a_metric_needs_one_layer_of_the_reference_and_the_anchor_needs_all(raft, tiny_model):
     write_model(tiny_model, "deep", num_hidden_layers=4, intermediate_size=4096)
-    flags = f"{RULE} {LEAN} --model_name_or_path deep --device_memory 1 --json --kl_loss_coefficient"
+    flags = f"{RULE} {LEAN} {SLOTS} --model_name_or_path deep --device_memory 1 --json --kl_loss_coefficient"
     plain, anchored = (raft("plan align", f"{flags} {value}") for value in (0, 0.1))
     saved = anchored["peaks"]["measuring"] - plain["peaks"]["measuring"]
     assert saved == pytest.approx(3 / 4 * plain["held"]["policy: weights"], rel=0.02)
@@ -70,6 +77,7 @@ def test_a_metric_needs_one_layer_of_the_reference_and_the_anchor_needs_all(raft
 
 def test_a_run_gives_up_a_metric_that_does_not_fit_unless_the_user_asked_for_it(raft, tmp_path, monkeypatch):
     flags = f"{RULE} {LEAN} --deepspeed raft:zero3"  # which keeps the reference on the GPU
+    flags += f" {SLOTS} --num_train_epochs 1 --skip best"
     needed = raft("plan align", f"{flags} --kl_num_responses 0 --device_memory 1 --json")["peaks"]["training"]
     plan = f"{flags} --device_memory {(needed + 100) / 2**30} --json"
     assert raft("plan align", plan)["chosen"] == {"kl_num_responses": 0}

@@ -29,6 +29,8 @@ from tests.stages.test_rejection_sampling import ALIGN, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 GIB = 2**30
+SHORT = "--output_max_length 2 --num_eval_prompts 2"
+ONE_STEP = f"{SHORT} --num_train_epochs 1"
 
 
 @pytest.fixture(scope="module")
@@ -72,12 +74,12 @@ def recorded(group, name):
 def test_a_run_prints_its_slots_and_keeps_them_when_it_resumes_with_more_memory(monkeypatch, capsys):
     monkeypatch.setattr(sampler_setup, "slot_bytes", lambda *_: GIB)
     monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: Room(10 * GIB, 2 * GIB))
-    align("--use_lora")
+    align(f"{ONE_STEP} --use_lora")
     line = "--inference_batch_size_per_device 6: a response needs 1024 MiB, and the GPU has 6.0 GiB to spare"
     assert line in capsys.readouterr().out
     assert recorded("backend", "merge_for_sampling") == "false", "the slots have taken all"
     monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: Room(80 * GIB, 2 * GIB))
-    align("--use_lora --resume", 2)
+    align(f"{ONE_STEP} --use_lora --resume", 2)
     assert recorded("sampling", "inference_batch_size_per_device") == 6
 
 
@@ -135,7 +137,7 @@ def test_falling_back_from_a_corrupt_checkpoint_restores_the_best_policy_of_that
 
         monkeypatch.setattr("raft.onpolicy.progress.decide", deciding)
 
-    flags = "--eval_every_n_iterations 1 --save_total_limit 2"
+    flags = f"{ONE_STEP} --eval_every_n_iterations 1 --save_total_limit 2"
     bests_are(1, 3)
     align(flags, 2)
     first = Path("run/best/model.safetensors").read_bytes()
@@ -161,7 +163,7 @@ def test_a_new_best_policy_needs_no_checkpoint_and_a_resumed_run_gets_the_old_on
     monkeypatch.setattr("raft.onpolicy.progress.decide", always_better)
     monkeypatch.setattr(OnPolicyRun, "ask_to_stop", dies_in_iteration_5)
     monkeypatch.setattr("raft.engine._keeping.SAVED_PER_WEIGHT", 2**30)
-    flags = "--eval_every_n_iterations 1 --write_in_background true --lr_scheduler_type constant"
+    flags = f"{ONE_STEP} --eval_every_n_iterations 1 --write_in_background true --lr_scheduler_type constant"
     align(flags, 2)
     assert "--save_every_minutes 30: a checkpoint has about" in capsys.readouterr().out
     second = best()
@@ -190,7 +192,7 @@ def test_a_checkpoint_inside_an_iteration_keeps_the_best_policy_of_the_whole_one
 
     minutes, dies_in = [], 0
     monkeypatch.setattr("raft.engine._keeping.SAVED_PER_WEIGHT", 2**30)
-    flags = "--eval_every_n_iterations 1 --lr_scheduler_type constant --save_steps 1"
+    flags = f"{SHORT} --eval_every_n_iterations 1 --lr_scheduler_type constant --save_steps 1"
     best_until(1)
     align(flags, 2)
     first = Path("run/best/model.safetensors").read_bytes()
@@ -200,6 +202,7 @@ def test_a_checkpoint_inside_an_iteration_keeps_the_best_policy_of_the_whole_one
     monkeypatch.setattr(OnPolicyRun, "ask_to_stop", takes_twenty_minutes)
     with pytest.raises(AssertionError):
         align(f"{flags} --resume", 6)
+    assert Path("run/best/model.safetensors").read_bytes() != first
     best_until(1)
     align(f"{flags} --resume", 3)
     assert Path("run/best/model.safetensors").read_bytes() == first

@@ -14,7 +14,10 @@ from tests.stages.test_rejection_sampling import ALIGN, MODEL, assert_same, work
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 
-LOOP = f"{ALIGN} --kl_num_responses 0 --num_eval_prompts 2 --output_max_length 40 --learning_rate 1e-3"
+LOOP = (
+    f"{ALIGN} --kl_num_responses 0 --num_eval_prompts 2 --output_max_length 12 --learning_rate 1e-3 "
+    "--num_train_epochs 1 --inference_batch_size_per_device 16 --skip best"
+)
 LEANEST = "--micro_batch_tokens 1 --gradient_checkpointing --deepspeed raft:zero0"
 NOTHING = {"micro_batch_tokens": 0, "gradient_checkpointing": False, "deepspeed": "raft:zero0"}
 
@@ -54,7 +57,7 @@ def test_the_choice_changes_no_result_and_a_run_on_other_gpus_chooses_again(plan
     gpu_of(plan(f"{LOOP} {LEANEST}")["peaks"]["training"] * 1.05 / 0.85)
     assert raft(f"{LOOP} --num_raft_iteration 1 --output_dir run") == 0
     num_tokens = chosen()["micro_batch_tokens"]
-    assert 40 < num_tokens < 80, "one row"
+    assert 24 < num_tokens < 48, "one row"
     line = f"memory: chose --micro_batch_tokens {num_tokens} --gradient_checkpointing true --deepspeed raft:zero0; "
     assert line in capsys.readouterr().out
     recorded = yaml.safe_load(Path("run/config.yaml").read_text())
@@ -78,8 +81,9 @@ def test_a_run_of_an_earlier_format_resumes_as_it_began(gpu_of):
 
 
 def test_offloading_must_save_more_than_a_little(plan):
-    line = f"{LOOP} --use_lora --model_shape num_hidden_layers=2 hidden_size=2048 vocab_size=400"
-    leanest = plan(f"{line} {LEANEST}")["peaks"]["training"]
+    line = f"{LOOP} --use_lora --model_shape num_hidden_layers=1 hidden_size=2048 vocab_size=400"
+    line += " --micro_batch_tokens 1 --gradient_checkpointing"
+    leanest = plan(f"{line} --deepspeed raft:zero0")["peaks"]["training"]
     assert plan(line, leanest / 0.855)["chosen"]["deepspeed"] == "raft:zero0"
 
 
@@ -101,7 +105,7 @@ def test_a_refusal_advises_no_quantisation_under_zero_3(gpu_of, capsys):
 @pytest.mark.parametrize(("stage", "data"), [("sft", "chats"), ("reward", "pairs"), ("dpo", "pairs")])
 def test_stages_on_fixed_data_keep_the_flags_that_are_set(stage, data, gpu_of, capsys):
     line = f"{stage} {MODEL} --dataset_path {data}.jsonl --max_steps 1 --deepspeed raft:zero0 --output_dir run"
-    line += " --no_use_lora --no_gradient_checkpointing"
+    line += " --no_use_lora --no_gradient_checkpointing --skip checks"
     gpu_of(1000)
     assert raft(line) == 2
     assert "--deepspeed none (the run chooses)" in capsys.readouterr().err
@@ -123,7 +127,7 @@ def test_the_fastest_setting_that_fits(gib, zero, plan):
 
 
 def test_long_rows_get_smaller_micro_batches_before_checkpointing(plan):
-    line = f"{LOOP} --model_shape num_hidden_layers=2 hidden_size=64 vocab_size=400 --output_max_length 3000"
+    line = f"{LOOP} --model_shape num_hidden_layers=1 hidden_size=64 vocab_size=400 --output_max_length 3000"
     four_rows = plan(line)["peaks"]["training"]
     flags = plan(line, 0.6 * four_rows / 0.85)["chosen"]
     assert flags == NOTHING | {"micro_batch_tokens": pytest.approx(2 * 3000, abs=100)}

@@ -16,7 +16,8 @@ pytestmark = pytest.mark.usefixtures("no_reports")
 
 @pytest.mark.parametrize("stage", ["sft", "reward", "dpo", "align"])
 def test_a_run_that_does_not_fit_warns_and_trains_the_same_model(stage, preferences, monkeypatch, capsys):
-    line = f"{stage} {MODEL} --dataset_path {preferences} --max_steps 1"
+    line = f"{stage} {MODEL} --dataset_path {preferences} --max_steps 1 --skip best checks"
+    line += {"reward": " --score_head_init transformers", "dpo": " --output_max_length 2"}.get(stage, "")
     if stage == "align":
         line = f"{LOOP} --num_raft_iteration 1"
     with monkeypatch.context() as patch:
@@ -38,7 +39,7 @@ def test_the_default_length_follows_a_short_context(stage, capsys):
     line = f"{stage} {MODEL} --dataset_path long.jsonl --validation_split_percentage 0"
     assert raft(f"{line} --max_length 1024 --output_dir given") == 2
     assert "the model's context is 512" in capsys.readouterr().err
-    assert raft(f"{line} --output_dir run") == 0
+    assert raft(f"{line} --skip checks --output_dir run") == 0
     assert "--max_length: lowered from 1024 to 512" in capsys.readouterr().out
     assert load_yaml(Path("run/config.yaml"))["data"]["max_length"] == 512
 
