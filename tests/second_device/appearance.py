@@ -17,11 +17,20 @@ from tests.second_device.places import (
     place_of,
     refuse,
     settle,
+    state,
     tensors_in,
     waits,
 )
 
 ALIKE_EVERYWHERE = {"shape", "dtype", "ndim", "requires_grad", "size", "dim", "numel", "stride", "is_floating_point"}
+SAVE_COPIES = {"linear", "matmul", "mul_", "div_"}  # of an input, for the backward pass; only Rules can place those
+PLAIN = SAVE_COPIES | {
+    "add", "add_", "sub", "mul", "div", "neg", "pow", "square", "rsqrt", "exp", "cos", "sin", "silu",
+    "sum", "mean", "cumsum", "argmax", "softmax", "log_softmax", "embedding", "gather", "masked_fill", "cat", "stack",
+    "view", "reshape", "flatten", "transpose", "unsqueeze", "squeeze", "expand", "narrow", "split", "contiguous",
+    "clone", "detach", "float", "double", "copy_", "__getitem__", "__setitem__",
+}  # fmt: skip
+"""Frequent functions that draw no random numbers and name no device."""
 
 
 class _Move(torch.autograd.Function):
@@ -50,6 +59,21 @@ def _to(tensor: Tensor, *arguments, copy: bool = False, **options) -> Tensor:
     return _Move.apply(moved, place) if place and (place == HOST) != (place_of(tensor) == HOST) else moved
 
 
+def _plain_place(name: str, args, kwargs) -> str | None:
+    """The place of all inputs, if the call has nothing that ``Rules`` could refuse or must record; otherwise None."""
+    values = (*args, *kwargs.values())
+    is_cast = name == "to" and all(isinstance(value, torch.dtype) for value in values[1:])
+    if not (name in PLAIN or is_cast) or (name in SAVE_COPIES and torch.is_grad_enabled()):
+        return None
+    if state.capture or torch._C._len_torch_dispatch_stack() > 1:  # the toolkit's own modes must see every operator
+        return None
+    inputs = tensors_in(*values)
+    if any(type(one) not in (Tensor, torch.nn.Parameter) for one in inputs):  # and so must its subclasses
+        return None
+    places = set(map(place_of, inputs))
+    return places.pop() if places in ({GPU}, {HOST}) else None
+
+
 class Appearance(TorchFunctionMode):
     """Shows Python a tensor's place."""
 
@@ -59,6 +83,12 @@ class Appearance(TorchFunctionMode):
             name = getattr(func.__self__, "__name__", "")
         if name in ALIKE_EVERYWHERE:
             return func(*args, **kwargs)
+        if place := _plain_place(name, args, kwargs):
+            with torch._C._DisableTorchDispatch():  # a mode takes several times as long as a tiny operator
+                result = func(*args, **kwargs)
+            for output in tensors_in(result):
+                settle(output.untyped_storage(), place)
+            return result
         first = args[0] if args and isinstance(args[0], Tensor) and tensors_in(args[0]) else None
         on_gpu = first is not None and place_of(first) != HOST
         if on_gpu and name in ("device", "is_cuda", "is_cpu", "get_device"):

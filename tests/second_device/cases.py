@@ -7,51 +7,71 @@ import json
 import sys
 from importlib.machinery import ModuleSpec
 from pathlib import Path
+from typing import NamedTuple
 
-TRAIN = "--model_name_or_path {model} --output_dir {out} --per_device_train_batch_size 2 --learning_rate 1e-3"
+H100, T4 = ("H100",), ("T4",)
+BOTH = H100 + T4
+
+
+class Case(NamedTuple):
+    """A command, and where it runs.
+
+    An H100 computes in bf16 and packs its rows; a T4 computes in fp32 and pads them. Every stage, loss and sampler runs
+    on both, and so do ZeRO-2, ZeRO-3 and two ranks. A case that only varies or combines these runs on one.
+    """
+
+    cards: tuple[str, ...]
+    command: str
+    num_ranks: int = 1
+
+
+TRAIN = "--model_name_or_path {model} --output_dir {out} --per_device_train_batch_size 5 --learning_rate 1e-3"
 LOOP = (
     f"{TRAIN} --dataset_path {{data}}/prompts.jsonl --eval_dataset_path {{data}}/held_out.jsonl --num_eval_prompts 2 "
     "--num_raft_iteration 2 --raft_batch_size 4 --output_max_length 6 --prompt_max_length 64"
 )
-SCORED = f"{LOOP} --reward_model_or_path {{data}}/reward/final"
+SCORED = f"{LOOP} --reward_model_or_path {{runs}}/reward/final"
 ALIGN, PPO = f"align {SCORED} --num_samples_per_prompt 3", f"ppo {SCORED} --num_train_epochs 1"
 SFT = f"sft {TRAIN} --dataset_path {{data}}/chats.jsonl"
 REWARD, DPO = (f"{name} {TRAIN} --dataset_path {{data}}/pairs.jsonl" for name in ("reward", "dpo"))
 SLOTS, LORA, FULL = "--inference_batch_size_per_device 4", "--use_lora true", "--use_lora false"
+# One iteration of at least two steps. The evaluation after it samples from the updated policy.
+ONCE = "--num_raft_iteration 1 --per_device_train_batch_size 2 --skip report"
+UNPADDED = f"{SFT} {LORA} --per_device_train_batch_size 1 --max_steps 2 --skip checks report"
 DEFAULTS = (  # the run chooses its lengths, learning rate and batches
     "align --model_name_or_path {data}/models/brief --output_dir {out} --dataset_path {data}/prompts.jsonl "
-    "--eval_dataset_path {data}/held_out.jsonl --reward_model_or_path {data}/reward/final --num_raft_iteration 2 "
+    "--eval_dataset_path {data}/held_out.jsonl --reward_model_or_path {runs}/reward/final --num_raft_iteration 2 "
     "--raft_batch_size 4 --num_samples_per_prompt 3"
 )
-CASES = {  # name: (ranks, command); "reward" comes first, because others read its model
-    "reward": (1, f"{REWARD} {FULL}"),
-    "reward-lora": (1, f"{REWARD} {LORA}"),
-    "sft": (1, f"{SFT} {FULL}"),
-    "sft-lora": (1, f"{SFT} {LORA} --gradient_checkpointing true"),
-    "dpo": (1, f"{DPO} --output_max_length 6"),
-    "chat": (1, "chat {model} --output_max_length 10"),
-    "align": (1, ALIGN),
-    "align-slots-lora": (1, f"{ALIGN} {SLOTS} {LORA} --kl_coefficient 0.1"),
-    "grpo": (1, f"{ALIGN} {SLOTS} --algorithm grpo --kl_coefficient 0.1"),
-    "online-dpo": (1, f"{ALIGN} --algorithm online-dpo"),
-    "ppo": (1, f"{PPO} --num_train_epochs 2"),
-    "ppo-full": (1, f"{PPO} {FULL}"),
-    "tools": (1, f"{ALIGN} --tools raft.examples.calculator --prompt_max_length 480"),
-    "offload": (1, f"{ALIGN} --deepspeed raft:zero2_offload"),
-    "align-2": (2, f"{ALIGN} {SLOTS}"),
-    "ppo-2-zero2": (2, f"{PPO} --deepspeed raft:zero2"),
-    "align-2-zero3": (2, f"{ALIGN} {SLOTS} --deepspeed raft:zero3"),
-    "encoder": (1, f"{REWARD} --model_name_or_path {{data}}/models/encoder"),
-    "dynamic-rope": (1, f"{ALIGN} {SLOTS} --model_name_or_path {{data}}/models/rope"),
-    "experts": (1, f"{ALIGN} --model_name_or_path {{data}}/models/experts"),
-    "unpadded": (1, f"{SFT} {LORA} --per_device_train_batch_size 1 --max_steps 2"),
-    "unpadded-fp32": (1, f"{SFT} {LORA} --per_device_train_batch_size 1 --max_steps 2 --dtype fp32"),
-    "defaults-lora": (1, f"{DEFAULTS} {LORA} --reward_model_or_path {{data}}/trial-reward/final"),
-    "defaults-2-zero3": (2, f"{DEFAULTS} {FULL} --deepspeed raft:zero3"),
-    "defaults-vllm-zero3": (1, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
+CASES = {  # "reward" comes first, because others read its model
+    "reward": Case(BOTH, f"{REWARD} {FULL}"),
+    "reward-lora": Case(H100, f"{REWARD} {LORA}"),
+    "sft": Case(BOTH, f"{SFT} {FULL}"),
+    "sft-lora": Case(BOTH, f"{SFT} {LORA} --gradient_checkpointing true"),
+    "dpo": Case(BOTH, f"{DPO} --output_max_length 6"),
+    "chat": Case(BOTH, "chat {model} --output_max_length 10"),
+    "align": Case(BOTH, ALIGN),
+    "align-slots-lora": Case(BOTH, f"{ALIGN} {SLOTS} {LORA} --kl_coefficient 0.1"),
+    "grpo": Case(H100, f"{ALIGN} {SLOTS} {ONCE} --algorithm grpo --kl_coefficient 0.1 --per_device_train_batch_size 6"),
+    "online-dpo": Case(T4, f"{ALIGN} {ONCE} --algorithm online-dpo"),
+    "ppo": Case(BOTH, f"{PPO} --num_train_epochs 2"),
+    "ppo-full": Case(H100, f"{PPO} {FULL} {ONCE}"),
+    "tools": Case(H100, f"{ALIGN} {ONCE} --tools raft.examples.calculator --prompt_max_length 480"),
+    "offload": Case(BOTH, f"{ALIGN} {ONCE} --deepspeed raft:zero2_offload"),
+    "align-2": Case(H100, f"{ALIGN} {SLOTS} --per_device_train_batch_size 2", num_ranks=2),
+    "ppo-2-zero2": Case(H100, f"{PPO} {ONCE} --num_train_epochs 2 --deepspeed raft:zero2", num_ranks=2),
+    "align-2-zero3": Case(T4, f"{ALIGN} {SLOTS} {ONCE} --raft_batch_size 6 --deepspeed raft:zero3", num_ranks=2),
+    "encoder": Case(H100, f"{REWARD} --model_name_or_path {{data}}/models/encoder"),
+    "dynamic-rope": Case(T4, f"{ALIGN} {SLOTS} {ONCE} --model_name_or_path {{data}}/models/rope"),
+    "experts": Case(BOTH, f"{ALIGN} {ONCE} --model_name_or_path {{data}}/models/experts"),
+    "unpadded": Case(BOTH, UNPADDED),
+    "unpadded-fp32": Case(H100, f"{UNPADDED} --dtype fp32"),
+    "defaults-lora": Case(H100, f"{DEFAULTS} {LORA} --reward_model_or_path {{data}}/trial-reward/final"),
+    "defaults-2-zero3": Case(H100, f"{DEFAULTS} {FULL} --deepspeed raft:zero3", num_ranks=2),
+    "defaults-vllm-zero3": Case(T4, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
 }
 TRIAL = {"trial-reward": CASES["reward"], "trial": CASES["defaults-lora"]}  # on a CPU, before all cases
-AFTER_A_TRIAL = {"again": (1, "align --config {data}/trial/config.yaml --output_dir {out}")}
+AFTER_A_TRIAL = {"again": Case(H100, "align --config {data}/trial/config.yaml --output_dir {out}")}
 
 
 def prepare_defaults() -> None:

@@ -7,19 +7,20 @@ from __future__ import annotations
 
 import sys
 from contextlib import ExitStack
+from dataclasses import replace
 from importlib.machinery import ModuleSpec
 from unittest.mock import patch
 
 from raft.models._quantized_layer import Linear8bit
+from tests.second_device.cases import H100, T4, Case
 
 COMMAND = "doctor --gpu --output_dir {out}"
-CASES = {  # name: (ranks, command)
-    "doctor": (1, COMMAND),
-    "doctor-2": (2, COMMAND),
-    "doctor-faults": (1, COMMAND),
-    "doctor-fp32": (1, COMMAND),
+CASES = {
+    "doctor": Case(H100, COMMAND),
+    "doctor-2": Case(H100, COMMAND, num_ranks=2),
+    "doctor-faults": Case(H100, COMMAND),  # the faults are in paths of bf16
+    "doctor-fp32": Case(T4, COMMAND),
 }
-BY_CARD = {"H100": ["doctor", "doctor-2", "doctor-faults"], "T4": ["doctor-fp32"]}
 LASTING = ExitStack()
 
 
@@ -64,6 +65,7 @@ def prepare(case: str) -> None:
 
     constants.HF_HUB_OFFLINE = True
     models.SMALL = models.SMALL._replace(num_hidden_layers=1)
+    sampling.SAMPLING = replace(sampling.SAMPLING, max_tokens=10)
     speed.WORKLOADS[:] = [speed.Workload("tiny", models.SMALL, num_slots=8, prompt_length=8, response_length=4)]
     if case in ("doctor", "doctor-faults"):
         LASTING.enter_context(fake_vllm.installed())

@@ -1,7 +1,7 @@
-"""Run commands on the second device: python -m tests.second_device.driver CARD TINY_MODEL FOLDER [CASE ...]
+"""Run commands on the second device: python -m tests.second_device.driver TINY_MODEL FOLDER [CASE ...]
 
-Each rank of a case is forked from this process, which imports the libraries once. It writes CASE.RANK.log, and
-CASE.RANK.json with its exit code and all that the device counted and refused, even where the toolkit caught that.
+Each rank of a case is forked from this process, which imports the libraries once. It writes CARD/CASE.RANK.log, and
+CARD/CASE.RANK.json with its exit code and all that the device counted and refused, even where the toolkit caught that.
 """
 
 from __future__ import annotations
@@ -10,10 +10,14 @@ import importlib
 import io
 import json
 import os
+import runpy
 import shlex
 import socket
 import sys
 import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
 
 from raft.core.environment import lasting_objects
@@ -24,24 +28,28 @@ from tests.second_device.installation import install
 from tests.second_device.places import card, counts, refusals
 
 CARDS = {"H100": ((9, 0), 80 << 30), "T4": ((7, 5), 15 << 30)}
+ALL_CASES = CASES | AFTER_A_TRIAL | doctor.CASES
 SHARED_MODULES = [
     "matplotlib.backends.backend_agg", "matplotlib.figure", "peft", "tensorboard.summary.writer.event_file_writer",
-    "transformers.models.llama.modeling_llama", "raft.cli.main", "raft.reports.model_card", "raft.reports.page.page",
-    "raft.stages.align", "raft.stages.ppo", "raft.stages.reward_modeling",
+    "transformers.models.llama.modeling_llama", "transformers.optimization", "raft.cli.main", "raft.cli._merged_start",
+    "raft.cli._sft", "raft.reports.model_card", "raft.reports.page.page", "raft.stages.align", "raft.stages.dpo",
+    "raft.stages.ppo", "raft.stages.reward_modeling",
+]  # fmt: skip
+ENGINE_MODULES = [  # DeepSpeed imports them for its first engine, if its version has them
+    "deepspeed.compile.backend", "deepspeed.module_inject.auto_ep_config", "deepspeed.module_inject.auto_ep_layer",
+    "deepspeed.runtime.quantization.config",
 ]  # fmt: skip
 
 
-def run_rank(arguments: list[str], stem: str) -> None:
-    """Run a command in this forked process, and end it."""
-    from raft.cli.main import main
-
+def run_rank(program: Callable[[], int], stem: str) -> None:
+    """Run a program in this forked process, and end it."""
     with open(f"{stem}.log", "w") as file:
         for descriptor in (1, 2):
             os.dup2(file.fileno(), descriptor)
     spare_time()
     sys.stdin = io.StringIO("Hello\nAnd again\n")
     try:
-        code = main(arguments)
+        code = program()
     except SystemExit as end:
         code = end.code
     except BaseException:
@@ -52,10 +60,27 @@ def run_rank(arguments: list[str], stem: str) -> None:
     os._exit(0)
 
 
-def run_case(name: str, model: str, folder: Path) -> None:
+def run_planted(folder: Path) -> None:
+    """Test the device itself."""
+
+    def program() -> int:
+        runpy.run_module("tests.second_device.planted")
+        return 0
+
+    if (child := os.fork()) == 0:
+        run_rank(program, f"{folder}/planted")
+    os.waitpid(child, 0)
+
+
+def run_case(name: str, card_name: str, model: str, folder: Path) -> None:
     """Run a command on all its ranks."""
-    num_ranks, command = (CASES | AFTER_A_TRIAL | doctor.CASES)[name]
-    arguments = [word.format(model=model, data=folder, out=folder / name) for word in shlex.split(command)]
+    from raft.cli.main import main
+
+    card.name = card_name
+    (card.major, card.minor), card.total_memory = CARDS[card_name]
+    (runs := folder / card_name).mkdir(exist_ok=True)
+    _, command, num_ranks = ALL_CASES[name]
+    arguments = [word.format(model=model, data=folder, runs=runs, out=runs / name) for word in shlex.split(command)]
     with socket.create_server(("127.0.0.1", 0)) as free:
         world = {"WORLD_SIZE": num_ranks, "LOCAL_WORLD_SIZE": num_ranks, "MASTER_PORT": free.getsockname()[1]}
     sys.stdout.flush()  # or the children would print it again
@@ -68,46 +93,73 @@ def run_case(name: str, model: str, folder: Path) -> None:
                 doctor.prepare(name)
             elif name.startswith("defaults"):
                 prepare_defaults()
-            run_rank(arguments, f"{folder / name}.{rank}")
+            run_rank(partial(main, arguments), f"{runs / name}.{rank}")
         children.append(child)
     for child in children:
         os.waitpid(child, 0)
 
 
 def prepare_first_case() -> None:
-    """Do once the slow imports that every forked process would repeat. DeepSpeed is not among them."""
+    """Do once the slow work that every forked process would repeat. Importing DeepSpeed is not part of it."""
+    import cpuinfo
     from transformers import conversion_mapping
 
+    from raft.algorithms.ppo_config import PpoRunConfig
+    from raft.cli.schema import schema_of
+    from raft.functional import _head_fit
+    from raft.onpolicy.config import AlignConfig
+    from raft.planning.memo import _code_version
     from raft.reports import curves
+    from raft.runs.nodes import _digest_of_code
 
     for module in SHARED_MODULES:
         importlib.import_module(module)
     conversion_mapping.get_checkpoint_conversion_mapping("llama")  # builds the table of all models
+    cpuinfo.get_cpu_info = cache(cpuinfo.get_cpu_info)  # DeepSpeed asks it, and it measures the clock for a second
+    cpuinfo.get_cpu_info()
+    _code_version()
+    _digest_of_code()
+    for config in (AlignConfig, PpoRunConfig):
+        schema_of(config)
     curves.draw_align_curves = curves.draw_training_curves = lambda directory, **options: []  # slow
+    _head_fit.PENALTIES = _head_fit.PENALTIES[::4]  # the same range; each takes thousands of operators
 
 
-def prepare_later_cases() -> None:
-    """Import DeepSpeed, and let it find out which of its ops this machine can compile."""
+def prepare_later_cases(model: str) -> None:
+    """Import DeepSpeed, let it find out which of its ops this machine can compile, and fill the caches of a model."""
     import deepspeed
+    from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
     from raft.internals.of_deepspeed.importing import import_muon_uncompiled
 
     assert deepspeed.ops.__compatible_ops__
     import_muon_uncompiled()
+    for module in ENGINE_MODULES:
+        with suppress(ImportError):
+            importlib.import_module(module)
+    logging.disable_progress_bar()  # it has a thread, which a fork would lose
+    tokens = AutoTokenizer.from_pretrained(model).apply_chat_template(
+        [{"role": "user", "content": "Hello"}], return_dict=True, return_tensors="pt"
+    )
+    AutoModelForCausalLM.from_pretrained(model).to("cuda")(tokens["input_ids"].to("cuda"))
+    logging.enable_progress_bar()
+    counts.clear()
 
 
-def main(name: str, model: str, folder: str, *cases: str) -> None:
+def main(model: str, folder: str, *names: str) -> None:
     """Run the cases. The first imports DeepSpeed itself, which then has to find the device and stay silent."""
-    card.name = name
-    first, *others = cases or [*CASES, *AFTER_A_TRIAL, *doctor.BY_CARD[name]]
+    first, *others = names or ALL_CASES
     with lasting_objects():
-        install(*CARDS[name])
+        install()
         prepare_first_case()
-    run_case(first, model, Path(folder))
+    run_planted(Path(folder))
+    for card_name in ALL_CASES[first].cards:
+        run_case(first, card_name, model, Path(folder))
     with lasting_objects():
-        prepare_later_cases()
-    for case in others:
-        run_case(case, model, Path(folder))
+        prepare_later_cases(model)
+    for name in others:
+        for card_name in ALL_CASES[name].cards:
+            run_case(name, card_name, model, Path(folder))
 
 
 if __name__ == "__main__":

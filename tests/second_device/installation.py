@@ -70,14 +70,13 @@ class _Nccl:
         self.allreduce = dist.ProcessGroupGloo(store, rank, size).allreduce
 
 
-def install(capability: tuple[int, int] = (9, 0), memory: int = 80 << 30) -> None:
-    """Give this process a GPU, until it ends."""
+def install() -> None:
+    """Give this process a GPU, until it ends. ``places.card`` says which."""
     import torch.nn.attention.varlen
 
     from raft.internals.of_peft import import_bitsandbytes
 
     import_bitsandbytes()  # later it would load its CUDA kernels
-    (card.major, card.minor), card.total_memory = capability, memory
     answers = {
         "is_available": lambda: True,
         "is_initialized": lambda: True,

@@ -1,4 +1,4 @@
-"""The second device refuses planted mistakes, and accepts what CUDA accepts; test_second_device.py runs this."""
+"""The second device refuses planted mistakes, and accepts what CUDA accepts; driver.py runs this."""
 
 import io
 import threading
@@ -7,10 +7,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from tests.second_device.installation import install
 from tests.second_device.places import counts, refusals
 
-install()
 dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
 gpu, host = torch.arange(4.0, device="cuda"), torch.arange(4.0)
 
@@ -42,6 +40,7 @@ def loaded():
 
 REFUSED = """
 gpu + host
+(gpu * 2).to(torch.float64)[1:] + host[1:]
 torch.stack([gpu[0], host[0]])
 host[0].clone().add_(gpu[0])
 host[gpu.long()]
@@ -66,6 +65,7 @@ captured(in_thread)
 """
 ACCEPTED = """
 (gpu * host[1]).is_cuda
+(host * 2).to(torch.float64)[1:].is_cpu
 gpu[host.long()].is_cuda
 gpu.clone().copy_(host).is_cuda
 host.clone().copy_(gpu).is_cpu
