@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
+from raft.cli.main import main
 from tests.conftest import run_ranks
 from tests.processes import run_forked
 
@@ -59,6 +63,31 @@ def run_and_kill(arguments: Sequence[object], after_step: int) -> None:
     """Kill ``raft`` with SIGKILL after it has logged a step."""
     done = run_forked(("-c", DYING), after_step, *arguments)
     assert done.returncode == -signal.SIGKILL, done.stderr[-3000:]
+
+
+STARTS = {"evaluation": "raft.onpolicy.run.OnPolicyRun.run", "sampling": "raft.onpolicy.collecting.Collector.collect"}
+
+
+def run_until(phase: str, arguments: Sequence[str]) -> None:
+    """Interrupt an on-policy run in this process before its first evaluation, or before its first sampling."""
+    with patch(STARTS[phase], side_effect=KeyboardInterrupt):
+        assert main(list(arguments)) == 130
+
+
+@contextmanager
+def copied_after(iteration: int, copy: Path | str) -> Iterator[None]:
+    """Copy an on-policy run after the checkpoint of an iteration. The copy is what a kill would have left."""
+    from raft.onpolicy.checkpoints import Checkpoints
+
+    save = Checkpoints.after_iteration
+
+    def save_and_copy(checkpoints: Checkpoints, is_last: bool) -> None:
+        save(checkpoints, is_last)
+        if checkpoints.progress.iteration == iteration:
+            shutil.copytree(checkpoints.directory.path, copy)
+
+    with patch.object(Checkpoints, "after_iteration", save_and_copy):
+        yield
 
 
 def read_metrics(run: Path, prefix: str) -> list[dict[str, Any]]:

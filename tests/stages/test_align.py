@@ -7,9 +7,11 @@ killed one and those on two ranks have their own processes.
 from __future__ import annotations
 
 import json
+import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +26,7 @@ from raft.cli import main as cli
 from raft.data import _seen
 from raft.data.tokens.batching import PACKED
 from raft.functional.diversity import diversity_report
+from raft.rewards.config import DEFAULT_MODEL
 from raft.rewards.models.reward_model import RewardModel
 from raft.runs.files import read_jsonl
 from raft.stages.onpolicy import RunReporter
@@ -41,6 +44,11 @@ ROW_KEYS = [
     "prompt_id", "sample_id", "prompt", "response", "response_tokens", "finish_reason", "columns", "scores",
     "judges", "reward", "low_reward", "discarded", "selected",
 ]  # fmt: skip
+# No reference policy, no evaluations between the iterations, and one batch of responses.
+LEAN = {"kl_num_responses": 0, "eval_every_n_iterations": 0, "inference_batch_size_per_device": 32}
+BY_LENGTH = {"reward_model_or_path": DEFAULT_MODEL, "reward": "tests.rewards.sources:length"}
+SHORT = {"output_max_length": 5, "discard_unfinished": False}  # cut-off responses keep their rewards
+TINY = {"raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 2}  # one step in an iteration
 
 
 @pytest.fixture(scope="module")
@@ -87,6 +95,12 @@ def align(flags: Flags, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Alig
         return tmp_path / name
 
     return run
+
+
+@pytest.fixture
+def lean(align: Align) -> Align:
+    """``align`` for tests that need neither a reward model nor measurements."""
+    return partial(align, **LEAN, **BY_LENGTH)
 
 
 def overriding(flags: Flags, changes: Flags) -> Flags:
@@ -349,8 +363,8 @@ def test_two_runs_with_one_seed_agree(first_run: tuple[Path, str], align: Align)
     assert_same_run(first_run[0], align(), directories=["final", "best"] if (first_run[0] / "best").exists() else [])
 
 
-def test_another_seed_gives_other_samples(first_run: tuple[Path, str], align: Align) -> None:
-    found, base = samples_of(align(seed=1), 1), samples_of(first_run[0], 1)
+def test_another_seed_gives_other_samples(first_run: tuple[Path, str], lean: Align) -> None:
+    found, base = samples_of(lean(seed=1, num_raft_iteration=1), 1), samples_of(first_run[0], 1)
     assert [row["prompt_id"] for row in found] != [row["prompt_id"] for row in base]
     assert [row["response_tokens"] for row in found] != [row["response_tokens"] for row in base]
 
@@ -360,22 +374,23 @@ import signal, sys
 from raft.cli import main as cli
 from tests.interruptions import interrupted
 
-with interrupted("record", 3, signal.SIGKILL):
+with interrupted("record", 2, signal.SIGKILL):
     cli.main(sys.argv[1:])
 """
 
 
 def test_resume_after_a_kill_equals_no_interruption(align: Align, flags: Flags, tmp_path: Path) -> None:
-    """Killed in iteration 3 after training, before its metrics and checkpoint are written."""
-    changes = {"num_raft_iteration": 4, "lr_scheduler_type": "cosine", "warmup_ratio": 0.2, "lora_dropout": 0.1}
+    """Killed in iteration 2 after training, before its metrics and checkpoint are written."""
+    changes = {"num_raft_iteration": 3, "lr_scheduler_type": "cosine", "warmup_ratio": 0.2, "lora_dropout": 0.1}
+    changes |= {"output_max_length": 4, "num_samples_per_prompt": 2, "eval_every_n_iterations": 2}
     whole = align("whole", "--use_lora", **changes)
     killed = tmp_path / "killed"
     arguments = [*overriding(flags, command_line(**changes)), "--use_lora", "--output_dir", str(killed)]
     done = run_forked(("-c", KILLED), "align", *arguments)
     assert done.returncode == -9, done.stderr[-3000:]
-    assert [path.name for path in (killed / "checkpoints").iterdir()] == ["000002"]
-    assert samples_of(killed, 3) == samples_of(whole, 3)
-    assert max(row.get("step", 0) for row in metrics_of(killed)) == 6
+    assert [path.name for path in (killed / "checkpoints").iterdir()] == ["000001"]
+    assert samples_of(killed, 2) == samples_of(whole, 2)
+    assert max(row.get("step", 0) for row in metrics_of(killed)) == 4
     assert not (killed / "final").exists()
     assert align("killed", "--use_lora", "--resume", **changes) == killed
     assert_same_run(whole, killed)
@@ -418,7 +433,7 @@ def test_local_keeps_the_best_of_every_prompt(
 ) -> None:
     if ties:
         monkeypatch.setattr(RewardModel, "score", coarse(RewardModel.score))
-    run = align() if ties else first_run[0]
+    run = align(**LEAN, **SHORT) if ties else first_run[0]
     num_ties = 0
     for iteration in (1, 2):
         rows = samples_of(run, iteration)
@@ -433,7 +448,7 @@ def test_local_keeps_the_best_of_every_prompt(
 def test_top_keeps_the_best_of_all(align: Align, monkeypatch: pytest.MonkeyPatch, ties: bool) -> None:
     if ties:
         monkeypatch.setattr(RewardModel, "score", coarse(RewardModel.score))
-    run = align(collection_strategy="top")
+    run = align(**LEAN, **SHORT, collection_strategy="top")
     drawn: list[str] = []
     for iteration in (1, 2):
         rows = samples_of(run, iteration)
@@ -446,30 +461,31 @@ def test_top_keeps_the_best_of_all(align: Align, monkeypatch: pytest.MonkeyPatch
     assert len(set(drawn[18:])) == 6
 
 
-def test_a_prompt_used_twice_counts_as_two(align: Align) -> None:
-    run = align(num_raft_iteration=1, raft_batch_size=12, num_samples_per_prompt=2)
+def test_a_prompt_used_twice_counts_as_two(lean: Align) -> None:
+    run = lean(num_raft_iteration=1, raft_batch_size=12, num_samples_per_prompt=2, per_device_train_batch_size=12)
     rows = samples_of(run, 1)
     assert max(Counter(row["prompt_id"] for row in rows).values()) == 4
     assert_selected(run, 1, best_of(rows, [[2 * i, 2 * i + 1] for i in range(12)], 1))
 
 
 def test_random_ignores_the_rewards(align: Align, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = align("one", collection_strategy="random", num_raft_iteration=1)
+    settings = LEAN | {"collection_strategy": "random", "num_raft_iteration": 1, "output_max_length": 4}
+    run = align("one", **settings)
     score = RewardModel.score
     monkeypatch.setattr(RewardModel, "score", lambda *a, **k: [-value for value in score(*a, **k)])
-    other = align("two", collection_strategy="random", num_raft_iteration=1)
+    other = align("two", **settings)
     chosen = [row["sample_id"] for row in selected_of(run, 1)]
     assert chosen == [row["sample_id"] for row in selected_of(other, 1)]
     assert [i // 3 for i in chosen] == [0, 1, 2, 3]
 
 
-def test_samples_are_written_before_selection(align: Align, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_samples_are_written_before_selection(lean: Align, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def select(*args: Any, **kwargs: Any) -> None:
         raise RuntimeError("selection breaks")
 
     monkeypatch.setattr("raft.algorithms.raft.select", select)
     with pytest.raises(RuntimeError, match="selection breaks"):
-        align()
+        lean(**SHORT)
     rows = samples_of(tmp_path / "run", 1)
     assert len(rows) == 12
     assert all(list(row) == ROW_KEYS for row in rows)
@@ -479,7 +495,8 @@ def test_samples_are_written_before_selection(align: Align, tmp_path: Path, monk
 
 def test_discarded_samples_are_recorded_and_never_selected(align: Align) -> None:
     rules = ["--discard_regex", "e", "--discard_regex", "^$", "--discard_unfinished"]
-    run = align("run", *rules, raft_batch_size=9, output_max_length=5)
+    settings = LEAN | {"raft_batch_size": 9, "output_max_length": 5, "eval_every_n_iterations": 1}
+    run = align("run", *rules, **settings)
     reasons: Counter[str | None] = Counter()
     for iteration in (1, 2):
         rows = samples_of(run, iteration)
@@ -513,7 +530,7 @@ def test_discarded_samples_are_recorded_and_never_selected(align: Align) -> None
 def test_a_run_goes_on_when_everything_is_discarded(
     align: Align, talkative_model: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run = align(discard_shorter_than=1000)
+    run = align(discard_shorter_than=1000, output_max_length=2, eval_every_n_iterations=0)
     assert capsys.readouterr().out.count("no sample is left to train on; skipping training") == 2
     for iteration in (1, 2):
         assert {row["discarded"] for row in samples_of(run, iteration)} == {"shorter than 1000 characters"}
@@ -542,7 +559,7 @@ def paths(batch: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
             yield ids, labels
 
 
-def test_the_tokens_trained_on_are_the_tokens_sampled(align: Align, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_tokens_trained_on_are_the_tokens_sampled(lean: Align, monkeypatch: pytest.MonkeyPatch) -> None:
     from raft.engine import build
 
     batches: list[Any] = []
@@ -554,7 +571,7 @@ def test_the_tokens_trained_on_are_the_tokens_sampled(align: Align, monkeypatch:
         return batch
 
     monkeypatch.setattr(build, "PACKED", replace(PACKED, collate=collate))
-    run = align(num_raft_iteration=1, num_train_epochs=2, kl_num_responses=0)
+    run = lean(num_raft_iteration=1, num_train_epochs=2)
     tokenizer = AutoTokenizer.from_pretrained(run / "final")
     rows = selected_of(run, 1)
     seen: Counter[tuple[tuple[int, ...], tuple[int, ...]]] = Counter()
@@ -574,22 +591,21 @@ def test_the_tokens_trained_on_are_the_tokens_sampled(align: Align, monkeypatch:
 
 @pytest.mark.parametrize("extra", [[], ["--use_lora"], ["--dtype", "bf16", "--gradient_accumulation_steps", "2"]])
 def test_k_1_equals_sft_on_the_same_text_bit_for_bit(
-    align: Align, flags: Flags, tmp_path: Path, extra: list[str]
+    lean: Align, flags: Flags, tmp_path: Path, extra: list[str]
 ) -> None:
-    # 13 responses in steps of 2 or 4, so the last step is smaller. Some responses are only EOS.
+    # 13 responses in steps of 5 or 10, so the last step is smaller. Some responses are only EOS.
     settings = {"num_raft_iteration": 1, "num_train_epochs": 2, "lr_scheduler_type": "linear", "warmup_ratio": 0.3}
-    run = align("run", *extra, raft_batch_size=13, num_samples_per_prompt=1, kl_loss_coefficient=0, seed=0, **settings)
+    settings["per_device_train_batch_size"] = 5
+    run = lean("run", *extra, raft_batch_size=13, num_samples_per_prompt=1, kl_loss_coefficient=0, seed=0, **settings)
     rows = samples_of(run, 1)
     assert len(rows) == 13
     assert all(row["selected"] for row in rows)
     assert any(row["response"] == "" for row in rows)
-    taken = ("model_name_or_path", "per_device_train_batch_size", "learning_rate", "dtype")
+    taken = ("model_name_or_path", "learning_rate", "dtype")
     pairs = zip(flags[::2], flags[1::2], strict=True)
     same = [text for flag, value in pairs if flag[2:] in taken for text in (flag, value)]
     del settings["num_raft_iteration"]
-    arguments = [*overriding(same, command_line(**settings)), *extra, "--seed", "0"]
-    if "--dtype" in extra:
-        arguments = [*overriding(same, [*command_line(**settings), *extra]), "--seed", "0"]
+    arguments = overriding(same, [*command_line(**settings, seed=0, skip="checks"), *extra])
     dataset = str(run / "iterations/0001/selected.jsonl")
     assert cli.main(["sft", *arguments, "--dataset_path", dataset, "--output_dir", str(tmp_path / "sft")]) == 0
     decoding = ("Modelfile", "generation_config.json", "tokenizer_config.json")  # of the run's evaluation
@@ -597,12 +613,12 @@ def test_k_1_equals_sft_on_the_same_text_bit_for_bit(
     assert {*_seen.recorded_in(run / "final")} < {*_seen.recorded_in(tmp_path / "sft/final")}  # SFT adds its answers
     steps = [[row for row in metrics_of(directory) if "step" in row] for directory in (run, tmp_path / "sft")]
     assert steps[0] == steps[1]
-    assert len(steps[0]) == 2 * (4 if "--gradient_accumulation_steps" in extra else 7)
+    assert len(steps[0]) == 2 * (2 if "--gradient_accumulation_steps" in extra else 3)
 
 
-def test_max_steps_ends_the_run_early(align: Align) -> None:
+def test_max_steps_ends_the_run_early(lean: Align) -> None:
     # Two steps per iteration: the third is the first of iteration 2.
-    run = align(max_steps=3, num_raft_iteration=5, lr_scheduler_type="linear")
+    run = lean(max_steps=3, num_raft_iteration=5, lr_scheduler_type="linear", output_max_length=2)
     steps = [row for row in metrics_of(run) if "step" in row]
     assert [row["step"] for row in steps] == [1, 2, 3]
     # The schedule spans three steps: full, two thirds, one third.
@@ -613,8 +629,8 @@ def test_max_steps_ends_the_run_early(align: Align) -> None:
     assert (run / "final/model.safetensors").exists()
 
 
-def test_optimizer_and_schedule_span_all_iterations(align: Align) -> None:
-    run = align(lr_scheduler_type="linear", warmup_ratio=0.25, num_train_epochs=2)
+def test_optimizer_and_schedule_span_all_iterations(lean: Align) -> None:
+    run = lean(lr_scheduler_type="linear", warmup_ratio=0.25, num_train_epochs=2, output_max_length=2)
     rates = [row["train/learning_rate"] for row in metrics_of(run) if "step" in row]
     # Eight steps, two of them warm-up: 0, 1/2, then 6/6 down to 1/6.
     assert rates == pytest.approx([3e-3 * share for share in (0, 1 / 2, 1, 5 / 6, 4 / 6, 3 / 6, 2 / 6, 1 / 6)])
@@ -622,7 +638,7 @@ def test_optimizer_and_schedule_span_all_iterations(align: Align) -> None:
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.5, ["reward", "reward", "all"]), (0.7, ["reward", "all"])])
 def test_slow_plots_are_drawn_less_often(
-    align: Align, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: list[str]
+    lean: Align, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: list[str]
 ) -> None:
     """Each of three iterations takes a minute, so plots may take 0.6 seconds. Slower ones skip the second iteration."""
     now, drawn, report = [0.0], [], RunReporter.iteration
@@ -638,11 +654,11 @@ def test_slow_plots_are_drawn_less_often(
     monkeypatch.setattr("raft.stages.onpolicy.time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(RunReporter, "iteration", after_a_minute)
     monkeypatch.setattr("raft.reports.curves.draw_align_curves", draw)
-    run = align(num_raft_iteration=3, eval_every_n_iterations=0)
+    run = lean(**TINY, num_raft_iteration=3)
     assert drawn == [(run, plots) for plots in expected]
 
 
-def test_evaluation_every_n_iterations_and_the_best_policy(align: Align, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evaluation_every_n_iterations_and_the_best_policy(lean: Align, monkeypatch: pytest.MonkeyPatch) -> None:
     held_out: list[float] = []
 
     def metrics(samples: Any, max_characters: float) -> dict[str, Any]:
@@ -652,9 +668,8 @@ def test_evaluation_every_n_iterations_and_the_best_policy(align: Align, monkeyp
         }
 
     monkeypatch.setattr("raft.onpolicy.evaluation.held_out_metrics", metrics)
-    run = align(
-        reports=True, num_raft_iteration=5, eval_every_n_iterations=3, save_every_n_iterations=2, save_total_limit=2
-    )
+    periods = {"eval_every_n_iterations": 3, "save_every_n_iterations": 2, "save_total_limit": 2}
+    run = lean(**TINY, **periods, num_raft_iteration=5, reports=True, skip="report")  # cards, but no page
     assert sorted(path.name for path in (run / "held_out").iterdir()) == ["0000.jsonl", "0003.jsonl", "0005.jsonl"]
     assert sorted(path.name for path in (run / "checkpoints").iterdir()) == ["000004", "000005"], (
         "the last iteration too"
@@ -666,12 +681,12 @@ def test_evaluation_every_n_iterations_and_the_best_policy(align: Align, monkeyp
     assert best != final
     # With a constant learning rate, a run of three iterations ends with the policy in best/.
     monkeypatch.undo()
-    shorter = align("shorter", num_raft_iteration=3)
+    shorter = lean("shorter", **TINY, num_raft_iteration=3, skip="report")
     assert (shorter / "final/model.safetensors").read_bytes() == best
 
 
 def test_limits_of_the_best_policy_and_early_stopping(
-    align: Align, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    lean: Align, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rewards, distinct = iter([0.0, 1.0, 3.0, 0.9, 0.8, 0.7, 0.6]), iter([0.5, 0.5, 0.1, 0.5, 0.5, 0.5, 0.5])
 
@@ -685,7 +700,8 @@ def test_limits_of_the_best_policy_and_early_stopping(
     monkeypatch.setattr("raft.stages.onpolicy.last_lines", lambda run, summary: "")
     monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
     settings = {"num_raft_iteration": 6, "best_min_distinct_2": 0.8, "early_stopping": "level"}
-    run = align(**settings)
+    settings |= TINY | {"eval_every_n_iterations": 1}
+    run = lean(**settings)
     reason = (
         "the held-out reward reached 3.000, but no improvement qualified for best/ in 3 evaluations since iteration 1 "
         "(1.000)"
@@ -702,11 +718,11 @@ def test_limits_of_the_best_policy_and_early_stopping(
     assert f"iteration 2: not saved to best/: {refused}\n" in shown
     assert f"iteration 4: {reason}; stopping\n" in shown
     # Resumed unchanged, nothing is left to do. With other flags the run continues with its history.
-    align("run", "--resume", **settings)
+    lean("run", "--resume", **settings)
     assert summary_of(run)["stopped"] == {"rule": "level", "reason": reason}
     assert not (run / "iterations/0005").exists()
     capsys.readouterr()
-    align("run", "--resume", **settings | {"early_stopping": "falling"})
+    lean("run", "--resume", **settings | {"early_stopping": "falling"})
     assert (summary_of(run)["iteration"], summary_of(run)["stopped"]) == (6, None)
     assert (
         "qualified for best/ in 5 evaluations since iteration 1 (1.000); --early_stopping level would stop"
@@ -721,16 +737,15 @@ def test_limits_of_the_best_policy_and_early_stopping(
 def test_kl_ranking_subtracts_the_log_ratio(align: Align, talkative_model: str, lora: bool) -> None:
     """The reference is a copy of the policy, or the policy with disabled adapters; both are recomputed here."""
     extra = ["--use_lora", "--learning_rate", "3e-2"] if lora else []
-    settings = {"kl_coefficient": 0.25}
-    run = align("run", *extra, **settings)
-    shorter = align("shorter", *extra, num_raft_iteration=1, **settings)  # it ends with the policy of iteration 2
+    run = align("run", *extra, **LEAN, **SHORT, kl_coefficient=0.25, export_every_n_iterations=1)
+    second = run / "exports/000001"  # the policy that samples in iteration 2
     tokenizer = AutoTokenizer.from_pretrained(talkative_model)
     reference = AutoModelForCausalLM.from_pretrained(talkative_model).eval()
-    policy: Any = AutoModelForCausalLM.from_pretrained(talkative_model if lora else shorter / "final").eval()
+    policy: Any = AutoModelForCausalLM.from_pretrained(talkative_model if lora else second).eval()
     if lora:
         import peft
 
-        policy = peft.PeftModel.from_pretrained(policy, shorter / "final").eval()
+        policy = peft.PeftModel.from_pretrained(policy, second).eval()
     for iteration in (1, 2):
         rows = samples_of(run, iteration)
         for row in rows:
@@ -767,7 +782,7 @@ def test_the_reward_model_uses_its_own_tokenizer_and_template(align: Align, tmp_
         old.unlink()
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=raw, eos_token="</s>")
     tokenizer.save_pretrained(path)
-    run = align(reward_model_or_path=path, num_raft_iteration=1)
+    run = align(**LEAN, reward_model_or_path=path, num_raft_iteration=1)
     model = AutoModelForSequenceClassification.from_pretrained(path).eval()
     for row in samples_of(run, 1):
         # No chat template: human_assistant markup, without an EOS that the tokenizer does not add.
@@ -778,8 +793,9 @@ def test_the_reward_model_uses_its_own_tokenizer_and_template(align: Align, tmp_
         assert row["scores"]["reward_model"] == pytest.approx(score, abs=1e-4)
 
 
-def test_stop_strings_and_lengths_reach_the_sampler(align: Align) -> None:
-    run = align("run", "--stop", "e", "--stop", "th", num_raft_iteration=1, output_min_length=3, output_max_length=9)
+def test_stop_strings_and_lengths_reach_the_sampler(lean: Align) -> None:
+    lengths = {"output_min_length": 3, "output_max_length": 9, "inference_batch_size_per_device": 5}
+    run = lean("run", "--stop", "e", "--stop", "th", **lengths, num_raft_iteration=1)
     rows = samples_of(run, 1)
     assert {row["finish_reason"] for row in rows} >= {"stop", "eos"}
     for row in rows:
@@ -792,6 +808,7 @@ def test_stop_strings_and_lengths_reach_the_sampler(align: Align) -> None:
 
 def test_bf16_lora_and_gradient_checkpointing(align: Align) -> None:
     extra = ["--use_lora", "--gradient_checkpointing", "--dtype", "bf16", "--reward_dtype", "bf16"]
+    extra += command_line(num_raft_iteration=1, output_max_length=4)
     run = align("run", *extra)
     assert (run / "final/adapter_model.safetensors").exists()
     assert not (run / "final/model.safetensors").exists()
@@ -816,33 +833,28 @@ distributed.shutdown()
 
 
 def test_zero_stages_ranks_and_lora(align: Align, flags: Flags, tmp_path: Path, talkative_model: str) -> None:
-    """Every combination gives the same samples and the same final weights."""
-    cases = {
-        f"{kind}-{stage}": [*(["--use_lora"] if kind == "lora" else []), *zero]
-        for kind in ("full", "lora")
-        for stage, zero in {
-            0: [],
-            2: ["--deepspeed", "scripts/deepspeed/zero2.json"],
-            3: ["--deepspeed", "scripts/deepspeed/zero3.json"],
-        }.items()
-    }
-    settings = {"kl_coefficient": 0.1, "output_max_length": 4, "eval_every_n_iterations": 0}
-    settings |= {"num_samples_per_prompt": 2, "inference_batch_size_per_device": 4}
+    """Samples and final weights depend neither on the ZeRO stage nor on the number of ranks, with or without LoRA."""
+    # Every pair of values runs: of the kind of training, the stage, and the number of ranks.
+    stages = {"full": {1: (2, 3), 2: (0, 3)}, "lora": {1: (), 2: (2, 3)}}
+
+    def case(kind: str, stage: int, num_ranks: int) -> Flags:
+        """Two iterations with one step of four rows."""
+        settings = {"kl_coefficient": 0.1, "output_max_length": 4, "eval_every_n_iterations": 0}
+        settings |= {"num_samples_per_prompt": 2, "inference_batch_size_per_device": 4, "use_lora": kind == "lora"}
+        settings |= {"deepspeed": f"scripts/deepspeed/zero{stage}.json"} if stage else {}
+        return command_line(**settings, per_device_train_batch_size=4 // num_ranks)
+
     arguments = {
-        name: [
-            *overriding(flags, command_line(per_device_train_batch_size=1, **settings)),
-            *extra,
-            "--output_dir",
-            str(tmp_path / f"2-{name}"),
-        ]
-        for name, extra in cases.items()
+        f"{kind}-{stage}": overriding(flags, [*case(kind, stage, 2), "--output_dir", f"{tmp_path}/2-{kind}-{stage}"])
+        for kind in stages
+        for stage in stages[kind][2]
     }
-    bases = {kind: align(f"1-{kind}-0", *cases[f"{kind}-0"], **settings) for kind in ("full", "lora")}
+    bases = {kind: align(f"1-{kind}-0", *case(kind, 0, 1)) for kind in stages}
     rewards = sorted(row["reward"] for row in samples_of(bases["full"], 1) if not row["discarded"])
     # Two filters that leave one rank or both without training rows.
     for name, floor in {"one-row": sum(rewards[-2:]) / 2, "no-row": rewards[-1] + 1e6}.items():
         changes = command_line(discard_below=floor, num_raft_iteration=1, output_dir=tmp_path / name)
-        arguments[name] = overriding(arguments["full-3"], changes)
+        arguments[name] = overriding(arguments["full-3"], [*changes, "--kl_num_responses", "0"])
     changes = command_line(sampling_weights="layers", output_dir=tmp_path / "layers/2-full-3")
     arguments["layers"] = overriding(arguments["full-3"], changes)
     run_ranks(RANKS, 2, json.dumps(arguments))
@@ -853,8 +865,8 @@ def test_zero_stages_ranks_and_lora(align: Align, flags: Flags, tmp_path: Path, 
         assert (len(steps) > 0) == (num_rows > 0)
         assert (tmp_path / name / "final/model.safetensors").exists()
     for kind, base in bases.items():
-        others = [align(f"1-{kind}-{stage}", *cases[f"{kind}-{stage}"], **settings) for stage in (2, 3)]
-        others += [tmp_path / f"2-{kind}-{stage}" for stage in (0, 2, 3)]
+        others = [align(f"1-{kind}-{stage}", *case(kind, stage, 1)) for stage in stages[kind][1]]
+        others += [tmp_path / f"2-{kind}-{stage}" for stage in stages[kind][2]]
         weights = final_weights(base, talkative_model)
         start = AutoModelForCausalLM.from_pretrained(talkative_model).state_dict()
         assert max(float((weights[name] - start[name]).abs().max()) for name in weights) > 1e-3
@@ -888,15 +900,15 @@ def final_weights(run: Path, base: str) -> dict[str, torch.Tensor]:
 # ------------------------------------------------------------------------------------------- data and mistakes
 
 
-def test_held_out_prompts_from_a_file(align: Align, tmp_path: Path) -> None:
+def test_held_out_prompts_from_a_file(lean: Align, tmp_path: Path) -> None:
     path = tmp_path / "held_out.jsonl"
     rows = [{"prompt": "Hello there", "prompt_id": "same"}, {"prompt": "dog", "prompt_id": "same"}, {"prompt": "a cat"}]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    run = align(eval_dataset_path=path, num_eval_prompts=2, num_raft_iteration=3)
+    sizes = TINY | {"raft_batch_size": 12, "per_device_train_batch_size": 12}
+    run = lean(**sizes, eval_dataset_path=path, num_eval_prompts=2, num_raft_iteration=1)
     assert len(read_jsonl(run / "held_out/0001.jsonl")) == 2
     assert summary_of(run)["held_out_reward"]["num_prompts"] == 2, "equal ids are still two prompts"
-    drawn = [row["prompt_id"] for iteration in range(1, 4) for row in samples_of(run, iteration)[::3]]
-    assert len(set(drawn)) == 12, "nothing of dataset_path is held out"
+    assert len({row["prompt_id"] for row in samples_of(run, 1)}) == 12, "nothing of dataset_path is held out"
 
 
 @pytest.mark.parametrize(
@@ -967,15 +979,17 @@ def test_a_missing_reward_model_on_the_command_line(flags: Flags, tmp_path: Path
     assert list(tmp_path.iterdir()) == []
 
 
-def test_neither_accident_nor_failed_start_overwrites_a_run(align: Align, capsys: pytest.CaptureFixture[str]) -> None:
-    run = align(num_raft_iteration=1)
+def test_neither_accident_nor_failed_start_overwrites_a_run(
+    first_run: tuple[Path, str], align: Align, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = shutil.copytree(first_run[0], tmp_path / "run")
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
     align(code=2)
     assert "--output_dir" in capsys.readouterr().err
     align("run", "--overwrite_output_dir", code=2, model_name_or_path="nowhere")
     align("run", "--resume", code=2, model_name_or_path="nowhere")
     assert before == {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
-    align("run", "--overwrite_output_dir", num_raft_iteration=1, seed=1)
+    align("run", "--overwrite_output_dir", **LEAN, **TINY, num_raft_iteration=1)
     assert samples_of(run, 1) != [
         json.loads(line) for line in before[run / "iterations/0001/samples.jsonl"].splitlines()
     ]

@@ -9,10 +9,13 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
-from tests.conftest import run_ranks, skip_reports
+from tests.conftest import run_ranks
 from tests.rollout import fake_vllm
 from tests.stages.test_align import command_line
 
+pytestmark = pytest.mark.usefixtures("no_reports")
+
+UNMEASURED = {"kl_num_responses": 0, "reward_self_test": False}
 SCRIPT = """
 import sys
 from raft.cli.main import main
@@ -39,8 +42,8 @@ def test_vllm_samples_from_a_sharded_policy_with_adapters(
             started.append(self)
 
     monkeypatch.setattr(fake_vllm, "LLM", Recorded)
-    skip_reports(monkeypatch)
     flags = command_line(
+        **UNMEASURED,
         model_name_or_path=talkative_model,
         reward_model_or_path=tiny_reward_model,
         dataset_path=prompts,
@@ -80,6 +83,7 @@ def test_policy_gradients_train_on_responses_of_vllm(
 ) -> None:
     """On the first step the ratios are 1: the trainer computes the probabilities of the sampled tokens itself."""
     flags = command_line(
+        **UNMEASURED,
         model_name_or_path=talkative_model,
         reward_model_or_path=tiny_reward_model,
         dataset_path=prompts,
@@ -92,6 +96,7 @@ def test_policy_gradients_train_on_responses_of_vllm(
         dtype="fp32",
         output_dir=tmp_path / "run",
         algorithm=algorithm,
+        num_train_epochs=1,
         rollout_backend="vllm",
     )
     with fake_vllm.installed():
@@ -105,6 +110,7 @@ def test_ranks_that_share_a_vllm_sample_what_one_rank_does(
 ) -> None:
     """The three chunks of an iteration leave one rank without work, but vLLM needs both."""
     flags = command_line(
+        **UNMEASURED,
         model_name_or_path=talkative_model,
         reward_model_or_path=tiny_reward_model,
         dataset_path=prompts,
@@ -113,19 +119,20 @@ def test_ranks_that_share_a_vllm_sample_what_one_rank_does(
         num_raft_iteration=1,
         raft_batch_size=3,
         num_samples_per_prompt=4,
-        output_max_length=6,
+        output_max_length=3,
         inference_batch_size_per_device=4,
         use_lora=True,
         deepspeed="raft:zero3",
         dtype="fp32",
         rollout_backend="vllm",
+        skip="report",
     )
+    with fake_vllm.installed():
+        assert cli.main(["align", *flags, "--output_dir", str(tmp_path / "1")]) == 0
+    run_ranks(SCRIPT, 2, "align", *flags, "--vllm_tensor_parallel_size", 2, "--output_dir", tmp_path / "2")
     samples = []
-    for size in (1, 2):
-        run_ranks(
-            SCRIPT, size, "align", *flags, "--vllm_tensor_parallel_size", size, "--output_dir", tmp_path / str(size)
-        )
-        rows = read_jsonl(tmp_path / str(size) / "iterations/0001/samples.jsonl")
+    for name in ("1", "2"):
+        rows = read_jsonl(tmp_path / name / "iterations/0001/samples.jsonl")
         samples.append([row["response_tokens"] for row in rows])
     assert samples[0] == samples[1]
     assert len({tuple(tokens) for tokens in samples[0]}) > 3

@@ -20,6 +20,7 @@ from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.policy_metrics import load_reference_texts, spread_evenly
 from raft.runs.files import read_jsonl
 from tests.conftest import skip_reports
+from tests.stages.runs import run_until
 
 Rows = list[dict[str, Any]]
 
@@ -37,15 +38,19 @@ def align(
     settings: dict[str, object] = {
         "model_name_or_path": talkative_model, "reward_model_or_path": tiny_reward_model, "dataset_path": prompts,
         "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4,
-        "num_samples_per_prompt": 3, "output_min_length": 0, "output_max_length": 12, "num_train_epochs": 1,
+        "num_samples_per_prompt": 3, "output_min_length": 0, "output_max_length": 6, "num_train_epochs": 1,
         "per_device_train_batch_size": 2, "learning_rate": 3e-3, "lr_scheduler_type": "constant",
         "eval_every_n_iterations": 0, "save_every_n_iterations": 0, "dtype": "fp32", "reward_dtype": "fp32",
+        "reward_self_test": "false",
     }  # fmt: skip
 
-    def run(name: str = "run", *switches: str, code: int = 0, **changes: object) -> Path:
+    def run(name: str = "run", *switches: str, code: int = 0, until: str = "", **changes: object) -> Path:
         given = settings | changes | {"output_dir": tmp_path / name}
         arguments = [text for flag, value in given.items() for text in (f"--{flag}", str(value))]
-        assert cli.main(["align", *arguments, *switches]) == code
+        if until:
+            run_until(until, ["align", *arguments, *switches])
+        else:
+            assert cli.main(["align", *arguments, *switches]) == code
         return tmp_path / name
 
     return run
@@ -122,7 +127,7 @@ def test_perplexity_of_texts(align: Any, talkative_model: str, tmp_path: Path) -
 
 
 def test_responses_of_held_out_rows_are_the_default_texts(align: Any, conversations: str) -> None:
-    settings: dict[str, object] = {"num_raft_iteration": 1, "dataset_path": conversations, "perplexity_num_texts": 4}
+    settings: dict[str, object] = {"until": "sampling", "dataset_path": conversations, "perplexity_num_texts": 4}
     _, held_out = log_of(align("with", **settings))
     assert held_out[0]["held_out/perplexity"] > 1
     _, held_out = log_of(align("without", **settings | {"perplexity_num_texts": 0}))
@@ -134,10 +139,10 @@ def test_policy_metrics_can_be_disabled(align: Any, monkeypatch: pytest.MonkeyPa
         raise AssertionError("no copy of the model is needed")
 
     monkeypatch.setattr("raft.onpolicy.setup.load_frozen", refuse)
-    iterations, held_out = log_of(align(kl_num_responses=0))
-    groups = {key.partition("/")[0] for key in iterations[2]}
+    iterations, held_out = log_of(align(kl_num_responses=0, num_raft_iteration=1))
+    groups = {key.partition("/")[0] for key in iterations[1]}
     assert not groups & {"kl", "entropy"}
-    assert not {"held_out/kl", "held_out/entropy", "held_out/perplexity"} & set(held_out[2])
+    assert not {"held_out/kl", "held_out/entropy", "held_out/perplexity"} & set(held_out[1])
 
 
 def test_texts_whose_responses_exceed_the_limit(align: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

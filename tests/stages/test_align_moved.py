@@ -65,7 +65,7 @@ def moved(
         flags = {
             "model_name_or_path": tiny_model, "reward_model_or_path": tiny_reward_model, "dataset_path": prompts,
             "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2,
-            "raft_batch_size": 4, "num_samples_per_prompt": 3, "output_max_length": 8,
+            "raft_batch_size": 4, "num_samples_per_prompt": 3, "output_max_length": 4, "reward_self_test": "false",
             "inference_batch_size_per_device": 5, "per_device_train_batch_size": 1, "learning_rate": 1e-3,
             "gradient_accumulation_steps": accumulation, "eval_every_n_iterations": 0, "dtype": "fp32",
             "reward_dtype": "fp32", "resume": "auto", "num_train_epochs": 1, "output_dir": runs[name],

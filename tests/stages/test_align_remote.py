@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import socket
-import threading
+import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -73,7 +74,7 @@ def runs(
         "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4, "num_samples_per_prompt": 3,
         "output_max_length": 8, "inference_batch_size_per_device": 5, "reward_batch_size": 5,
         "per_device_train_batch_size": 2, "num_train_epochs": 1, "learning_rate": 3e-3,
-        "eval_every_n_iterations": 0, "dtype": "fp32",
+        "eval_every_n_iterations": 0, "dtype": "fp32", "kl_num_responses": 0,
     }  # fmt: skip
     skip_reports(monkeypatch)
     monkeypatch.setattr(http_client, "FIRST_PAUSE", 0.01)
@@ -106,17 +107,21 @@ def garbage(said: bytes) -> Answer:
 
 
 @pytest.mark.usefixtures("in_chunks")
-def test_resuming_after_every_kind_of_scorer_failure_loses_nothing(runs: Runs, tmp_path: Path) -> None:
+def test_resuming_after_every_kind_of_scorer_failure_loses_nothing(
+    runs: Runs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each start scores a batch or two more. The result equals a run with a scorer that never failed."""
     assert runs(tmp_path / "whole/run", score) == (0, "")
     expected, runs.scored, drawn, runs.drawn = runs.scored, [], runs.drawn, 0
-    run, released = tmp_path / "run", threading.Event()
+    run, delays = tmp_path / "run", []
+    clock = SimpleNamespace(**vars(time) | {"monotonic": lambda: time.monotonic() + sum(delays)})
+    monkeypatch.setattr(http_client, "time", clock)
 
     def gone(number: int, path: str, body: bytes) -> tuple[int, bytes]:
         raise Gone
 
-    def hanging(number: int, path: str, body: bytes) -> tuple[int, bytes]:
-        released.wait(20)
+    def late(number: int, path: str, body: bytes) -> tuple[int, bytes]:
+        delays.append(31)
         return 200, b""
 
     def dead_after(good: int, answer: Answer, message: str, **changes: Any) -> None:
@@ -131,8 +136,7 @@ def test_resuming_after_every_kind_of_scorer_failure_loses_nothing(runs: Runs, t
     dead_after(2, gone, "no response to POST /score after 2 attempts: Connection", reward_retries=1)
     code, line = runs(run, None)  # no server
     assert (code, "no server answers at 127.0.0.1" in line) == (2, True)
-    dead_after(1, hanging, "no response to POST /score after 1 attempt: timed out after 3 s.", reward_timeout=3)
-    released.set()
+    dead_after(1, late, "no response to POST /score after 1 attempt: timed out after 30 s.", reward_timeout=30)
     dead_after(0, garbage(b"<html>busy</html>"), "invalid response from the scorer: expected JSON, got b'<html>busy")
     dead_after(1, garbage(b'{"scores": [1, 2, 3, 4]}'), "invalid response from the scorer: got 4 scores for 5")
     words = b'{"scores": ["good", 1, 1, 1, 1]}'

@@ -24,6 +24,7 @@ from raft.algorithms._anchored_loss import anchored_loss
 from raft.cli import main as cli
 from raft.engine.engine import Engine
 from raft.onpolicy.stopping import decide
+from raft.rewards.config import DEFAULT_MODEL
 from raft.rewards.models import reward_model
 from raft.rollout.decoding import backend
 from raft.rollout.decoding.backend import NativeBackend
@@ -34,6 +35,11 @@ from tests.interruptions import interrupted
 from tests.processes import run_forked
 
 Run = Callable[..., int]
+# For runs that are not compared with another: no reward model, no reference policy, and hardly any tokens.
+LEAN = {
+    "reward_model_or_path": DEFAULT_MODEL, "reward": "tests.rewards.sources:length", "kl_num_responses": 0,
+    "output_max_length": 2,
+}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +48,7 @@ def settings(talkative_model: str, tiny_reward_model: str, prompts: str) -> dict
     return {
         "model_name_or_path": talkative_model, "reward_model_or_path": tiny_reward_model, "dataset_path": prompts,
         "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4,
-        "num_samples_per_prompt": 3, "output_max_length": 8, "inference_batch_size_per_device": 5,
+        "num_samples_per_prompt": 3, "output_max_length": 4, "inference_batch_size_per_device": 5,
         "reward_batch_size": 5, "per_device_train_batch_size": 1, "num_train_epochs": 1, "learning_rate": 3e-3,
         "eval_every_n_iterations": 0, "dtype": "fp32", "reward_dtype": "fp32", "reward_self_test": "false",
     }  # fmt: skip
@@ -74,6 +80,15 @@ def whole(start: Callable[..., int], tmp_path_factory: pytest.TempPathFactory) -
 def run(start: Callable[..., int], tmp_path: Path) -> Run:
     """Start the same run in the same directory."""
     return partial(start, tmp_path / "run")
+
+
+@pytest.fixture(scope="module")
+def in_second_iteration(start: Callable[..., int], tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A lean run that was stopped after the sixth step, without a checkpoint after the first iteration."""
+    directory = tmp_path_factory.mktemp("stopped") / "run"
+    with interrupted("step", 6, signal.SIGTERM):
+        assert start(directory, **LEAN, save_every_n_iterations=0) == 143
+    return directory
 
 
 def counted(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, at: int, act: Callable[[], object]) -> list[int]:
@@ -239,34 +254,38 @@ def test_a_finished_run_resumes_and_other_settings_are_refused(
 
 
 def test_a_complete_run_is_not_repeated(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    run: Run,
+    in_second_iteration: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Its only checkpoint was from within an iteration, which needs the journal."""
-    directory, rare = tmp_path / "run", {"save_every_n_iterations": 0}
-    steps = counted(monkeypatch, Engine, "train_step", 6, lambda: signal.raise_signal(signal.SIGTERM))
-    assert run(**rare) == 143
+    directory, rare = shutil.copytree(in_second_iteration, tmp_path / "run"), LEAN | {"save_every_n_iterations": 0}
+    steps = counted(monkeypatch, Engine, "train_step", -1, _die)
     assert run("--resume", **rare) == 0
     assert list((directory / "checkpoints").iterdir()) == []
-    assert steps == [8]
+    assert steps == [2]
     (directory / "report.html").touch()  # which the tests do not write
     capsys.readouterr()
     assert run("--resume", "auto", **rare) == 0
     assert "is complete" in "".join(capsys.readouterr())
-    assert steps == [8]
+    assert steps == [2]
 
 
-@pytest.mark.parametrize(("at", "iteration"), [(1 + 3 + 2, 1), (1 + 3 + 3 + 1, 2)], ids=["sampling", "evaluation"])
 @pytest.mark.usefixtures("in_chunks")
 def test_steps_taken_are_saved_whenever_the_run_is_stopped(
-    run: Run, whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int, iteration: int
+    run: Run, whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Stopped in the second iteration's sampling, and in the evaluation after it; neither had a checkpoint."""
+    """Stopped in the second iteration's sampling, and in the evaluation after it; no checkpoint was due."""
     rare = {"save_every_n_iterations": 5}
     steps = counted(monkeypatch, Engine, "train_step", -1, _die)
-    counted(monkeypatch, NativeBackend, "generate", at, lambda: signal.raise_signal(signal.SIGTERM))
-    assert run(**rare) == 143
-    assert [path.name for path in (tmp_path / "run/checkpoints").iterdir()] == [f"00000{iteration}"]
-    assert steps == [4 * iteration]
+    for at in (1 + 3 + 2, 1 + 3 + 3 + 1):
+        counted(monkeypatch, NativeBackend, "generate", at, lambda: signal.raise_signal(signal.SIGTERM))
+    for iteration in (1, 2):
+        assert run("--resume", "auto", **rare) == 143
+        assert [path.name for path in (tmp_path / "run/checkpoints").iterdir()] == [f"00000{iteration}"]
+        assert steps == [4 * iteration]
     assert run("--resume", **rare) == 0
     assert steps == [8], "none is repeated"
     assert differences(whole, tmp_path / "run") == []
@@ -282,7 +301,7 @@ def test_a_run_stopped_in_an_evaluation_asks_its_callback_later(
         asked.append((iteration, {"reward/all_mean", "held_out/reward_mean"} <= metrics.keys()))
         return True
 
-    flags = settings | {"eval_dataset_path": None, "eval_every_n_iterations": 1, "output_dir": tmp_path / "run"}
+    flags = settings | LEAN | {"eval_dataset_path": None, "eval_every_n_iterations": 1, "output_dir": tmp_path / "run"}
     counted(monkeypatch, NativeBackend, "generate", 1 + 3 + 1, lambda: signal.raise_signal(signal.SIGTERM))
     with pytest.raises(SystemExit):
         raft.align(on_iteration=enough, **flags)
@@ -292,6 +311,7 @@ def test_a_run_stopped_in_an_evaluation_asks_its_callback_later(
     assert run.summary["num_iterations"] == 1
 
 
+@pytest.mark.usefixtures("no_reports")
 def test_a_callback_is_called_once_per_iteration(settings: dict[str, Any], tmp_path: Path) -> None:
     asked: list[int] = []
 
@@ -300,7 +320,7 @@ def test_a_callback_is_called_once_per_iteration(settings: dict[str, Any], tmp_p
         if len(asked) == 1:
             signal.raise_signal(signal.SIGTERM)
 
-    flags = settings | {"output_dir": tmp_path / "run", "eval_every_n_iterations": 0}
+    flags = settings | LEAN | {"output_dir": tmp_path / "run", "raft_batch_size": 1}
     with pytest.raises(SystemExit):
         raft.align(on_iteration=stopped_by_the_system, **flags)
     raft.align(on_iteration=stopped_by_the_system, resume=True, **flags | {"num_raft_iteration": 1})
@@ -312,8 +332,8 @@ def test_a_shortened_run_evaluates_its_last_policy(run: Run, tmp_path: Path, mon
     """Stopped at the start of the second iteration and shortened to the first one, which was not evaluated."""
     directory = tmp_path / "run"
     counted(monkeypatch, NativeBackend, "generate", 1 + 3 + 1, lambda: signal.raise_signal(signal.SIGTERM))
-    assert run() == 143
-    assert run("--resume", num_raft_iteration=1) == 0
+    assert run(**LEAN) == 143
+    assert run("--resume", **LEAN, num_raft_iteration=1) == 0
     summary = json.loads((directory / "summary.json").read_text())
     assert summary["num_iterations"] == 1
     rows = [row for row in read_jsonl(directory / "metrics.jsonl") if "held_out/reward_mean" in row]
@@ -323,19 +343,17 @@ def test_a_shortened_run_evaluates_its_last_policy(run: Run, tmp_path: Path, mon
 
 
 def test_a_lengthened_run_keeps_its_only_checkpoint_and_uses_the_new_schedule(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    run: Run, in_second_iteration: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Stopped while the second of two iterations trains, without a checkpoint after the first."""
-    directory, rare = tmp_path / "run", {"save_every_n_iterations": 0}
-    counted(monkeypatch, Engine, "train_step", 6, lambda: signal.raise_signal(signal.SIGTERM))
-    assert run(**rare) == 143
+    directory, rare = shutil.copytree(in_second_iteration, tmp_path / "run"), LEAN | {"save_every_n_iterations": 0}
     named = [path.name for path in (directory / "checkpoints").iterdir()]
     assert named == ["000001-000006"]
     assert run("--resume", **rare, num_raft_iteration=3) == 2
     assert "--num_raft_iteration: cannot change now: the only checkpoint (" in capsys.readouterr().err
     assert [path.name for path in (directory / "checkpoints").iterdir()] == named
-    assert run("--resume", "--save_every_n_iterations", "1") == 0
-    assert run("--resume", num_raft_iteration=3) == 0
+    assert run("--resume", "--save_every_n_iterations", "1", **LEAN) == 0
+    assert run("--resume", **LEAN, num_raft_iteration=3) == 0
     rates = [row["train/learning_rate"] for row in read_jsonl(directory / "metrics.jsonl") if "step" in row]
     first = 3e-3  # linear to 0 after 8 steps, and after 12 steps once the run is longer
     assert rates == pytest.approx([first * (1 - i / (8 if i < 8 else 12)) for i in range(12)])
@@ -347,13 +365,14 @@ def test_resuming_saves_the_best_policy_if_the_run_was_killed_before(
     """Killed after the checkpoint of the first iteration, the best one. Files of a second iteration are removed."""
     directory = tmp_path / "run"
     monkeypatch.setattr("raft.onpolicy.progress.decide", partial(first_is_best, decide))
+    flags = LEAN | {"raft_batch_size": 1, "eval_every_n_iterations": 1}
     with interrupted("export"):
-        assert run(eval_every_n_iterations=1) == 130
+        assert run(**flags) == 130
     assert [path.name for path in (directory / "checkpoints").iterdir()] == ["000001"]
     assert not (directory / "best").exists()
     shutil.copytree(directory / "iterations/0001", directory / "iterations/0002")
     shutil.copy(directory / "held_out/0001.jsonl", directory / "held_out/0002.jsonl")
-    assert run("--resume", eval_every_n_iterations=1, num_raft_iteration=1) == 0
+    assert run("--resume", **flags, num_raft_iteration=1) == 0
     best, final = ((directory / name / "model.safetensors").read_bytes() for name in ("best", "final"))
     assert best == final
     assert [path.name for path in (directory / "iterations").iterdir()] == ["0001"]
@@ -368,11 +387,11 @@ def first_is_best(judge: Callable[..., Any], config: Any, evaluations: Any, *exc
 def test_an_iteration_in_training_is_completed(run: Run, tmp_path: Path) -> None:
     """Resumed within the third iteration, with an early stopping that would have ended the run before it."""
     flags = {"num_raft_iteration": 4, "eval_every_n_iterations": 1, "early_stopping_patience": 1}
-    flags["early_stopping_min_gain"] = 99
-    with interrupted("step", 9, signal.SIGTERM):
+    flags |= LEAN | {"early_stopping_min_gain": 99, "raft_batch_size": 2}
+    with interrupted("step", 5, signal.SIGTERM):
         assert run(**flags) == 143
     assert run("--resume", early_stopping="level", **flags) == 0
-    assert max(row.get("step", 0) for row in read_jsonl(tmp_path / "run/metrics.jsonl")) == 12
+    assert max(row.get("step", 0) for row in read_jsonl(tmp_path / "run/metrics.jsonl")) == 6
 
 
 def test_a_new_discard_rule_takes_effect_in_the_next_iteration(
@@ -381,10 +400,11 @@ def test_a_new_discard_rule_takes_effect_in_the_next_iteration(
     """Stopped while the second iteration trains, which is repeated from its start."""
     directory = tmp_path / "run"
     steps = counted(monkeypatch, Engine, "train_step", 6, lambda: signal.raise_signal(signal.SIGTERM))
-    assert run() == 143
+    flags = LEAN | {"output_max_length": 8, "discard_unfinished": False, "inference_batch_size_per_device": 12}
+    assert run(**flags) == 143
     assert [path.name for path in complete_checkpoints(directory / "checkpoints")] == ["000001", "000001-000006"]
     first = (directory / "iterations/0001/samples.jsonl").read_bytes()
-    assert run("--resume", discard_shorter_than=4) == 0
+    assert run("--resume", **flags, discard_shorter_than=4) == 0
     assert "discard_shorter_than changed: takes effect after the last checkpoint" in capsys.readouterr().out
     assert (directory / "iterations/0001/samples.jsonl").read_bytes() == first
     before, after = (read_jsonl(directory / f"iterations/000{i}/samples.jsonl") for i in (1, 2))
@@ -470,10 +490,11 @@ def test_a_skipped_step_is_skipped_again_after_a_resume(
     """Killed after the skipped step and resumed from the checkpoint before it."""
     poisoned(monkeypatch, lambda step: step == 3)
     skipping = {"nonfinite_steps": "skip", "save_steps": 2, "replay_dataset_path": conversations}
+    skipping["num_raft_iteration"] = 1
     assert start(tmp_path / "whole/run", **skipping) == 0
     lines = {row["step"]: row for row in read_jsonl(tmp_path / "whole/run/metrics.jsonl") if "step" in row}
     assert lines[3]["train/loss"] is None
-    assert [lines[step].get("train/skipped_steps") for step in range(1, 9)] == [None, None, *[1] * 6]
+    assert [lines[step].get("train/skipped_steps") for step in range(1, 5)] == [None, None, 1, 1]
     counted(monkeypatch, Engine, "train_step", 4, _die)
     assert start(tmp_path / "run", **skipping) == 130
     assert start(tmp_path / "run", "--resume", **skipping) == 0
@@ -502,7 +523,7 @@ def _die() -> None:
 def test_stopped_while_responses_are_in_slots(run, whole, tmp_path, monkeypatch):
     from raft.rollout.decoding import slots
 
-    counted(monkeypatch, slots, "draw_tokens", 10, lambda: signal.raise_signal(signal.SIGTERM))
+    counted(monkeypatch, slots, "draw_tokens", 6, lambda: signal.raise_signal(signal.SIGTERM))
     assert run() == 143
     assert run("--resume") == 0
     assert differences(whole, tmp_path / "run") == []

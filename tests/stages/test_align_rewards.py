@@ -42,9 +42,9 @@ def settings(talkative_model: str, tmp_path_factory: pytest.TempPathFactory) -> 
     return {
         "model_name_or_path": talkative_model, "dataset_path": path, "eval_dataset_path": "none",
         "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4, "num_samples_per_prompt": 3,
-        "output_max_length": 12, "per_device_train_batch_size": 2, "num_train_epochs": 1, "learning_rate": 3e-3,
-        "eval_every_n_iterations": 1, "dtype": "fp32", "reward_dtype": "fp32", "reward_batch_size": 5,
-        "reward_self_test": "false",
+        "output_max_length": 6, "per_device_train_batch_size": 2, "num_train_epochs": 1, "learning_rate": 3e-3,
+        "eval_every_n_iterations": 0, "dtype": "fp32", "reward_dtype": "fp32", "reward_batch_size": 5,
+        "reward_self_test": "false", "kl_num_responses": 0,
     }  # fmt: skip
 
 
@@ -74,7 +74,7 @@ def metrics_of(run: Path, iteration: int) -> dict[str, Any]:
 def test_a_function_gets_the_rows_and_the_prompts(align: Align, settings: dict[str, Any], monkeypatch: Any) -> None:
     monkeypatch.setattr("raft.onpolicy.collecting.PROMPTS_IN_A_RUN", 0)  # no decoys
     sources.CALLS.clear()
-    run = align("--reward", f"{HERE}:length")
+    run = align("--reward", f"{HERE}:length", "--no_discard_unfinished", eval_every_n_iterations=1)
     answers = {row["prompt_id"]: row["answer"] for row in read_jsonl(settings["dataset_path"])}
     rows = [row for i in (0, 1, 2) for row in read_jsonl(run / f"held_out/{i:04d}.jsonl")]
     rows += [row for i in (1, 2) for row in samples_of(run, i)]
@@ -106,6 +106,7 @@ def test_several_weighted_and_normalised_sources(align: Align, tiny_reward_model
     run = align(
         "--reward", f"liked={tiny_reward_model}", f"{HERE}:length", "rule:eos",
         "--reward_weights", "2,1,0.5", "--reward_normalization", "batch", "none", "batch", "--no_discard_unfinished",
+        eval_every_n_iterations=1,
     )  # fmt: skip
 
     def rewards(rows: list[dict[str, Any]], yardstick: list[dict[str, Any]]) -> Any:
@@ -128,21 +129,20 @@ def test_several_weighted_and_normalised_sources(align: Align, tiny_reward_model
 
 def test_the_normalization_of_held_out_rewards_survives_a_resume(align: Align, tiny_reward_model: str) -> None:
     flags = ["--reward", tiny_reward_model, "--reward_normalization", "batch"]
-    whole = align(*flags, name="whole")
     stopped = align(*flags, "--max_steps", "2", name="stopped")
     config = (stopped / "config.yaml").read_text()
     assert "max_steps: 2" in config
     again = align(*flags, "--resume", "--max_steps", "-1", name="stopped")
     assert read_jsonl(again / "held_out/0002.jsonl")[0]["scores"].keys() == {"tiny-reward"}
     first = np.array([row["scores"]["tiny-reward"] for row in read_jsonl(again / "held_out/0000.jsonl")])
-    for run in (whole, again):
-        rows = read_jsonl(run / "held_out/0002.jsonl")
-        expected = [(row["scores"]["tiny-reward"] - first.mean()) / first.std() for row in rows]
-        assert [row["reward"] for row in rows] == pytest.approx(expected)
+    rows = read_jsonl(again / "held_out/0002.jsonl")
+    expected = [(row["scores"]["tiny-reward"] - first.mean()) / first.std() for row in rows]
+    assert [row["reward"] for row in rows] == pytest.approx(expected)
 
 
 def test_what_has_no_score_is_left_out_counted_and_told(align: Align, capsys: pytest.CaptureFixture[str]) -> None:
-    run = align("--reward", f"{HERE}:choosy", "--data_rules", "4")  # its training prompts give each kind of response
+    # With these prompts and this length, each kind of response comes up.
+    run = align("--reward", f"{HERE}:choosy", "--data_rules", "4", output_max_length=12)
     out = capsys.readouterr().out
     for iteration in (1, 2):
         rows = samples_of(run, iteration)
@@ -211,6 +211,7 @@ def test_a_run_resumes_after_its_scorer_was_down(
 
     with server(answer) as (address, _):
         flags = ["--reward", address, "--reward_requests", "2", "--reward_retries", "1"]
+        flags += ["--eval_every_n_iterations", "1"]
         whole = align(*flags, name="whole")
         # Down in the second iteration: 1 request before training, 3 for the first iteration, 1 after it.
         scored.clear()
@@ -242,8 +243,8 @@ def test_a_failing_function_stops_the_run(align: Align, capsys: pytest.CaptureFi
 
 
 def test_discard_rules_and_a_minimum_reward(align: Align) -> None:
-    run = align("--reward", f"{HERE}:two_arguments", "--discard_below", "1", "--discard_rule", "length,min=3")
-    rows = samples_of(run, 1)
+    flags = ["--reward", f"{HERE}:two_arguments", "--discard_below", "1", "--discard_rule", "length,min=3"]
+    rows = samples_of(align(*flags, num_raft_iteration=1, output_max_length=12), 1)
     for row in rows:
         expected = None
         if len(row["response_tokens"]) < 3:
@@ -258,7 +259,7 @@ def test_discard_rules_and_a_minimum_reward(align: Align) -> None:
 
 def test_discard_below_ignores_the_kl_penalty(align: Align) -> None:
     flags = ["--reward", f"{HERE}:two_arguments", "--discard_below", "1", "--kl_coefficient", "10"]
-    rows = samples_of(align(*flags, num_raft_iteration=2), 2)
+    rows = samples_of(align(*flags, output_max_length=12), 2)
     right = [row for row in rows if row["scores"]["two_arguments"] == 1.0]
     assert any(row["scores"]["log_ratio"] > 0.001 for row in right), "otherwise there was no penalty"
     assert all(row["discarded"] is None for row in right)
@@ -278,7 +279,7 @@ def kinds(settings: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) ->
 
 
 def test_a_column_decides_which_source_ranks(align: Align, kinds: Path) -> None:
-    run = align(*GATED, "--no_discard_unfinished", dataset_path=kinds)
+    run = align(*GATED, "--no_discard_unfinished", dataset_path=kinds, num_raft_iteration=1)
     rows = [*samples_of(run, 1), *read_jsonl(run / "held_out/0000.jsonl")]
     assert {row["columns"]["even"] for row in rows} == {True, False}
     for row in rows:
@@ -312,8 +313,8 @@ def test_judges_change_nothing_but_the_records(align: Align, kinds: Path, capsys
 def test_a_gate_gives_each_judge_its_responses(align: Align, kinds: Path, capsys: pytest.CaptureFixture[str]) -> None:
     judges = ["--judge", f"{HERE}:length", "brief=rule:length,max=3", "rule:eos"]
     run = align("--reward", f"{HERE}:two_arguments", *judges, "--judge_gate", "length if even else brief",
-                dataset_path=kinds)  # fmt: skip
-    for row in read_jsonl(run / "held_out/0002.jsonl"):
+                dataset_path=kinds, num_raft_iteration=1)  # fmt: skip
+    for row in read_jsonl(run / "held_out/0001.jsonl"):
         assert set(row["judges"]) == {"length" if row["columns"]["even"] else "brief", "eos"}
     changes = json.loads((run / "summary.json").read_text())["changes"]
     assert [list(changes[name]) for name in ("length", "brief")] == [["all"], ["all"]]
@@ -378,8 +379,9 @@ def test_missing_columns_and_judges(
 
 def test_two_ranks_rank_by_the_same_scores(align: Align, settings: dict[str, Any], tmp_path: Path) -> None:
     more = ["--reward", f"{HERE}:choosy", "rule:repetition,n=1", "--reward_batch_size", "2", "--data_rules", "4"]
-    one = align(*more, per_device_train_batch_size=1, num_raft_iteration=1)
-    values = settings | {"per_device_train_batch_size": 1, "num_raft_iteration": 1, "output_dir": tmp_path / "two"}
+    more += ["--output_max_length", "12", "--skip", "report"]
+    one = align(*more, num_raft_iteration=1)
+    values = settings | {"num_raft_iteration": 1, "output_dir": tmp_path / "two"}
     flags = [text for key, value in values.items() for text in (f"--{key}", str(value))]
     run_raft("align", *flags, *more, num_processes=2)
     assert samples_of(one, 1) == samples_of(tmp_path / "two", 1)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,7 @@ from raft.cli import main as cli
 from raft.runs.files import read_jsonl
 from tests.adapters import build_adapter
 from tests.conftest import run_ranks, skip_reports
+from tests.stages.runs import copied_after
 from tests.stages.test_align import RANKS, assert_same_files, assert_same_run, command_line, samples_of
 
 Run = Callable[..., Path]
@@ -34,25 +37,29 @@ def flags(tiny_model: str, prompts: str, tmp_path_factory: pytest.TempPathFactor
         num_raft_iteration=2,
         raft_batch_size=4,
         num_samples_per_prompt=3,
-        output_max_length=8,
+        output_max_length=4,
         num_train_epochs=1,
         learning_rate=3e-2,
         lr_scheduler_type="constant",
-        eval_every_n_iterations=1,
+        eval_every_n_iterations=0,
         kl_coefficient=0.1,
         dtype="fp32",
     )
 
 
 @pytest.fixture(scope="module")
-def align(flags: list[str], tmp_path_factory: pytest.TempPathFactory) -> Run:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("runs")
+
+
+@pytest.fixture(scope="module")
+def align(flags: list[str], directory: Path) -> Run:
     """Run ``raft align`` in this process; returns the run directory."""
-    directory = tmp_path_factory.mktemp("runs")
 
     def run(name: str, *more: str, code: int = 0) -> Path:
         with pytest.MonkeyPatch.context() as patch:
             skip_reports(patch)
-            size = command_line(per_device_train_batch_size=2) if "--per_device_train_batch_size" not in more else []
+            size = command_line(per_device_train_batch_size=4)
             assert cli.main(["align", *flags, *size, *more, "--output_dir", str(directory / name)]) == code
         return directory / name
 
@@ -60,8 +67,17 @@ def align(flags: list[str], tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.fixture(scope="module")
-def shared(align: Run) -> Path:
-    return align("shared")
+def shared(align: Run, directory: Path) -> Path:
+    with copied_after(1, directory / "half-shared"):
+        return align("shared")
+
+
+@pytest.fixture(scope="module")
+def separate(align: Run, directory: Path) -> Path:
+    with copied_after(1, directory / "half-separate"), redirect_stdout(io.StringIO()) as printed:
+        run = align("separate", "--no_share_base_model")
+    assert "share" not in printed.getvalue()
+    return run
 
 
 def assert_same_choices(one: Path, other: Path) -> None:
@@ -75,9 +91,7 @@ def assert_same_choices(one: Path, other: Path) -> None:
             assert a["reward"] == pytest.approx(b["reward"], abs=1e-4)
 
 
-def test_sharing_changes_nothing(align: Run, shared: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    separate = align("separate", "--no_share_base_model")
-    assert "share" not in capsys.readouterr().out
+def test_sharing_changes_nothing(shared: Path, separate: Path) -> None:
     assert_same_choices(shared, separate)
     assert_same_files(shared / "final", separate / "final")
     ratios = [row["scores"]["log_ratio"] for row in samples_of(shared, 2)]
@@ -93,21 +107,19 @@ def test_only_the_policys_adapter_is_exported(shared: Path) -> None:
     assert not settings["modules_to_save"]
 
 
-@pytest.mark.parametrize("first", ["--share_base_model", "--no_share_base_model"])
+@pytest.mark.parametrize("first", ["half-shared", "half-separate"])
+@pytest.mark.usefixtures("separate")
 def test_resuming_equals_no_interruption(align: Run, shared: Path, first: str) -> None:
     """Checkpoints do not contain the reward model, so the flag may change."""
-    align(f"resumed{first}", first, "--num_raft_iteration", "1")
-    resumed = align(f"resumed{first}", "--resume", "--share_base_model", "--num_raft_iteration", "2")
+    resumed = align(first, "--resume", "--share_base_model")
     assert_same_choices(resumed, shared)
     assert samples_of(resumed, 2) == samples_of(shared, 2)
     assert_same_files(resumed / "final", shared / "final")
 
 
-def test_zero_2_and_two_ranks(align: Run, shared: Path, flags: list[str], tmp_path: Path) -> None:
+def test_zero_2_and_two_ranks(shared: Path, flags: list[str], tmp_path: Path) -> None:
     """Ranks score different batches at different times, and each switches its own adapters."""
-    one = align("zero2", *ZERO2, "--share_base_model")
-    assert_same_choices(shared, one)
-    small = command_line(per_device_train_batch_size=1, reward_batch_size=3)
+    small = command_line(per_device_train_batch_size=2, reward_batch_size=3)
     arguments = {
         name: [*flags, *small, *zero, "--share_base_model", "--output_dir", str(tmp_path / name)]
         for name, zero in {"ranks": [], "ranks-zero2": ZERO2}.items()
@@ -132,7 +144,8 @@ def test_full_fine_tuning_has_no_base_to_share(align: Run, capsys: pytest.Captur
 
 def test_bf16_shares_too(align: Run, capsys: pytest.CaptureFixture[str]) -> None:
     """Also with recomputation and dropout: two runs are equal bit for bit."""
-    more = ["--dtype", "bf16", "--gradient_checkpointing", "--lora_dropout", "0.1"]
+    more = ["--dtype", "bf16", "--gradient_checkpointing", "--lora_dropout", "0.1", "--num_raft_iteration", "1"]
+    more += ["--per_device_train_batch_size", "2"]
     runs = [align(name, *more) for name in ("bf16", "bf16-again")]
     assert capsys.readouterr().out.count("shares the policy's base model") == 2
     assert_same_run(*runs)

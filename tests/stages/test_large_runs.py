@@ -16,9 +16,12 @@ from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import onpolicy
 from tests.conftest import run_raft, run_ranks
 from tests.rollout import fake_vllm
+from tests.stages.runs import copied_after, run_until
 from tests.stages.test_rejection_sampling import ALIGN, assert_same, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
+
+BRIEF = "--num_eval_prompts 1 --eval_every_n_iterations 0 --num_train_epochs 1"
 
 
 def raft(line):
@@ -39,22 +42,23 @@ def test_a_plan_for_a_gpu_counts_host_memory(capsys):
 
 @pytest.mark.parametrize("dtype", ["fp32", "bf16"])
 def test_a_resumed_run_takes_flags_that_save_memory(dtype, capsys):
-    flags = f"--dtype {dtype} --learning_rate 1e-3 --deepspeed raft:zero1"
-    align(flags, 2, out="whole")
-    align(flags)
+    flags = f"--dtype {dtype} --learning_rate 1e-3 --deepspeed raft:zero1 --output_max_length 3 --num_eval_prompts 1"
+    with copied_after(1, "run"):
+        align(flags, 2, out="whole")
     align(f"{flags} --resume --gradient_checkpointing --deepspeed raft:zero2_offload", 2)
     assert_same("whole/final", "run/final", atol=5e-4)
 
 
 def test_many_prompts_on_one_rank_and_on_two(tiny_reward_model, capsys):
-    write_jsonl(Path("prompts.jsonl"), ({"prompt": f"Say {i}", "prompt_id": i} for i in range(600)))
+    write_jsonl(Path("prompts.jsonl"), ({"prompt": f"Say {i}", "prompt_id": i} for i in range(520)))
     flags = f"--output_max_length 2 --inference_batch_size_per_device 128 --judge {tiny_reward_model}"
-    flags += " --reward_batch_size 128"
-    align(flags)
+    flags += " --reward_batch_size 128 --prompt_max_length 99 --perplexity_num_texts 0 --skip report"
+    line = f"{ALIGN} {flags} --num_raft_iteration 1 --kl_num_responses 0"
+    run_until("sampling", f"{line} --output_dir run".split())
     printed = capsys.readouterr().out
-    assert "evaluating 512 of 600" in printed
-    assert "4 of 600 in all; to use all, set --num_raft_iteration 150" in printed
-    words = f"{ALIGN} {flags} --num_raft_iteration 1 --kl_num_responses 0 --output_dir two".split()
+    assert "evaluating 512 of 520" in printed
+    assert "4 of 520 in all; to use all, set --num_raft_iteration 130" in printed
+    words = f"{line} --output_dir two".split()
     own = ("tiny", "prompts.", "r.py", "two")
     run_raft(*(Path.cwd() / word if word.startswith(own) else word for word in words), num_processes=2)
     one, two = (read_jsonl(Path(name, "held_out/0000.jsonl")) for name in ("run", "two"))
@@ -64,22 +68,23 @@ def test_many_prompts_on_one_rank_and_on_two(tiny_reward_model, capsys):
 
 @pytest.mark.parametrize(("minutes", "is_saved"), [(1e-6, True), (60, False)])
 def test_checkpoints_by_time(minutes, is_saved):
-    align(f"--save_every_n_iterations 0 --save_every_minutes {minutes} --save_total_limit 2", 2)
+    align(f"{BRIEF} --save_every_n_iterations 0 --save_every_minutes {minutes} --save_total_limit 2", 2)
     assert [Path(f"run/checkpoints/00000{i}").exists() for i in (1, 2)] == [is_saved, True]
 
 
 def test_the_drift_watch_resumes_from_its_state(monkeypatch):
     from raft.analysis.drift.records import Records
 
-    align("", 4, out="whole")
-    align("", 3)
+    flags = "--eval_every_n_iterations 0 --num_train_epochs 1"
+    with copied_after(3, "run"):
+        align(flags, 4, out="whole")
     folders, read = [], Records.read
     monkeypatch.setattr(
         Records,
         "read",
         lambda path, rows=(): folders.append("memory" if rows else path.parent.name) or read(path, rows),
     )
-    align("--resume", 4)
+    align(f"{flags} --resume", 4)
     assert folders == ["held_out", "0001", "memory"]
     for name in ("drift.json", "drift_state.json"):
         assert Path("run/iterations/0004", name).read_text() == Path("whole/iterations/0004", name).read_text()
@@ -97,7 +102,7 @@ def test_truncated_importance_weights_by_hand():
 def test_vllm_reports_the_distribution_that_it_sampled_from(command):
     flags = "--rollout_backend vllm --temperature 0.7 --output_min_length 2 --num_raft_iteration 1 --output_dir run"
     with fake_vllm.installed():
-        raft(f"{ALIGN.replace('align', command)} {flags}")
+        raft(f"{ALIGN.replace('align', command)} {BRIEF} --kl_num_responses 0 --output_max_length 4 {flags}")
     assert json.loads(Path("run/iterations/0001/metrics.json").read_text())["vllm/logprob_difference_max"] < 1e-4
 
 
@@ -173,7 +178,7 @@ def test_zero3_computes_logits_in_chunks_if_only_one_rank_has_many():
 
 def test_a_merged_copy_samples_the_same_and_leaves_the_policy_alone():
     for merges in ("true", "false"):
-        align(f"--use_lora --merge_for_sampling {merges}", 2, out=merges)
+        align(f"{BRIEF} --num_train_epochs 2 --use_lora --merge_for_sampling {merges}", 2, out=merges)
     assert_same("true/final", "false/final")
 
 
@@ -190,10 +195,10 @@ def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chos
     if slow == "broken":
         monkeypatch.setattr(fake_vllm.LLM, "collective_rpc", lambda *_, **options: None)
     with fake_vllm.installed():
-        align("")
+        align(BRIEF)
         assert ("sampling without vLLM" in capsys.readouterr().err) == (slow == "broken")
         slow = chosen
-        align("--resume", 2)
+        align(f"{BRIEF} --resume", 2)
     assert [type(run.backend).__name__.lower() for run in seen] == [f"{chosen}backend"] * 2
     assert all(run.algorithm.config == run.reporter.config == run.config for run in seen)
 
@@ -201,5 +206,5 @@ def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chos
 @pytest.mark.parametrize("bits", [4, 8])
 def test_vllm_samples_from_a_quantised_base(bits):
     with fake_vllm.installed():
-        align(f"--use_lora --load_in_{bits}bit --rollout_backend vllm --algorithm grpo", 2)
+        align(f"{BRIEF} --use_lora --load_in_{bits}bit --rollout_backend vllm --algorithm grpo", 2)
     assert json.loads(Path("run/iterations/0002/metrics.json").read_text())["vllm/logprob_difference_max"] < 1e-4

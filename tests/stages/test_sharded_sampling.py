@@ -6,7 +6,7 @@ from raft.engine.engine import Engine
 from raft.models import sharding
 from raft.onpolicy import sampler_setup
 from tests.rollout import fake_vllm
-from tests.stages.test_large_runs import align, raft
+from tests.stages.test_large_runs import BRIEF, align, raft
 from tests.stages.test_rejection_sampling import work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
@@ -33,4 +33,4 @@ def test_a_run_with_vllm_never_gathers_the_layers_for_each_token(memory, reason,
 def test_an_earlier_reference_policy_needs_only_one_layer_at_a_time(monkeypatch):
     monkeypatch.delattr(Engine, "gathered")
     algorithm = "--algorithm online-dpo --update_reference_every_n_iterations 2"
-    align(f"{algorithm} --deepspeed raft:zero3 --sampling_weights layers", 2)
+    align(f"{BRIEF} {algorithm} --deepspeed raft:zero3 --sampling_weights layers", 2)
