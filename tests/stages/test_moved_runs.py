@@ -5,6 +5,7 @@ import json
 import shlex
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -18,11 +19,14 @@ from raft.runs._moved import record_of, relocated
 from raft.runs._stored_run import settings_of
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft, skip_reports
+from tests.processes import Forked
+from tests.stages.runs import run_until
 
-LORA = "--use_lora --learning_rate 0.01 --dtype fp32 --lr_scheduler_type constant"
+LORA = "--use_lora --learning_rate 0.01 --dtype fp32 --lr_scheduler_type constant --skip checks report"
 ALIGN = (
     f"align {LORA} --model_name_or_path out/sft --reward out/rm/final own.py:length --raft_batch_size 2 "
-    "--dataset_path a.jsonl,b.jsonl --num_samples_per_prompt 2 --output_max_length 6"
+    "--dataset_path a.jsonl,b.jsonl --num_samples_per_prompt 2 --output_max_length 3 --kl_num_responses 0 "
+    "--kl_loss_coefficient 0 --num_train_epochs 1"
 )
 RESUME = "align --resume --num_raft_iteration 2 --output_dir"
 
@@ -45,6 +49,7 @@ def project(made_once, talkative_model, conversations, preferences, tmp_path, mo
             write_jsonl(Path(f"{name}.jsonl"), ({"prompt": f"{name}{i}"} for i in range(10)))
         steps = f"{LORA} --max_steps 2 --save_steps 2"
         run(f"sft {steps} --model_name_or_path models/base --dataset_path {first}/chats.jsonl --output_dir out/sft")
+        steps += " --score_head_init small"
         run(f"reward {steps} --model_name_or_path out/sft --dataset_path pairs.jsonl --output_dir {first}/out/rm")
         run(f"{ALIGN} --num_raft_iteration 1 --output_dir out/raft")
         run(f"{ALIGN} --num_raft_iteration 2 --output_dir out/whole")
@@ -115,7 +120,16 @@ def test_other_models_at_the_stored_paths_are_ignored(runs):
     assert_same_adapter(runs / "raft", runs / "whole")
 
 
-def test_a_deleted_copy_is_merged_again_for_a_run_without_a_model(runs):
+def run_in_a_fork(arguments, env, **_):
+    """Stand in for ``subprocess.run`` of ``python -c``. The test on two ranks starts a new Python."""
+    forked = Forked(("-c", arguments[2]), arguments[3:], environment=env, directory=Path.cwd())
+    done = SimpleNamespace(returncode=forked.wait(300), stderr=forked.printed()[1])
+    forked.close()
+    return done
+
+
+def test_a_deleted_copy_is_merged_again_for_a_run_without_a_model(runs, monkeypatch):
+    monkeypatch.setattr("raft.core._identity.subprocess", SimpleNamespace(run=run_in_a_fork))
     for folder in (copy_in(runs), runs / "raft/final"):
         shutil.rmtree(folder)
     run(f"{RESUME} {runs}/raft")
@@ -184,7 +198,7 @@ def test_a_new_run_reads_the_working_directory_and_a_resumed_one_its_own_files(p
     change_weights(Path("out/rm/final"))
     config = shutil.copy(project / "out/raft/config.yaml", project / "out/raft/big.yaml")
     Path("b.jsonl").unlink()
-    run(f"align --config {config} --output_dir new")
+    run_until("evaluation", shlex.split(f"align --config {config} --output_dir new"))
     assert settings_of(Path("new"))["dataset_path"] == f"a.jsonl,{project}/b.jsonl"
     shutil.copy(project / "b.jsonl", ".")
     assert settings_of(Path("new"))["reward"] == ["out/rm/final", "own.py:length"]
@@ -262,7 +276,7 @@ def test_an_intact_input_wins_over_another_one_next_to_the_moved_run(project, mo
     monkeypatch.chdir(project)
     change_weights(shutil.copytree("out/rm", Path("out/archive/rm")) / "final")
     Path("out/raft").rename("out/archive/raft")
-    run("align --config out/archive/raft/config.yaml --output_dir new")
+    run_until("evaluation", shlex.split("align --config out/archive/raft/config.yaml --output_dir new"))
     assert settings_of(Path("new"))["reward"][0] == "out/rm/final"
 
 

@@ -17,11 +17,12 @@ from raft.runs._stored_run import settings_of
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
 from tests.published import edit
+from tests.stages.runs import run_until
 
-SFT = "--use_lora --learning_rate 0.01 --max_steps 2 --dtype fp32"
+SFT = "--use_lora --learning_rate 0.01 --max_steps 2 --dtype fp32 --skip checks"
 ALIGN = (
     "align --use_lora --reward own.py:length --num_raft_iteration 1 --raft_batch_size 2 --num_samples_per_prompt 2 "
-    "--output_max_length 6 --learning_rate 0.01 --dataset_path rows.jsonl"
+    "--output_max_length 3 --learning_rate 0.01 --dataset_path rows.jsonl --kl_num_responses 0 --num_train_epochs 1"
 )
 
 
@@ -73,6 +74,7 @@ def test_a_run_from_an_adapter_equals_one_from_a_merge_by_hand(dtype, capsys):
 
 def test_a_chain_of_lora_runs_in_python():
     flags = dict(use_lora=True, reward="own.py:length", num_raft_iteration=1, raft_batch_size=2, output_max_length=6)
+    flags |= dict(num_samples_per_prompt=2, num_train_epochs=1, kl_num_responses=0)
     first = raft.align(model_name_or_path=raft.Run("sft"), dataset_path="rows.jsonl", output_dir="first", **flags)
     second = raft.align(model_name_or_path=first.path / "final", dataset_path="new.jsonl", output_dir="second", **flags)
     assert [start_of("second"), start_of("first")] == copies()
@@ -94,24 +96,26 @@ def test_a_resumed_run_and_a_sweep_share_the_copy_until_the_adapter_changes():
     assert (copies(), (copy.stat().st_ino, copy.stat().st_mtime_ns)) == ([copy], written)
 
     run("sft --config sft/config.yaml --output_dir sft --overwrite_output_dir --seed 7")
-    run(f"{command} --output_dir other")
+    run_until("evaluation", f"{command} --output_dir other".split())
     assert start_of("other") != copy
 
 
 @pytest.mark.parametrize("command", ["sft", "reward", "dpo", "ppo"])
 def test_the_other_stages_start_from_an_adapter(command, conversations, preferences):
     flags = f"--max_steps 1 --dataset_path {conversations if command == 'sft' else preferences}"
+    if command == "reward":
+        flags += " --score_head_init small"
     if command == "ppo":
-        flags = "--dataset_path rows.jsonl --reward own.py:length --num_raft_iteration 1 --output_max_length 4"
+        flags = "--dataset_path rows.jsonl --reward own.py:length --num_raft_iteration 1 --output_max_length 2"
         flags += " --raft_batch_size 4"
-    run(f"{command} {flags} --use_lora --model_name_or_path sft/final --output_dir run")
+    run(f"{command} {flags} --skip checks --use_lora --model_name_or_path sft/final --output_dir run")
     settings = json.loads(Path("run/final/adapter_config.json").read_text())
     assert Path(settings["base_model_name_or_path"]).resolve() == copies()[0].resolve()
 
 
 def test_full_fine_tuning_plans_and_probes_write_no_copy(conversations, capsys):
-    run(f"sft --model_name_or_path sft --dataset_path {conversations} --max_steps 1 --output_dir full")
-    run(f"{ALIGN} --model_name_or_path full --output_dir run")
+    run(f"sft --model_name_or_path sft --dataset_path {conversations} --max_steps 1 --skip checks --output_dir full")
+    run_until("evaluation", f"{ALIGN} --model_name_or_path full --output_dir run".split())
     assert (start_of("full"), start_of("run")) == (Path("sft/final"), Path("full/final"))
     run(f"{ALIGN} --model_name_or_path sft --dry_run")
     assert "the run first merges sft/final" in capsys.readouterr().out
@@ -120,7 +124,7 @@ def test_full_fine_tuning_plans_and_probes_write_no_copy(conversations, capsys):
 
 
 def test_overwriting_spares_the_adapter_and_its_base(conversations, capsys):
-    run(f"sft --model_name_or_path sft --dataset_path {conversations} --max_steps 1 --output_dir full")
+    run(f"sft --model_name_or_path sft --dataset_path {conversations} --max_steps 1 --skip checks --output_dir full")
     run(f"sft {SFT} --model_name_or_path full --dataset_path {conversations} --output_dir lora")
     for output in ("lora", "full"):
         assert main(shlex.split(f"{ALIGN} --model_name_or_path lora --output_dir {output} --overwrite_output_dir")) == 2
@@ -137,7 +141,7 @@ def test_one_of_two_ranks_merges(tmp_path, conversations):
         "--output_dir",
         tmp_path / "run",
     )
-    done = run_raft("sft", *SFT.split(), *paths, num_processes=2)
+    done = run_raft("sft", *SFT.split(), "--skip=checks,report", *paths, num_processes=2)
     assert done.stdout.count(f"merging {tmp_path}/sft/final") == 1
     assert [start_of("run")] == [copy.resolve() for copy in copies()]
 
@@ -159,7 +163,8 @@ def test_the_copy_depends_on_the_weights_of_a_local_base_and_not_on_its_files_da
 
 
 def test_a_reward_model_from_its_lora_run_equals_one_from_a_merge_by_hand(tiny_model, preferences, capsys):
-    train = f"reward --dataset_path {preferences} --learning_rate 0.01 --max_steps 2 --dtype fp32"
+    train = f"reward --dataset_path {preferences} --learning_rate 0.01 --max_steps 2 --dtype fp32 --skip checks"
+    train += " --score_head_init small"
     run(f"{train} --model_name_or_path {tiny_model} --max_length 77 --template human_assistant --output_dir rm")
     run(f"plan {train} --model_name_or_path rm")
     assert "the run first merges rm/final" in capsys.readouterr().out

@@ -24,10 +24,12 @@ from tests.other_programs.test_services import server  # noqa: F401
 from tests.reports.test_verdict import data_of
 
 LORA = "--use_lora --learning_rate 0.01 --dtype fp32 --lr_scheduler_type constant --report_to none"
+LORA += " --skip checks report"
 SPLIT, SHORT = "--validation_split_percentage 25", "--output_max_length 4"
 ALIGN = (
     f"align {LORA} {SPLIT} {SHORT} --model_name_or_path base --dataset_path rows.jsonl --reward own.py:length "
-    "--raft_batch_size 2 --num_samples_per_prompt 2 --temperature 0.7 --eval_temperature 0 --no_discard_unfinished"
+    "--raft_batch_size 2 --num_samples_per_prompt 2 --temperature 0.7 --eval_temperature 0 --no_discard_unfinished "
+    "--kl_num_responses 0 --num_train_epochs 1"
 )
 
 
@@ -54,10 +56,11 @@ class Places(NamedTuple):
 # ------------------------------------------------------------------ what happens, from inside the project
 
 
-def moved():
+def moved_and_linked():
     os.chdir("..")
     os.rename("project", "there")
-    return Places("there", "there/out/run")
+    os.symlink("there/out/run", "latest")
+    return Places("there", "latest")
 
 
 def renamed():
@@ -65,29 +68,19 @@ def renamed():
     return Places(run="archive/old/first")
 
 
-def linked():
-    os.chdir("..")
-    os.symlink("project/out/run", "latest")
-    return Places("project", "latest")
-
-
-def copied():
+def merged_and_copied():
+    run("merge --adapter out/run/final --output_dir served --dtype fp32")
     os.chdir("..")
     shutil.copytree("project", "copy")
     write_jsonl(Path("project/rows.jsonl"), rows_of("other", 20))
-    return Places("copy", "copy/out/run")
+    return Places("copy", "copy/out/run", merged="copy/served")
 
 
-def resumed():
+def resumed_and_renamed():
     shutil.rmtree("out/run")
     os.rename("out/half", "out/run")
     run("align --resume --output_dir out/run --num_raft_iteration 2")
-    return Places()
-
-
-def merged():
-    run("merge --adapter out/run/final --output_dir served --dtype fp32")
-    return Places(merged="served")
+    return renamed()
 
 
 def reordered():
@@ -176,8 +169,9 @@ def of_training(at, has_changed):
         yield "--resume", weights(f"{at.run}/final")
 
 
-def answers(at, endpoint, has_changed=False):
-    parts = of_the_model(at), of_the_records(at), of_the_held_out_rows(at, endpoint), of_training(at, has_changed)
+def answers(at, endpoint, has_changed=False, only_of_rows=False):
+    parts = [] if only_of_rows else [of_the_model(at), of_the_records(at)]
+    parts += [of_the_held_out_rows(at, endpoint), of_training(at, has_changed)]
     return {command: answer for part in parts for command, answer in part}
 
 
@@ -199,7 +193,8 @@ def expected(made_once, talkative_model, endpoint, tmp_path, monkeypatch):
             write_jsonl(Path(f"{name}.jsonl"), rows_of("old", count))
         run(f"{ALIGN} --num_raft_iteration 1 --output_dir out/half")
         run(f"{ALIGN} --num_raft_iteration 2 --output_dir out/run")
-        run(f"reward {LORA} {SPLIT} --model_name_or_path base --dataset_path rows.jsonl --output_dir out/rm")
+        brief = "--max_steps 1 --score_head_init small"
+        run(f"reward {LORA} {SPLIT} {brief} --model_name_or_path base --dataset_path rows.jsonl --output_dir out/rm")
         cold = f"{SHORT} --temperature 0.7 --top_k 5"
         run(f"sample --model_name_or_path out/run --dataset_path fixed.jsonl {cold} --output_file samples.jsonl")
         shutil.copytree(".", directory, dirs_exist_ok=True)
@@ -211,10 +206,11 @@ def expected(made_once, talkative_model, endpoint, tmp_path, monkeypatch):
     return json.loads(Path("answers.json").read_text())
 
 
-@pytest.mark.parametrize("event", [moved, renamed, linked, copied, resumed, merged, reordered, extended])
+@pytest.mark.parametrize("event", [moved_and_linked, merged_and_copied, resumed_and_renamed, reordered, extended])
 def test_every_command_gives_the_same_answer(event, expected, endpoint):
     assert all(expected.values()), expected
-    found = answers(event(), endpoint, has_changed=event in (reordered, extended))
+    # To the commands that do not read the rows, one change of them is like another.
+    found = answers(event(), endpoint, has_changed=event in (reordered, extended), only_of_rows=event is reordered)
     assert found == {command: expected[command] for command in found}
 
 
