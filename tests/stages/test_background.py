@@ -2,7 +2,7 @@
 
 import errno
 import shlex
-import time
+import threading
 from pathlib import Path
 
 import pytest
@@ -11,22 +11,35 @@ from transformers import AutoModelForCausalLM
 from raft.cli import main
 from raft.engine import state as state_module
 from raft.runs import manifest
+from raft.runs.backlog import Backlog
 from raft.runs.files import read_jsonl
-from tests.conftest import run_raft
+from tests.stages.runs import run_many
 from tests.stages.test_rejection_sampling import ALIGN, align, assert_same, work  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("no_curves")
+pytestmark = pytest.mark.usefixtures("no_reports")
 
 BESIDE = "--write_in_background true"
+SMALL = "--output_max_length 3 --num_eval_prompts 2 --kl_num_responses 0"
 
 
 @pytest.fixture(autouse=True)
 def slow_disk(monkeypatch):
-    """The next iteration trains before a checkpoint is written."""
-    finish = state_module.StateFiles.finish
-    monkeypatch.setattr(
-        state_module.StateFiles, "finish", lambda one, path: time.sleep(0.4 * one.defers) or finish(one, path)
-    )
+    """The next iteration trains before a checkpoint is written, unless the loop waits for it."""
+    finish, wait, is_awaited = state_module.StateFiles.finish, Backlog.wait, threading.Event()
+
+    def finish_late(files, path):
+        is_awaited.wait(0.4 * files.defers)
+        return finish(files, path)
+
+    def wait_openly(backlog, **options):
+        is_awaited.set()
+        try:
+            wait(backlog, **options)
+        finally:
+            is_awaited.clear()
+
+    monkeypatch.setattr(state_module.StateFiles, "finish", finish_late)
+    monkeypatch.setattr(Backlog, "wait", wait_openly)
 
 
 def contents(run):
@@ -40,7 +53,7 @@ def contents(run):
     "flags", ["--dtype bf16 --export_every_n_iterations 1", "--deepspeed raft:zero3 --save_steps 1"]
 )
 def test_a_full_disk_stops_the_run_and_it_resumes_from_the_copy(flags, monkeypatch, capsys):
-    flags += " --output_max_length 4 --num_eval_prompts 2 --save_every_n_iterations 1"
+    flags += f" {SMALL} --save_every_n_iterations 1"
     align(flags, 3, out="plain")
     write = manifest.write_manifest
 
@@ -63,7 +76,7 @@ def test_weights_are_not_read_back_with_or_without_room_for_a_copy(memory, monke
     read, entry = [], manifest._entry
     monkeypatch.setattr(state_module, "free_memory", lambda *_: memory)
     monkeypatch.setattr(manifest, "_entry", lambda path: read.append(path.suffix) or entry(path))
-    align(BESIDE)
+    align(f"{SMALL} {BESIDE}")
     assert ".pt" not in read
     assert manifest.find_corruption(Path("run/checkpoints/000001")) is None
     assert ".pt" in read
@@ -75,7 +88,7 @@ def test_rounded_and_exact_weights_are_exported_from_a_copy_and_best_shares_thos
     Path("f.py").write_text(
         "def later(responses, trainer_state): return [99 * trainer_state.global_step] * len(responses)"
     )
-    flags = "--reward f.py:later --learning_rate 1e-5 --output_max_length 4 --num_eval_prompts 2"
+    flags = f"--reward f.py:later --learning_rate 1e-5 {SMALL}"
     align(flags, out="plain")
     align(f"{flags} {BESIDE}")
     assert contents("run") == contents("plain")
@@ -89,9 +102,11 @@ def test_rounded_and_exact_weights_are_exported_from_a_copy_and_best_shares_thos
 
 
 def test_two_ranks():
+    commands = []
     for name, flags in (("plain", "3"), ("run", f"2 {BESIDE}"), ("run", f"3 {BESIDE} --resume")):
         line = f"{ALIGN} --deepspeed raft:zero2 --pool_iterations 2 --output_dir {name} --num_raft_iteration {flags}"
-        line += " --kl_num_responses 0 --output_max_length 4 --num_eval_prompts 2"
+        line += f" {SMALL} --eval_every_n_iterations 0 --skip report"
         own = ("tiny", "prompts.", "r.py", name)
-        run_raft(*(Path.cwd() / word if word.startswith(own) else word for word in line.split()), num_processes=2)
+        commands.append([Path.cwd() / word if word.startswith(own) else word for word in line.split()])
+    run_many(Path.cwd(), commands, num_processes=2)
     assert_same("run/final", "plain/final")

@@ -25,7 +25,10 @@ from tests.stages.test_rejection_sampling import ALIGN, align, assert_same, samp
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 
-SLOTS = "--inference_batch_size_per_device 2 --num_eval_prompts 1"
+SLOTS = (
+    "--inference_batch_size_per_device 2 --num_eval_prompts 1 --output_max_length 3 --num_train_epochs 1 "
+    "--kl_num_responses 0 --skip report"
+)
 FUNCTIONS = """
 import json, threading
 

@@ -31,11 +31,12 @@ def flags(
     model, data = tmp_path / "model", {"sft": conversations, "reward": preferences, "align": prompts}
     shutil.copytree(tiny_model, model)
     common = ["--model_name_or_path", str(model), "--output_dir", str(tmp_path / "out/run"), "--dtype", "fp32"]
-    common += ["--max_steps", "1", "--per_device_train_batch_size", "4"]
+    common += ["--max_steps", "1", "--per_device_train_batch_size", "4", "--skip", "checks"]
     found = {command: [*common, "--dataset_path", path] for command, path in data.items()}
+    found["reward"] += ["--score_head_init", "small"]
     found["align"] += ["--reward_model_or_path", tiny_reward_model, "--num_raft_iteration", "1", "--raft_batch_size"]
     found["align"] += ["2", "--num_samples_per_prompt", "2", "--output_max_length", "4", "--num_eval_prompts", "2"]
-    found["align"] += ["--no_reward_self_test"]
+    found["align"] += ["--no_reward_self_test", "--kl_num_responses", "0"]
     return found
 
 
@@ -108,6 +109,7 @@ def test_generation_settings_that_cannot_be_saved(
         raise ValueError("flux_p is not a number")
 
     monkeypatch.setattr(GenerationConfig, "save_pretrained", refuse)
+    flags[command] += ["--skip", "report"]
     if command == "reward":
         assert cli.main([command, *flags[command]]) == 0
         return
@@ -128,6 +130,7 @@ def test_a_disk_that_is_too_small(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """The run needs what its plan says without extras; files of an earlier start count as free space."""
+    flags[command] += ["--skip", "report"]
     off = ["--skip=best", "--save_every_n_iterations=0" if command == "align" else "--save_steps=0"]
     assert cli.main(["plan", command, *flags[command], *off, "--json"]) == 0
     planned = sum(json.loads(capsys.readouterr().out.splitlines()[-1])["disk"].values())
@@ -224,6 +227,7 @@ def test_sampling_settings_without_do_sample_and_another_turn_end(
     """As in published models. Training and merging keep the temperature, but not what evaluation ignores."""
     from transformers import AutoModelForCausalLM
 
+    flags["sft"] += ["--skip", "report"]
     model = tmp_path / "model"
     settings = {"temperature": 0.6, "top_p": 0.9, "eos_token_id": 0, "bos_token_id": 1}
     (model / "generation_config.json").write_text(json.dumps(settings))

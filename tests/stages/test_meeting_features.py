@@ -48,8 +48,9 @@ class Random:
 BASE = (
     "--model_name_or_path model --dtype fp32 --dataset_path train.jsonl --eval_dataset_path held.jsonl "
     "--num_raft_iteration 1 --raft_batch_size 4 --num_samples_per_prompt 4 --output_max_length 8 --num_train_epochs 1 "
-    "--output_dir run"
+    "--output_dir run --kl_num_responses 0 --eval_every_n_iterations 0"
 )
+SHORT = "--output_max_length 2"
 
 
 @pytest.fixture(autouse=True)
@@ -84,7 +85,7 @@ def rates(rows):
     ],
 )
 def test_each_iteration_has_its_share_of_the_schedule_whatever_its_steps(flags):
-    rows = align(f"{flags} --num_raft_iteration 3 --learning_rate 1e-4 --per_device_train_batch_size 3")
+    rows = align(f"{flags} {SHORT} --num_raft_iteration 3 --learning_rate 1e-4 --per_device_train_batch_size 3")
     counts = [math.ceil(kept / 3) for kept in column(rows, "samples/num_selected")]
     assert len(counts) == 3
     assert rates(rows) == pytest.approx([1e-4 * (1 - (i + j / n) / 3) for i, n in enumerate(counts) for j in range(n)])
@@ -92,12 +93,12 @@ def test_each_iteration_has_its_share_of_the_schedule_whatever_its_steps(flags):
 
 def test_grpo_reaches_the_end_of_its_schedule_with_few_responses_that_have_a_signal():
     flags = "--algorithm grpo --raft_batch_size 8 --updates_per_iteration 32 --num_raft_iteration 2 --learning_rate 1"
-    assert rates(align(flags, "own.py:mostly")) == pytest.approx([1 - i / 16 for i in range(16)])
+    assert rates(align(f"{flags} {SHORT}", "own.py:mostly")) == pytest.approx([1 - i / 16 for i in range(16)])
 
 
 def test_max_steps_still_ends_such_a_run_at_the_end_of_its_schedule():
     flags = "--keep_per_prompt all --candidates column:many --num_raft_iteration 3 --learning_rate 1e-4 --max_steps 4"
-    assert rates(align(flags)) == pytest.approx([1e-4, 0.75e-4, 0.5e-4, 0.25e-4])
+    assert rates(align(f"{flags} {SHORT}")) == pytest.approx([1e-4, 0.75e-4, 0.5e-4, 0.25e-4])
 
 
 def test_dynamic_sampling_hides_no_reward_and_takes_only_better_candidates():
@@ -124,15 +125,15 @@ def test_an_environment_with_new_tasks_counts_beside_rules():
 
 
 def test_judges_score_only_what_is_recorded():
-    align("--judge own.py:counted --eval_samples_per_prompt 4")
+    align(f"{SHORT} --judge own.py:counted --eval_samples_per_prompt 4")
     assert len(Path("calls").read_text()) == 2 * 4
 
 
 def test_a_resumed_run_notices_other_questions(capsys):
     write_jsonl(Path("quiz.jsonl"), [{"prompt": "1 + 1", "answer": "2"}])
-    align("--benchmark quiz.jsonl")
+    align(f"{SHORT} --benchmark quiz.jsonl")
     write_jsonl(Path("quiz.jsonl"), [{"prompt": "1 + 1", "answer": "3"}])
-    align("--resume --num_raft_iteration 2", code=2)
+    align(f"{SHORT} --resume --num_raft_iteration 2", code=2)
     assert "--benchmark: contents differ" in capsys.readouterr().err
 
 
@@ -146,7 +147,7 @@ def test_lm_eval_leaves_the_global_generators_alone():
 
 @pytest.mark.parametrize("background", ["false", "true"])
 def test_a_checkpoint_does_not_depend_on_work_that_a_killed_run_began_later(background, capsys):
-    flags = "--num_raft_iteration 3 --reward_batch_size 4 --eval_every_n_iterations 0 --save_every_n_iterations 0"
+    flags = f"{SHORT} --num_raft_iteration 3 --reward_batch_size 4 --save_every_n_iterations 0"
     flags += f" --write_in_background {background}"
     Path("die").touch()
     align(flags, "own.py:dies", code=130)
@@ -186,7 +187,8 @@ def test_the_second_algorithm_has_the_defaults_and_the_reference_that_it_has_alo
 
     monkeypatch.setattr(NativeBackend, "generate", noting)
     flags = "--algorithm raft,online-dpo --switch_when 1 --num_raft_iteration 3 --lr_scheduler_type constant"
-    assert rates(align(f"{flags} --eval_every_n_iterations 0")) == [2e-6, 5e-7, 5e-7]
+    flags += f" {SHORT} --kl_num_responses 2"
+    assert rates(align(flags)) == [2e-6, 5e-7, 5e-7]
     assert temperatures == [0.5, 1.0, 1.0, 1.0, 0.5]
     rows = align(f"{flags} --overwrite_output_dir --learning_rate 0.01 --update_reference_every_n_iterations 3")
     assert rates(rows) == [0.01] * 3
@@ -204,14 +206,15 @@ def test_data_rules_leave_the_sampler_alone_also_on_resume(monkeypatch):
     stream, calls = NativeBackend.stream, []
     monkeypatch.setattr(NativeBackend, "stream", lambda *arguments: calls.append(1) or stream(*arguments))
     with interrupted("checkpoint", 1, signal.SIGTERM):
-        align("--data_rules 2 --inference_batch_size_per_device 5 --num_raft_iteration 2", code=143)
+        align(f"{SHORT} --data_rules 2 --inference_batch_size_per_device 5 --num_raft_iteration 2", code=143)
     calls.clear()
-    align("--resume --num_raft_iteration 2")
+    align(f"{SHORT} --resume --num_raft_iteration 2")
     assert calls
 
 
 def test_a_run_still_takes_the_arguments_and_has_the_verbs_of_0_2_0():
-    config, directory = open_run(parse(AlignConfig, f"{BASE} --reward own.py:mixed".split(), prog=""), "align")
+    flags = f"{SHORT} --kl_num_responses 2"
+    config, directory = open_run(parse(AlignConfig, f"{BASE} {flags} --reward own.py:mixed".split(), prog=""), "align")
     loaded = load_run(config, directory, algorithm_of(config), RunReporter(directory, config))
     run = OnPolicyRun(*(getattr(loaded, one.name) for one in fields(Loaded) if not one.kw_only))
     with started(run):
@@ -223,5 +226,5 @@ def test_a_run_still_takes_the_arguments_and_has_the_verbs_of_0_2_0():
         run.checkpoint()
         run.finish()
     by_hand = Path("run/final/model.safetensors").read_bytes()
-    align("--overwrite_output_dir")
+    align(f"{flags} --overwrite_output_dir")
     assert Path("run/final/model.safetensors").read_bytes() == by_hand

@@ -15,6 +15,7 @@ from raft.onpolicy.cut_off import cut_off_warning
 from raft.rewards.models.contract import RewardContract
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.reports.page_runs import data_of
+from tests.stages.runs import run_until
 
 CODE = """
 def never(responses, gold): return [0.0] * len(responses)
@@ -37,11 +38,12 @@ class Game:
     def reset(self, gold, **row): pass
     def get_reward(self): return 1.0
 """
-BASE = (
+WITH_PAGE = (
     "align --model_name_or_path model --dtype fp32 --dataset_path train.jsonl --eval_dataset_path held.jsonl "
     "--num_raft_iteration 2 --raft_batch_size 8 --num_samples_per_prompt 4 --output_max_length 4 --num_train_epochs 1 "
     "--kl_num_responses 0 --output_dir run --overwrite_output_dir"
 )
+BASE = f"{WITH_PAGE} --skip report"
 
 
 @pytest.fixture(autouse=True)
@@ -75,12 +77,13 @@ def test_the_default_reward_is_named_with_its_accuracy(command, tiny_reward_mode
     folder = shutil.copytree(tiny_reward_model, tmp_path_factory.mktemp("included") / "helpful")
     RewardContract(accuracy=shipped["accuracy"], num_pairs=shipped["num_pairs"]).save(folder)
     monkeypatch.setitem(resources.FILES, "helpful", str(folder))
-    for line in (BASE, "score --dataset_path run/iterations/0001/selected.jsonl"):
+    once = f"{BASE} --num_raft_iteration 1 --raft_batch_size 2 --no_reward_self_test"
+    for line in (once, "score --dataset_path run/iterations/0001/selected.jsonl"):
         printed = command(line)
         assert printed.count("the included 135M model, which is right on 64% of held-out pairs") == 1
         assert "to choose another: --reward_model_or_path MODEL, or --reward" in printed
         assert "sample_id" not in "".join(re.findall("does not see.*", printed))
-    assert "135M" not in command(f"{BASE} --reward_model_or_path {tiny_reward_model}")
+    assert "135M" not in command(f"{once} --reward_model_or_path {tiny_reward_model}")
 
 
 @pytest.mark.parametrize(
@@ -89,14 +92,13 @@ def test_the_default_reward_is_named_with_its_accuracy(command, tiny_reward_mode
         ("", "Raise that limit."),  # --discard_unfinished would leave nothing to train on
         ("--algorithm raft++", "Raise that limit."),
         ("--no_discard_unfinished", "Raise that limit."),
-        ("--algorithm grpo", None),  # all are cut off, so none is favoured for it
         ("--output_min_length 4", None),
         ("--template raw", None),
         ("--discard_unfinished", None),
     ],
 )
 def test_a_model_that_never_stops(command, flags, remedy):
-    printed = command(f"{BASE} --reward own.py:cut {flags}")
+    printed = command(f"{BASE} --reward own.py:cut --num_samples_per_prompt 2 {flags}")
     warning = "8 of the 8 selected responses were cut off at --output_max_length 4, so the model learns not to stop"
     assert printed.count("learns not to stop") == printed.count(f"{warning}. {remedy}")
     assert printed.count("learns not to stop") == bool(remedy)
@@ -104,7 +106,7 @@ def test_a_model_that_never_stops(command, flags, remedy):
 
 
 def test_discarding_cut_off_responses_is_proposed_if_it_leaves_some(command, talkative_model):
-    line = f"{BASE} --model_name_or_path {talkative_model} --reward own.py:cut"
+    line = f"{BASE} --model_name_or_path {talkative_model} --reward own.py:cut --num_raft_iteration 1"
     assert "or add --discard_unfinished." in command(f"{line} --no_discard_unfinished")
     assert "learns not to stop" not in command(f"{line} --discard_unfinished")
     assert read_jsonl(Path("run/iterations/0001/selected.jsonl"))
@@ -119,7 +121,7 @@ def test_a_warning_about_all_responses_leaves_the_one_about_the_selected(command
         return cut_off_warning(config, samples, is_raw=is_raw)
 
     monkeypatch.setattr("raft.onpolicy.run.cut_off_warning", warning)
-    printed = command(f"{BASE} --reward own.py:cut --num_raft_iteration 4")
+    printed = command(f"{BASE} --reward own.py:cut --num_raft_iteration 4 --num_samples_per_prompt 2")
     assert printed.count("the reward sees hardly a complete one") == printed.count("learns not to stop") == 1
 
 
@@ -143,14 +145,18 @@ def test_episodes_at_the_last_turn(command, tiny_model, monkeypatch, turn, flags
         "raft.rollout.decoding.backend.NativeBackend.generate",
         lambda self, prompts, rows, *others: [GeneratedResponse(tokens, "eos") for _ in rows],
     )
-    printed = command(f"{BASE} --reward own.py:cut {flags} --max_turns 2 --output_max_length 120")
+    sizes = "--max_turns 2 --output_max_length 120 --num_eval_prompts 2 --raft_batch_size 2 --num_samples_per_prompt 2"
+    printed = command(f"{BASE} --reward own.py:cut {flags} {sizes}")
     assert {row["finish_reason"] for row in read_jsonl(Path("run/iterations/0001/selected.jsonl"))} == {"length"}
     assert printed.count("learns not to stop") == printed.count("cut off at --max_turns 2") == count
 
 
 @pytest.mark.parametrize("flags", ["never", "never --template raw", "cut --algorithm grpo"])
 def test_a_limit_that_cuts_off_every_response_is_named(command, flags):
-    assert command(f"{BASE} --reward own.py:{flags}").count("of the 32 responses were cut off at --output_max_len") == 1
+    printed = command(f"{BASE} --reward own.py:{flags}")
+    assert printed.count("of the 32 responses were cut off at --output_max_len") == 1
+    assert "learns not to stop" not in printed  # all are cut off, so none is favoured for it
+    assert not re.search(r"\bnan\b", printed + Path("run/final/README.md").read_text())
 
 
 def test_a_reward_that_is_always_zero_and_discards_of_correct_answers_are_named(command):
@@ -160,7 +166,7 @@ def test_a_reward_that_is_always_zero_and_discards_of_correct_answers_are_named(
 
 
 def test_no_correct_answer(command):
-    printed = command(f"{BASE} --reward own.py:never --kl_num_responses 2")
+    printed = command(f"{WITH_PAGE} --reward own.py:never --kl_num_responses 2")
     # Wilson's upper bound for 0 of n is z^2 / (n + z^2) = 3.841 / 15.841.
     assert "iteration 0: held-out accuracy 0.0% (95% interval 0.0% to 24.2%)\n" in printed
     assert "iteration 1: 0.0% of 32 correct, 4 tokens per response\n" in printed
@@ -174,7 +180,7 @@ def test_no_correct_answer(command):
 
 
 def test_a_reward_of_zero_and_one_is_a_proportion(command):
-    printed = command(f"{BASE} --reward own.py:half --judge own.py:unknown")
+    printed = command(f"{WITH_PAGE} --reward own.py:half --judge own.py:unknown --num_raft_iteration 1")
     assert "held-out reward 0.500 (95% interval 0.254 to 0.746)" in printed  # Wilson's for 6 of 12
     compared = command(
         "compare --models model run/final --dataset_path held.jsonl --reward own.py:half --max_new_tokens 2"
@@ -183,7 +189,7 @@ def test_a_reward_of_zero_and_one_is_a_proportion(command):
 
 
 def test_partial_credit_is_shown_next_to_the_accuracy(command):
-    printed = command(f"{BASE} --reward own.py:graded,correct=1")
+    printed = command(f"{WITH_PAGE} --reward own.py:graded,correct=1 --num_raft_iteration 1")
     assert re.search(r"iteration 1: \S+ of 32 correct, mean reward 0\.\d+", printed)
     assert "\naccuracy  " in printed
     assert "\nmean reward  " in printed
@@ -198,8 +204,9 @@ def test_partial_credit_is_shown_next_to_the_accuracy(command):
         ("--environment own.py:Game --discard_rule own.py:graded", "topic, easy"),
     ],
 )
-def test_only_columns_that_nothing_reads_are_named(command, flags, unused):
-    printed = command(f"{BASE} --num_raft_iteration 1 --raft_batch_size 2 {flags}")
+def test_only_columns_that_nothing_reads_are_named(flags, unused, capsys):
+    run_until("evaluation", shlex.split(f"{BASE} {flags}"))
+    printed = "".join(capsys.readouterr())
     assert re.findall(r"columns that the model does not see: (.*) \(", printed) == [unused] * 2
 
 
@@ -217,6 +224,7 @@ def test_bars_move_before_any_response_ends(command, monkeypatch, flags):
     monkeypatch.setattr(progress, "SECONDS_PER_LINE", 0.0)
     monkeypatch.setattr("raft.onpolicy.training.tqdm", partial(progress.tqdm, mininterval=0))
     sizes = "--num_raft_iteration 1 --output_min_length 20 --output_max_length 20 --per_device_train_batch_size 2"
+    sizes += " --num_eval_prompts 1"
     printed = command(f"{BASE} --reward own.py:cut {sizes} {flags}")
     percents = [*map(int, re.findall(r"sampling, 32 responses: +(\d+)%", printed))]
     assert percents == sorted(percents)

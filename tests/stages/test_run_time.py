@@ -18,9 +18,11 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import ContractTokenizer
 from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from tests.conftest import CHAT_TEMPLATE
+from tests.stages.runs import copied_after
 
 DATED = "{{ strftime_now('%d %b %Y') }}\n" + CHAT_TEMPLATE
 MONDAY, TUESDAY = datetime(2026, 1, 5, 23, 59), datetime(2026, 1, 6, 0, 1)
+UNFITTED = ["--score_head_init", "zero", "--skip", "checks"]
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +52,7 @@ def model(tiny_model: str, tmp_path: Path) -> Path:
 def sft(model: Path, conversations: str, tmp_path: Path) -> list[object]:
     return [
         "sft", "--model_name_or_path", model, "--dataset_path", conversations, "--output_dir", tmp_path / "run",
-        "--dtype", "fp32", "--save_steps", 1, "--per_device_train_batch_size", 8,
+        "--dtype", "fp32", "--save_steps", 1, "--skip", "checks", "report", "--per_device_train_batch_size", 2,
     ]  # fmt: skip
 
 
@@ -112,11 +114,12 @@ def test_align_resumed_after_midnight(
         "align", "--model_name_or_path", model, "--reward_model_or_path", tiny_reward_model, "--dataset_path", prompts,
         "--dtype", "fp32", "--raft_batch_size", 2, "--num_samples_per_prompt", 2, "--output_max_length", 4,
         "--per_device_train_batch_size", 2, "--no_reward_self_test", "--reward_dtype", "fp32",
+        "--kl_num_responses", 0, "--num_train_epochs", 1, "--num_raft_iteration", 2,
     ]  # fmt: skip
     whole, broken = tmp_path / "whole", tmp_path / "broken"
-    assert at(MONDAY, monkeypatch, *flags, "--output_dir", whole, "--num_raft_iteration", 2) == 0
-    assert at(MONDAY, monkeypatch, *flags, "--output_dir", broken, "--num_raft_iteration", 1) == 0
-    assert at(TUESDAY, monkeypatch, *flags, "--output_dir", broken, "--num_raft_iteration", 2, "--resume") == 0
+    with copied_after(1, broken):
+        assert at(MONDAY, monkeypatch, *flags, "--output_dir", whole) == 0
+    assert at(TUESDAY, monkeypatch, *flags, "--output_dir", broken, "--resume") == 0
     name = "iterations/0002/samples.jsonl"
     assert environment(whole)["inputs"] == environment(broken)["inputs"]
     assert [json.loads(line)["prompt"] for line in (whole / name).read_text().splitlines()] == [
@@ -139,7 +142,6 @@ print(json.dumps(distributed.all_gather(clock.run_time().isoformat())))
 def test_all_ranks_have_the_time_of_the_first(sft: list[object], tmp_path: Path) -> None:
     from tests.conftest import run_ranks
 
-    sft[-1] = 4
     output = run_ranks(TWO, 2, *sft, "--max_steps", 1, timeout=200)
     assert json.loads(output.splitlines()[-1]) == ["2026-01-05T12:00:00"] * 2
 
@@ -148,7 +150,7 @@ def test_a_reward_model_formats_texts_with_the_time_of_its_training(
     model: Path, preferences: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flags = ["--model_name_or_path", model, "--dataset_path", preferences, "--output_dir", tmp_path / "run"]
-    flags += ["--dtype", "fp32", "--num_train_epochs", 4, "--learning_rate", 1e-3, "--no_use_lora"]
+    flags += ["--dtype", "fp32", "--num_train_epochs", 4, "--learning_rate", 1e-3, "--no_use_lora", *UNFITTED]
     assert at(MONDAY, monkeypatch, "reward", *flags) == 0
     final = tmp_path / "run/final"
     contract = RewardContract.load(str(final))
@@ -170,7 +172,8 @@ def test_a_reward_model_with_another_recorded_time_is_refused(
     from raft.core.errors import UserError
 
     flags = ["--model_name_or_path", model, "--dataset_path", preferences, "--output_dir", tmp_path / "run"]
-    assert at(MONDAY, monkeypatch, "reward", *flags, "--dtype", "fp32", "--max_steps", 1, "--no_use_lora") == 0
+    flags += ["--dtype", "fp32", "--max_steps", 1, "--no_use_lora", *UNFITTED]
+    assert at(MONDAY, monkeypatch, "reward", *flags) == 0
     path = tmp_path / "run/final/reward_model.json"
     found = json.loads(path.read_text())
     path.write_text(json.dumps(found | {"time": "2026-02-05T10:00:00"}))

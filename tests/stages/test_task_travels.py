@@ -24,8 +24,10 @@ from tests.published import edit, raft, run_card, scores
 ALIGN = (
     "align --model_name_or_path base --dataset_path rows.jsonl --eval_dataset_path held_out.jsonl --dtype fp32"
     " --num_raft_iteration 1 --raft_batch_size 2 --num_samples_per_prompt 2 --output_max_length 12 --eval_temperature 0"
-    " --kl_num_responses 0 --reward rising.py:of --learning_rate 1e-3 --output_dir run"
+    " --kl_num_responses 0 --reward rising.py:of --learning_rate 1e-3 --output_dir run --num_train_epochs 1"
+    " --skip report"
 )
+UNCHECKED = "--skip checks report"
 OF_BASE = {"do_sample": True, "temperature": 1.5, "top_k": 20, "top_p": 0.8, "repetition_penalty": 1.8}
 OF_BASE |= {"no_repeat_ngram_size": 1, "suppress_tokens": [*range(3, 200)], "_from_model_config": False}
 ASKED = "How do I get over jet lag?"  # the card's example
@@ -124,8 +126,8 @@ def test_the_schema_stands_where_it_stood_in_training(flags, capsys):
     assert by_card("run/final") == by_chat("run", ASKED)[0][0]["text"] == measured
     Path("shop.db").unlink()
     edit("run/final/tokenizer_config.json", training_task={"sql_schema": "other.db"})
-    assert by_chat("run", json.dumps({"prompt": "Hi", "schema": "S;"}))[1][0] == "S;\n\nHi"
-    assert by_chat("run", "Hi")[1][0] == "Hi"
+    assert by_chat("run", json.dumps({"prompt": "Hi", "schema": "S;"}), flags="--max_new_tokens 1")[1][0] == "S;\n\nHi"
+    assert by_chat("run", "Hi", flags="--max_new_tokens 1")[1][0] == "Hi"
     assert "The prompt has no schema" in capsys.readouterr().err
 
 
@@ -158,7 +160,7 @@ def test_sampled_evaluation_and_the_flags_of_chat(capsys):
 def test_a_supervised_model_has_its_template_until_the_next_run_has_none(stage):
     replies = {"response": "Shipping"} if stage == "sft" else {"chosen": "Shipping", "rejected": "Sales"}
     write_jsonl(Path("rows.jsonl"), [{"question": "Late", **replies}] * 2)
-    line = f"{stage} --dataset_path rows.jsonl --max_steps 1 --dtype fp32"
+    line = f"{stage} --dataset_path rows.jsonl --max_steps 1 --dtype fp32 {UNCHECKED}"
     raft(f"{line} --model_name_or_path base --output_dir first --prompt_template", "Sort: {question}")
     raft(f"{line} --model_name_or_path first/final --output_dir second")
     assert 'prompt = ("Sort: " + row["question"]).strip()' in Path("first/final/README.md").read_text()
@@ -183,8 +185,8 @@ def test_a_model_is_greedy_after_a_greedy_evaluation_and_can_still_sample():
     edit("run/final/generation_config.json", do_sample=True, temperature=1e-6)  # as 1.0.0 stored it
     write_jsonl(Path("pairs.jsonl"), [{"prompt": "Late", "chosen": "Shipping", "rejected": "Sales"}] * 2)
     line = "dpo --model_name_or_path run/final --dataset_path pairs.jsonl --max_steps 1 --kl_num_responses 0"
-    raft(f"{line} --dtype fp32 --output_dir full")
-    raft(f"{line} --dtype fp32 --output_dir adapter --use_lora")
+    raft(f"{line} {UNCHECKED} --dtype fp32 --output_dir full")
+    raft(f"{line} {UNCHECKED} --dtype fp32 --output_dir adapter --use_lora")
     raft("merge --adapter adapter/final --output_dir merged")
     for folder in ("full/final", "merged"):
         assert (num_different(folder), num_different(folder, do_sample=True)) == (1, 8), folder
@@ -205,7 +207,9 @@ def stored_as(model):
 def test_the_card_loads_an_adapters_base_as_training_did(flags, dtype):
     write_jsonl(Path("rows.jsonl"), [{"prompt": "Late", "response": "Shipping"}] * 2)
     line = "sft --model_name_or_path base --dataset_path rows.jsonl --max_steps 1 --use_lora --output_dir run"
-    raft(f"{line} --dtype {flags}")
+    raft(f"{line} {UNCHECKED} --dtype {flags}")
+    card = Path("run/final/README.md")
+    card.write_text(re.sub(r"max_new_tokens=\d+", "max_new_tokens=2", card.read_text()))  # the answer is not read
     assert stored_as(run_card("run/final", "Late")[0]["chat"].model) == dtype
 
 
@@ -214,7 +218,7 @@ def test_the_card_loads_an_adapters_base_as_training_did(flags, dtype):
 def test_the_card_loads_a_reward_model_as_training_did_and_scores_in_fp32(flags, dtype):
     write_jsonl(Path("pairs.jsonl"), [{"prompt": f"Late {i}", "chosen": "Yes", "rejected": "No"} for i in range(8)])
     line = "reward --model_name_or_path base --dataset_path pairs.jsonl --learning_rate 0.01 --output_dir run"
-    raft(f"{line} --dtype {flags}")
+    raft(f"{line} {UNCHECKED} --score_head_init transformers --dtype {flags}")
     names = run_card("run/final")[0]
     assert stored_as(names["model"]) == dtype if dtype else names["model"].dtype == torch.bfloat16
     score = names["score"]("Late", "Yes")
