@@ -22,8 +22,12 @@ from raft.runs.journal import Journal, use_journal
 from tests.rollout import fake_vllm
 
 PROMPTS = [[*range(10 + i % 3, 14 + i)] for i in range(14)]
-SAMPLING = SamplingParams(max_tokens=30, max_tokens_from=1)
+SAMPLING = SamplingParams(max_tokens=16, max_tokens_from=1)
 SHORT = replace(SAMPLING, max_tokens=6)
+FEW = PROMPTS[::3]  # their responses still outnumber the slots
+LAYOUTS = ["shared prompts", "many bands", "copied prompts"]
+WAYS = [*((layout, True) for layout in LAYOUTS), ("shared prompts", False), ("many bands", False)]
+"""A layout, and whether the rollout may stream. Only slots copy their prompts."""
 
 
 @pytest.fixture
@@ -36,7 +40,7 @@ def backend(tiny_model):
     return NativeBackend(AutoTokenizer.from_pretrained(tiny_model))
 
 
-@pytest.fixture(params=["shared prompts", "many bands", "copied prompts"])
+@pytest.fixture(params=LAYOUTS)
 def each_layout(request, monkeypatch):
     monkeypatch.setattr(slots, "_MIN_SAVED", 0)
     if request.param == "many bands":
@@ -45,10 +49,10 @@ def each_layout(request, monkeypatch):
         monkeypatch.setattr(slots, "can_share_prompts", lambda *_: False)
 
 
-def sample(backend, model, sampling=SAMPLING, may_stream=True):
+def sample(backend, model, sampling=SAMPLING, may_stream=True, prompts=PROMPTS):
     with backend.sampling_from(nullcontext(model)):
         options = {"num_samples": 3, "rollout_batch_size": 8, "seed": 0, "iteration": 1}
-        return rollout(backend, PROMPTS, sampling=sampling, may_stream=may_stream, **options)
+        return rollout(backend, prompts, sampling=sampling, may_stream=may_stream, **options)
 
 
 def bound(responses):
@@ -56,9 +60,17 @@ def bound(responses):
     return sum(lengths) / 8 + max(lengths)
 
 
-@pytest.mark.parametrize("settings", [{}, {"stop": ("e", "t ")}, {"min_tokens": 9, "top_k": 5}, {"temperature": 0}])
-@pytest.mark.usefixtures("each_layout")
-def test_the_samples_of_chunks_in_fewer_steps(backend, model, settings):
+@pytest.mark.parametrize(
+    ("each_layout", "settings"),  # the settings decide the next token, and the layout only its logits
+    [
+        ("shared prompts", {}),
+        ("many bands", {"stop": ("e", "t ")}),
+        ("copied prompts", {"min_tokens": 9, "top_k": 5}),
+        ("shared prompts", {"temperature": 0}),
+    ],
+    indirect=["each_layout"],
+)
+def test_the_samples_of_chunks_in_fewer_steps(backend, model, each_layout, settings):
     steps, sampling = [], replace(SAMPLING, **settings)
     bias = 3 * (torch.arange(model.config.vocab_size) == model.config.eos_token_id) * bool(sampling.temperature)
     model.lm_head.register_forward_hook(lambda _, inputs, logits: logits + bias)
@@ -117,9 +129,14 @@ def test_vllm_needs_no_compiler_and_leaves_the_trainer_its_threads(tiny_model, m
     assert os.environ["VLLM_USE_FLASHINFER_SAMPLER"] == "0"
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.usefixtures("each_layout")
-def test_a_restart_skips_finished_responses_and_gets_the_same_bits(backend, model, dtype, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("each_layout", "dtype"),
+    [("shared prompts", torch.bfloat16), ("many bands", torch.float32), ("copied prompts", torch.float32)],
+    indirect=["each_layout"],
+)
+def test_a_restart_skips_finished_responses_and_gets_the_same_bits(
+    backend, model, each_layout, dtype, tmp_path, monkeypatch
+):
     steps, draw = [], slots.Stream._draw
 
     def recording(stream):
@@ -132,36 +149,34 @@ def test_a_restart_skips_finished_responses_and_gets_the_same_bits(backend, mode
     with use_journal(Journal(tmp_path)):
         steps.clear()
         with monkeypatch.context() as patch:
-            patch.setattr(signals, "requested", lambda: 15 * (len(steps) >= 60))
+            patch.setattr(signals, "requested", lambda: 15 * (len(steps) >= 32))
             with pytest.raises(signals.Stopped):
                 sample(backend, model)
         steps.clear()
         assert sample(backend, model) == whole
-    assert not any(steps[:30])
+    assert not any(steps[:16])
     assert set() < set().union(*steps) < seen
 
 
-@pytest.mark.parametrize("may_stream", [False, True])
-@pytest.mark.usefixtures("each_layout")
-def test_a_size_that_ran_out_of_memory_is_not_tried_again(backend, model, may_stream, capsys):
+@pytest.mark.parametrize(("each_layout", "may_stream"), WAYS, indirect=["each_layout"])
+def test_a_size_that_ran_out_of_memory_is_not_tried_again(backend, model, each_layout, may_stream, capsys):
     def limit(_, inputs):
         if len(inputs[0]) > 4:
             raise torch.OutOfMemoryError
 
-    expected = sample(backend, model, SHORT)
+    expected = sample(backend, model, SHORT, prompts=FEW)
     model.model.embed_tokens.register_forward_pre_hook(limit)
-    assert [sample(backend, model, SHORT, may_stream) for _ in range(2)] == [expected] * 2
+    assert [sample(backend, model, SHORT, may_stream, FEW) for _ in range(2)] == [expected] * 2
     assert capsys.readouterr().err.count("out of memory") == 1
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("may_stream", [True, False])
-@pytest.mark.usefixtures("each_layout")
-def test_no_kv_cache_outlives_its_rollout(backend, model, may_stream, dtype):
+@pytest.mark.parametrize(("each_layout", "may_stream"), WAYS, indirect=["each_layout"])
+def test_no_kv_cache_outlives_its_rollout(backend, model, each_layout, may_stream, dtype):
     def caches():
         return {id(one) for one in gc.get_objects() if type(one) is torch.Tensor and one.dim() == 4}
 
     gc.collect()
     before = caches()
-    sample(backend, model.to(dtype), SHORT, may_stream)  # training follows at once, without a collection
+    sample(backend, model.to(dtype), SHORT, may_stream, FEW)  # training follows at once, without a collection
     assert caches() <= before

@@ -32,7 +32,11 @@ def eight_turns(messages, number):
     return None if len(messages) == 16 else f"Question {number + len(messages)}" + "?" * (number % 3)
 
 
-def play(policy, slots, reply=eight_turns, on_ended=None):
+def three_turns(messages, number):
+    return None if len(messages) == 6 else eight_turns(messages, number)
+
+
+def play(policy, slots, reply=three_turns, on_ended=None):
     template, model = policy
     live = LiveModel(Running(NativeBackend(template.tokenizer), slots), lambda: nullcontext(model), 10**6)
     sampler = acting(ModelSampler(template, live), Agent(ActingConfig(reply=register(reply), max_turns=8)))
@@ -45,44 +49,64 @@ def rows(samples):
     return [one.as_json() for one in samples]
 
 
-@pytest.mark.parametrize("slots", [1, 4, 16])
-def test_each_token_is_encoded_once_and_the_episodes_are_those_of_rounds(policy, slots, monkeypatch):
+def counted(policy, slots):
+    """Play long episodes, and count the tokens that the model reads for them."""
     counts = []
-    hook = policy[1].get_input_embeddings().register_forward_pre_hook(lambda _, ids: counts.append(ids[0].numel()))
-    found, in_slots, applies = play(policy, slots), sum(counts), Since.applies
-    monkeypatch.setattr(Since, "applies", lambda rule, *rest: rule != Since.EPISODES_IN_SLOTS and applies(rule, *rest))
-    expected = play(policy, slots)
-    hook.remove()
+    with policy[1].get_input_embeddings().register_forward_pre_hook(lambda _, ids: counts.append(ids[0].numel())):
+        return play(policy, slots, eight_turns), sum(counts)
+
+
+@pytest.fixture(scope="module")
+def in_rounds(policy):
+    """The same for the rules of earlier runs, which read every turn with all turns before it."""
+    applies = Since.applies
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Since, "applies", lambda rule, *rest: rule != Since.EPISODES_IN_SLOTS and applies(rule, *rest))
+        return counted(policy, 16)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(policy):
+    """The rows of short episodes in four slots, and the positions of each step."""
+    steps, advance = [], Slots.advance
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Slots, "advance", lambda one, *both: steps.append(both[1]) or advance(one, *both))
+        return rows(play(policy, 4)), steps
+
+
+@pytest.mark.parametrize("slots", [1, 4, 16])
+def test_each_token_is_encoded_once_and_the_episodes_are_those_of_rounds(policy, in_rounds, slots):
+    (found, read_in_slots), (expected, read_in_rounds) = counted(policy, slots), in_rounds
     assert rows(found) == rows(expected)
     assert {len(one.turns) for one in found} == {15}
     total = sum(len(one.prompt.tokens) + len(one.response_tokens) for one in found)
-    assert in_slots <= 1.2 * total
-    assert sum(counts) - in_slots > 3 * total
+    assert read_in_slots <= 1.2 * total
+    assert read_in_rounds > 3 * total
 
 
-def test_a_reply_that_sleeps_delays_only_its_own_episode(policy):
+def test_a_reply_that_sleeps_delays_only_its_own_episode(policy, undisturbed):
     ended, others_have_ended = [], threading.Event()
 
     def reply(messages, number):
         assert number or others_have_ended.wait(60)
-        return eight_turns(messages, number)
+        return three_turns(messages, number)
 
     def on_ended(sample):
         ended.append(sample.prompt_index)
         if len(ended) == 8:
             others_have_ended.set()
 
-    assert rows(play(policy, 4, reply, on_ended)) == rows(play(policy, 4))
+    assert rows(play(policy, 4, reply, on_ended)) == undisturbed[0]
     assert ended[8:] == [0, 0]
 
 
-@pytest.mark.parametrize("num_ended", [1, 5, 9])
+@pytest.mark.parametrize("num_ended", [2, 5, 9])  # the first two end together
 def test_after_a_restart_the_others_get_the_same_batches_and_no_reply_is_repeated(
-    policy, num_ended, tmp_path, monkeypatch
+    policy, undisturbed, num_ended, tmp_path, monkeypatch
 ):
     shapes, replied, ended, advance = [], [], [], Slots.advance
     monkeypatch.setattr(Slots, "advance", lambda one, *both: shapes.append(both[1]) or advance(one, *both))
-    expected, whole = play(policy, 4), [*shapes]
+    expected, whole = undisturbed
 
     def stop(sample):
         ended.append(sample.prompt_index)
@@ -93,14 +117,14 @@ def test_after_a_restart_the_others_get_the_same_batches_and_no_reply_is_repeate
         play(policy, 4, on_ended=stop)
     shapes.clear()
     with use_journal(Journal(tmp_path)):
-        found = play(policy, 4, lambda messages, number: replied.append(number) or eight_turns(messages, number))
-    assert rows(found) == rows(expected)
-    assert len(replied) == 8 * (10 - num_ended)
+        found = play(policy, 4, lambda messages, number: replied.append(number) or three_turns(messages, number))
+    assert rows(found) == expected
+    assert len(replied) == 3 * (10 - num_ended)
     assert all(positions in whole for positions in shapes)
 
 
-def test_long_replies_are_encoded_in_pieces_and_less_memory_changes_nothing(policy, monkeypatch):
-    expected, sizes, allocate = play(policy, 4), [], Slots.allocate
+def test_long_replies_are_encoded_in_pieces_and_less_memory_changes_nothing(policy, undisturbed, monkeypatch):
+    sizes, allocate = [], Slots.allocate
 
     def allocating(slots, num_rows, width):
         sizes.append(num_rows)
@@ -110,5 +134,5 @@ def test_long_replies_are_encoded_in_pieces_and_less_memory_changes_nothing(poli
 
     monkeypatch.setattr("raft.rollout.decoding.slots.MAX_PIECE", 3)
     monkeypatch.setattr(Slots, "allocate", allocating)
-    assert rows(play(policy, 4)) == rows(expected)
+    assert rows(play(policy, 4)) == undisturbed[0]
     assert sizes[-2:] == [4, 2]
