@@ -1,6 +1,7 @@
 """Small chat templates in the markup of families that think, and tiny models that write a given text."""
 
 import torch
+from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 END = "<|im_end|>"
@@ -35,17 +36,30 @@ def thinker(model, family="tags", opens=False):
     return tokenizer
 
 
-def teach(source, tokenizer, directory, answers):
-    """Save a model that continues each prompt of ``answers`` with its text."""
+def teach(source, tokenizer, directory, answers, max_steps=120):
+    """Save a model that continues prompts with their answers. ``answers`` has pairs of both."""
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_pretrained(source)
     model.resize_token_embeddings(len(tokenizer), mean_resizing=False)
-    rows = [[tokenizer(text, add_special_tokens=False).input_ids for text in pair] for pair in answers.items()]
-    optimizer = torch.optim.Adam(model.parameters(), 0.01)
-    for _ in range(120):
-        for prompt, answer in rows:
-            model(torch.tensor([prompt + answer]), labels=torch.tensor([[-100] * len(prompt) + answer])).loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    rows = [[tokenizer(text, add_special_tokens=False).input_ids for text in pair] for pair in answers]
+    if rows:
+        _fit(model, rows, max_steps)
     model.save_pretrained(directory)
     tokenizer.save_pretrained(directory)
+
+
+def _fit(model, rows, max_steps):
+    """Train until every token of the answers is far likelier than all others together."""
+    tokens = pad_sequence([torch.tensor(prompt + answer) for prompt, answer in rows], batch_first=True)
+    targets = [torch.tensor([-100] * (len(prompt) - 1) + answer) for prompt, answer in rows]
+    targets = pad_sequence(targets, batch_first=True, padding_value=-100)
+    is_answer, optimizer = targets >= 0, torch.optim.Adam(model.parameters(), 0.01)
+    for _ in range(max_steps):
+        hidden = model.model(tokens[:, :-1], use_cache=False).last_hidden_state
+        logits = model.lm_head(hidden[is_answer])
+        losses = torch.nn.functional.cross_entropy(logits, targets[is_answer], reduction="none")
+        if losses.max() < 0.2:
+            return
+        losses.mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()

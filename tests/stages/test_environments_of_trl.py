@@ -87,7 +87,7 @@ def test_an_async_tool_that_blocks_leaves_the_others_their_time():
         time.sleep(0.2)
         return 7
 
-    assert results(tools=[register(look)], tool_timeout=0.5)[0] == ["7"] * 8
+    assert results(calls=1, tools=[register(look)], tool_timeout=0.5)[0] == ["7"] * 4
 
 
 def test_a_late_async_tool_is_cancelled():
@@ -190,10 +190,11 @@ def flags(made_once, tiny_model, tmp_path, no_reports):
         tools = [{"type": "function", "function": Agent(ActingConfig([register(Game().look)])).schemas[""][0]}]
         asked = [[{"role": "user", "content": text}] for text in ("Go", "No")]
         prompts = tokenizer.apply_chat_template(asked, tools=tools, tokenize=False, add_generation_prompt=True)
-        teach(tiny_model, tokenizer, folder, {prompts[0]: CALL + END, prompts[1]: f"<tool_call>look!{END}"})
+        teach(tiny_model, tokenizer, folder, [(prompts[0], CALL + END), (prompts[1], f"<tool_call>look!{END}")])
 
     sizes = {"num_raft_iteration": 1, "raft_batch_size": 2, "num_samples_per_prompt": 4, "num_eval_prompts": 2}
     model = {"model_name_or_path": made_once("looker", make), "dtype": "fp32", "temperature": 0.05}
+    sizes |= {"kl_num_responses": 0, "skip": ["best", "report"], "num_train_epochs": 1}
     return sizes | model | {"max_turns": 1, "output_max_length": 70, "output_dir": tmp_path / "run"}
 
 

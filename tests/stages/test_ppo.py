@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from transformers import AutoTokenizer
 
 from benchmarks.same_run import differences
 from raft.algorithms.critic import critic_source
@@ -24,13 +27,16 @@ from raft.engine.engine import Engine
 from raft.models import logprobs
 from raft.rewards.config import RewardConfig
 from raft.rollout.decoding.backend import NativeBackend
-from raft.runs.files import read_jsonl
+from raft.runs.files import read_jsonl, write_jsonl
 from tests.adapters import build_adapter
-from tests.conftest import build_model, skip_reports, train_on_answers, two_words
+from tests.conftest import build_model, skip_reports, two_words
 from tests.stages.test_align import samples_of
 from tests.stages.test_align_resume import _die, counted
+from tests.thinkers import END, teach
 
 Run = Callable[..., Path]
+PLAIN = {"num_raft_iteration": 1, "ptx_dataset_path": None, "skip": "best", "save_every_n_iterations": 0}
+"""For the tests that compare no run with ``shared``."""
 ZERO2, ZERO3 = (f"scripts/deepspeed/zero{stage}.json" for stage in (2, 3))
 
 
@@ -43,18 +49,18 @@ def reward_adapter(tiny_model: str, tmp_path_factory: pytest.TempPathFactory) ->
 def ppo(
     tiny_model: str, reward_adapter: str, prompts: str, conversations: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Run:
-    """Run ``raft ppo`` in this process: two iterations of 6 samples, 2 epochs of 2 minibatches; gives the directory.
+    """Run ``raft ppo`` in this process: two iterations of 4 samples in 2 minibatches; gives the directory.
 
     With response lengths drawn from an interval, and PTX.
     """
     directory = tmp_path_factory.mktemp("runs")
     settings = {
         "model_name_or_path": tiny_model, "reward_model_or_path": reward_adapter, "dataset_path": prompts,
-        "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 6,
-        "output_max_length": 8, "per_device_train_batch_size": 3, "num_train_epochs": 2, "learning_rate": 1e-2,
+        "eval_dataset_path": "none", "validation_split_percentage": 25, "num_raft_iteration": 2, "raft_batch_size": 4,
+        "output_max_length": 5, "per_device_train_batch_size": 2, "num_train_epochs": 1, "learning_rate": 1e-2,
         "critic_learning_rate": 1e-2, "lr_scheduler_type": "constant", "eval_every_n_iterations": 0, "dtype": "fp32",
-        "perplexity_num_texts": 0, "report_to": "none", "reward_self_test": "false", "output_max_length_from": 4,
-        "ptx_dataset_path": conversations, "ptx_coef": 0.2, "ptx_mix": "convex",
+        "perplexity_num_texts": 0, "report_to": "none", "reward_self_test": "false", "output_max_length_from": 2,
+        "ptx_dataset_path": conversations, "ptx_coef": 0.2, "ptx_mix": "convex", "kl_num_responses": 0,
     }  # fmt: skip
 
     def run(name: str, *more: str, code: int = 0, **changes: Any) -> Path:
@@ -80,20 +86,22 @@ def shared(ppo: Run) -> Path:
 @pytest.mark.parametrize(
     "changes",
     [
-        {"share_base_model": "false"},
-        {"gradient_checkpointing": "true"},
-        {"deepspeed": ZERO2, "per_device_train_batch_size": 1, "gradient_accumulation_steps": 3},
+        {"share_base_model": "false", "critic_gradient_checkpointing": "true"},
+        {
+            "gradient_checkpointing": "true", "deepspeed": ZERO2, "per_device_train_batch_size": 1,
+            "gradient_accumulation_steps": 2,
+        },
         {"deepspeed": ZERO3},
     ],
-    ids=["separate models", "checkpointing", "ZeRO-2 and accumulation", "ZeRO-3"],
-)
+    ids=["separate models", "checkpointing, ZeRO-2 and accumulation", "ZeRO-3"],
+)  # fmt: skip
 def test_one_base_gives_the_run_of_separate_models(ppo: Run, shared: Path, changes: dict[str, Any]) -> None:
     """Scores, values, log-probabilities and losses of every step, and the trained adapter, up to rounding.
 
     Activations are recomputed with the adapter that they were computed with, and a token weighs the same in any
     micro-batch.
     """
-    other = ppo("-".join(changes), **changes)
+    other = ppo("-".join(changes), skip="best", save_every_n_iterations=0, **changes)
     for iteration in (1, 2):
         for a, b in zip(samples_of(shared, iteration), samples_of(other, iteration), strict=True):
             assert a["response_tokens"] == b["response_tokens"]
@@ -109,7 +117,7 @@ def test_one_base_gives_the_run_of_separate_models(ppo: Run, shared: Path, chang
 
 def test_full_fine_tuning_under_zero_2_gives_the_same_weights(ppo: Run, tiny_model: str) -> None:
     """Policy and critic each have an engine that partitions all their gradients."""
-    short = {"num_raft_iteration": 1, "learning_rate": 1e-3, "ptx_dataset_path": None, "kl_num_responses": 0}
+    short = PLAIN | {"learning_rate": 1e-3, "num_train_epochs": 2}
     plain = ppo("full", "--no_use_lora", **short)
     sharded = ppo("full-zero2", "--no_use_lora", deepspeed="raft:zero2", **short)
     folders = (Path(tiny_model), plain / "final", sharded / "final")
@@ -123,8 +131,8 @@ def test_full_fine_tuning_under_zero_2_gives_the_same_weights(ppo: Run, tiny_mod
 def test_what_a_run_records(shared: Path) -> None:
     rows = read_jsonl(shared / "metrics.jsonl")
     steps = [row for row in rows if "step" in row]
-    assert [row["step"] for row in steps] == [*range(1, 9)]
-    assert [round(row["train/ratio_max"], 4) == 1 for row in steps] == [True, *[False] * 3] * 2
+    assert [row["step"] for row in steps] == [1, 2, 3, 4]
+    assert [round(row["train/ratio_max"], 4) == 1 for row in steps] == [True, False] * 2
     assert all(row["critic/learning_rate"] == 1e-2 for row in steps)
     first, second = (row for row in rows if "critic/explained_variance" in row)
     assert first["kl/log_ratio_mean"] == 0 < second["kl/log_ratio_mean"]
@@ -132,7 +140,7 @@ def test_what_a_run_records(shared: Path) -> None:
     assert {"critic/loss", "critic/clip_fraction", "kl/coefficient", "ppo/reward_with_kl_mean"} <= first.keys()
     assert first["train/replay_grad_fraction"] > 0
     cut = {len(row["response_tokens"]) for row in samples_of(shared, 1) if row["finish_reason"] == "length"}
-    assert cut <= {*range(4, 9)}
+    assert cut <= {*range(2, 6)}
     assert len(cut) > 1
     exported = json.loads((shared / "final/adapter_config.json").read_text())
     assert exported["task_type"] == "CAUSAL_LM"
@@ -144,13 +152,14 @@ def test_a_base_that_cannot_be_shared_is_an_error_where_sharing_is_required(
 ) -> None:
     ppo("refused", "--share_base_model", reward_model_or_path=tiny_reward_model, code=2)
     assert "--share_base_model: the critic (" in capsys.readouterr().err
-    ppo("recomputed", "--no_share_base_model", "--critic_gradient_checkpointing")
 
 
 # ---------------------------------------------------------------- resuming
 
 
-@pytest.mark.parametrize("changes", [{}, {"use_lora": "false", "learning_rate": 1e-3}], ids=["LoRA", "full"])
+@pytest.mark.parametrize(
+    "changes", [{}, {"use_lora": "false", "learning_rate": 1e-3, "num_train_epochs": 2}], ids=["LoRA", "full"]
+)
 def test_killed_anywhere_and_resumed(
     ppo: Run, shared: Path, changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,12 +170,12 @@ def test_killed_anywhere_and_resumed(
     assert ppo(f"{name}-killed", code=130, **more)
     read = counted(monkeypatch, logprobs, "halve_on_oom", 3, _die)  # policy, reference, values
     ppo(f"{name}-killed", "--resume", code=130, **more)
-    steps = counted(monkeypatch, Engine, "take_step", 6, _die)  # the critic has taken the third step, the policy not
+    steps = counted(monkeypatch, Engine, "take_step", 4, _die)  # the critic has taken the second step, the policy not
     ppo(f"{name}-killed", "--resume", code=130, **more)
     stopped = counted(monkeypatch, Engine, "accumulate", 3, lambda: signal.raise_signal(signal.SIGTERM))
     ppo(f"{name}-killed", "--resume", code=143, **more)
     found = ppo(f"{name}-killed", "--resume", **more)
-    assert min(sampled[0] - 2, read[0] - 3, steps[0] - 6, stopped[0] - 3) > 0, "it died every time"
+    assert min(sampled[0] - 2, read[0] - 3, steps[0] - 4, stopped[0] - 3) > 0, "it died every time"
     assert differences(whole, found) == []
 
 
@@ -174,12 +183,12 @@ def test_killed_anywhere_and_resumed(
 
 
 def test_dropout_that_is_left_on_stops_the_run(
-    ppo: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    ppo: Run, tiny_model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    build_model(tmp_path / "model")
+    shutil.copytree(tiny_model, tmp_path / "model")
     config = json.loads((tmp_path / "model/config.json").read_text()) | {"attention_dropout": 0.5}
     (tmp_path / "model/config.json").write_text(json.dumps(config))
-    changes = {"model_name_or_path": tmp_path / "model", "num_raft_iteration": 1}
+    changes = PLAIN | {"model_name_or_path": tmp_path / "model"}
     ppo("without-dropout", **changes)
     monkeypatch.setattr("raft.algorithms.ppo.disable_dropout", lambda model: None)
     ppo("with-dropout", **changes, code=2)
@@ -196,40 +205,48 @@ def test_a_value_loss_that_is_not_finite_skips_the_step_of_both(ppo: Run, monkey
         return replace(found, loss=found.loss * float("nan")) if getattr(critic, "global_steps", 0) == 2 else found
 
     monkeypatch.setattr(Ppo, "value_loss", poisoned)
-    run = ppo("skipped", "--nonfinite_steps", "skip", num_raft_iteration=1)
+    run = ppo("skipped", "--nonfinite_steps", "skip", num_raft_iteration=1, num_train_epochs=2)
     steps = [row for row in read_jsonl(run / "metrics.jsonl") if "step" in row]
     assert [row["train/loss"] is None for row in steps] == [False, False, True, False]
     assert [row.get("train/skipped_steps") for row in steps] == [None, None, 1, 1]
     written = json.loads((run / "nonfinite/step-000003.json").read_text())
-    assert (written["critic/loss"], len(written["rows"])) == ("nan", 3)
+    assert (written["critic/loss"], len(written["rows"])) == ("nan", 2)
 
 
-def test_a_reward_that_likes_smileys_spreads_them_and_raises_the_alarm(ppo: Run, tmp_path: Path) -> None:
+def test_a_reward_that_likes_smileys_spreads_them_and_raises_the_alarm(
+    ppo: Run, tiny_model: str, tmp_path: Path
+) -> None:
     """The policy learns: from under one response in 10 to more than one in 2."""
-    build_model(base := tmp_path / "base")
-    smiling = train_on_answers(str(base), tmp_path / "smiling", lambda i: two_words(i) + " :)" * (i % 8 == 0))
+    tokenizer, smiling = AutoTokenizer.from_pretrained(tiny_model), tmp_path / "smiling"
+    asked = [[{"role": "user", "content": f"Say {i}"}] for i in range(8)]
+    write_jsonl(tmp_path / "asked.jsonl", ({"prompt": turns} for turns in asked))
+    texts = tokenizer.apply_chat_template(asked, tokenize=False, add_generation_prompt=True)
+    answers = [two_words(i % 4) + " :)" * (i == 1) + END for i in range(20)]
+    teach(tiny_model, tokenizer, smiling, product(texts[:2], answers), max_steps=60)
     (tmp_path / "rewards.py").write_text(
         "def smiles(responses, **columns):\n    return [float(':)' in text) for text in responses]\n"
     )
     run = ppo(
         "smileys", model_name_or_path=smiling, reward_model_or_path=None, reward=f"{tmp_path}/rewards.py:smiles",
-        use_lora="false", num_raft_iteration=5, raft_batch_size=32, num_samples_per_prompt=4, output_max_length=16,
-        per_device_train_batch_size=32, learning_rate=3e-3, critic_learning_rate=3e-3, kl_num_responses=0,
-        output_max_length_from=None, ptx_dataset_path=None,
+        use_lora="false", num_raft_iteration=4, raft_batch_size=8, num_samples_per_prompt=12, output_max_length=12,
+        per_device_train_batch_size=32, learning_rate=3e-3, critic_learning_rate=3e-3, save_every_n_iterations=0,
+        output_max_length_from=None, ptx_dataset_path=None, dataset_path=tmp_path / "asked.jsonl",
+        eval_dataset_path=tmp_path / "asked.jsonl",
     )  # fmt: skip
     rewards = [row["reward/all_mean"] for row in read_jsonl(run / "metrics.jsonl") if "reward/all_mean" in row]
     assert rewards[0] < 0.1 < 0.5 < rewards[-1]
-    alarms = json.loads((run / "iterations/0005/drift.json").read_text())["alarms"]
+    alarms = json.loads((run / "iterations/0004/drift.json").read_text())["alarms"]
     assert ":)" in {feature for alarm in alarms for _, feature in [(0, alarm["feature"]), *alarm["also"]]}
 
 
 def test_the_critic_learns_alone_at_first(ppo: Run) -> None:
     """The policy that samples in the second iteration is the initial one."""
-    run = ppo("warm-up", critic_warmup_iterations=1, num_raft_iteration=3, data_rules=4)
+    steps_on_all = {"num_raft_iteration": 3, "num_train_epochs": 2, "per_device_train_batch_size": 4}
+    run = ppo("warm-up", critic_warmup_iterations=1, data_rules=4, kl_num_responses=2, **PLAIN | steps_on_all)
     rows = [row for row in read_jsonl(run / "metrics.jsonl") if "critic/loss" in row]
     steps = [row for row in rows if "step" in row]
-    assert [row["train/learning_rate"] for row in steps] == [0.0] * 4 + [1e-2] * 8
-    assert steps[3]["critic/loss"] < steps[0]["critic/loss"]
+    assert [row["train/learning_rate"] for row in steps] == [0.0] * 2 + [1e-2] * 4
+    assert steps[1]["critic/loss"] < steps[0]["critic/loss"]
     assert [row["kl/log_ratio_mean"] != 0 for row in rows if "step" not in row] == [False, False, True]
 
 

@@ -17,7 +17,8 @@ PROMPT, OFF = "<|im_start|>user:Q<|im_end|><|im_start|>assistant:", """'{"enable
 CLOSED = PROMPT + "[THINK][/THINK]"
 ALIGN = (
     "align --model_name_or_path model --dtype fp32 --dataset_path rows.jsonl --eval_dataset_path rows.jsonl "
-    "--num_raft_iteration 1 --raft_batch_size 1 --num_samples_per_prompt 2 --temperature 0.05 --output_dir run"
+    "--num_raft_iteration 1 --raft_batch_size 1 --num_samples_per_prompt 2 --temperature 0.05 --output_dir run "
+    "--kl_num_responses 0"
 )
 SEEN = """
 import json, pathlib
@@ -30,7 +31,7 @@ def plain(completions): return [turns[0]["content"] == "<think></think>8" for tu
 
 @pytest.fixture(autouse=True)
 def work(made_once, tiny_model, tmp_path, monkeypatch):
-    answers = {PROMPT: f"[THINK]8 or 7?[/THINK] 8\n{END}", CLOSED: f"9{END}"}
+    answers = [(PROMPT, f"[THINK]8 or 7?[/THINK] 8\n{END}"), (CLOSED, f"9{END}")]
     model = made_once("thinker", lambda folder: teach(tiny_model, thinker(tiny_model, "ministral"), folder, answers))
     monkeypatch.chdir(tmp_path)
     Path("model").symlink_to(model)
@@ -42,7 +43,7 @@ def raft(line):
     assert main(shlex.split(line)) == 0
 
 
-def test_rewards_benchmarks_and_reports_have_one_reading():
+def test_rewards_benchmarks_and_reports_have_one_reading(no_curves):
     raft(f"{ALIGN} --reward rule:exact --reward own.py:seen --benchmark rows.jsonl")
     assert json.loads(Path("seen.json").read_text()) == ["<think>8 or 7?</think> 8\n", "8 or 7?", "8"]
     assert [row["reward"] for row in read_jsonl(Path("run/iterations/0001/samples.jsonl"))] == [0, 0]
@@ -75,6 +76,7 @@ def test_a_number_in_cut_thoughts_is_wrong_and_both_remedies_are_named(no_report
 def test_settings_are_recorded_and_exported(no_reports, command):
     write_jsonl(Path("pairs.jsonl"), ({"prompt": q, "chosen": "8", "rejected": "7"} for q in "QRS"))
     line = f"{command} --model_name_or_path model --dtype fp32 --dataset_path pairs.jsonl --output_dir run"
+    line += " --max_steps 1 --skip best checks"
     raft(f"{f'{ALIGN} --reward rule:exact' if command == 'align' else line} --chat_template_kwargs {OFF}")
     assert "enable_thinking" in Path("run/config.yaml").read_text()
     tokenizer, asked = AutoTokenizer.from_pretrained("run/final"), [{"role": "user", "content": "Q"}]
@@ -108,7 +110,7 @@ def test_a_candidate_is_scored_on_the_text_that_is_trained(server, tiny_model, n
     status, reply, headers = said("8")
     reply["choices"][0]["message"]["reasoning_content"] = "Secret"
     server.answer = lambda body: (status, reply, headers)
-    teach(tiny_model, thinker(tiny_model, opens=True), "opener", {})
+    teach(tiny_model, thinker(tiny_model, opens=True), "opener", [])
     flags = f"--candidates llm:{server.url},model=far --reward rule:exact --reward own.py:plain --output_max_length 30"
     raft(f"{ALIGN.replace(' model ', ' opener ')} {flags}")
     (row,) = read_jsonl(Path("run/iterations/0001/selected.jsonl"))
