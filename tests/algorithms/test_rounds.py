@@ -32,7 +32,7 @@ from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl
-from tests.algorithms.test_policy_gradient import flags, rows_of, undrawn, weights  # noqa: F401
+from tests.algorithms.test_policy_gradient import LEAN, flags, rows_of, undrawn, weights  # noqa: F401
 from tests.conftest import run_raft
 from tests.interruptions import interrupted
 
@@ -171,7 +171,8 @@ def test_rounds_and_replay_resume_exactly_and_do_not_depend_on_ranks(
     command: dict[str, Any] = {
         "sampling_strategy": "adaptive", "target_quantile": 0.95, "max_samples_per_prompt": 12,
         "deduplicate_responses": "true", "replay_dataset_path": conversations, "replay_coef": 0.5,
-        "inference_batch_size_per_device": 4, "per_device_train_batch_size": 2, "save_steps": 1,
+        "inference_batch_size_per_device": 4, "per_device_train_batch_size": 2, "lean": "",
+        "output_max_length": 10,
     }  # fmt: skip
     whole, resumed, ranks = (tmp_path / name / "run" for name in ("whole", "resumed", "ranks"))
     generate, calls = NativeBackend.generate, []
@@ -188,7 +189,7 @@ def test_rounds_and_replay_resume_exactly_and_do_not_depend_on_ranks(
     num_chunks = len(calls)
 
     calls, stop_at = [], 1 + 3 + 2  # held-out responses, the first round, and a chunk of the second one
-    again = flags(tiny_model, prompts, reward, resumed, **command)
+    again = flags(tiny_model, prompts, reward, resumed, save_steps=1, **command)
     assert cli.main(again) == 130
     with interrupted("checkpoint", len(rows_of(whole, "step")) // 2 + 2):
         assert cli.main([*again, "--resume"]) == 130
@@ -197,7 +198,7 @@ def test_rounds_and_replay_resume_exactly_and_do_not_depend_on_ranks(
     assert len(calls) == num_chunks + 1  # only the interrupted chunk was sampled twice
     assert differences(whole, resumed) == []
 
-    command["per_device_train_batch_size"] = 1  # steps keep their two rows
+    command |= {"lean": LEAN, "per_device_train_batch_size": 1}  # steps keep their two rows
     run_raft(*flags(tiny_model, prompts, reward, ranks, **command), num_processes=2)
     for iteration in (1, 2):
         groups, others = (by_prompt(run, iteration) for run in (whole, ranks))

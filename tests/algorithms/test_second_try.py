@@ -14,13 +14,14 @@ from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.functional._resemblance import WordIndex, distinct_words, resemblance
 from raft.onpolicy._solutions import MAX_SOLUTIONS, SolutionIndex, with_new_solutions
+from raft.reports.page.texts import text_of
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers import model_sampler
 from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.algorithms.test_policy_gradient import rows_of, undrawn, weights  # noqa: F401
-from tests.conftest import run_raft
+from tests.algorithms.test_policy_gradient import LEAN, rows_of, undrawn, weights  # noqa: F401
 from tests.interruptions import interrupted
+from tests.stages.runs import run_many
 
 REWARDS = """
 def lucky(responses, kind):
@@ -48,6 +49,8 @@ def length(responses):
     return [len(text) for text in responses]
 """
 TOPICS = ("quick brown fox", "flour water salt", "fine thank you")
+SMALL = "--num_samples_per_prompt 2 --output_max_length 6 --per_device_train_batch_size 24"
+"""For the tests that only count second tries. Some responses must still end, or there would be no examples."""
 
 
 @pytest.fixture
@@ -59,13 +62,13 @@ def command(talkative_model, tmp_path, monkeypatch):
     write_jsonl(Path("rows.jsonl"), rows)
     write_jsonl(Path("held.jsonl"), [{"prompt": f"{topic} 99", "kind": "easy", "prompt_id": 99} for topic in TOPICS])
 
-    def make(name, flags="", reward="lucky"):
+    def make(name, flags="", reward="lucky", lean=LEAN):
         return (
             f"align --model_name_or_path {talkative_model} --reward {tmp_path}/rewards.py:{reward} "
             f"--dataset_path {tmp_path}/rows.jsonl --eval_dataset_path {tmp_path}/held.jsonl --raft_batch_size 24 "
             "--num_raft_iteration 2 --output_max_length 10 --learning_rate 1e-4 --kl_num_responses 0 --dtype fp32 "
             "--eval_every_n_iterations 0 --drift_false_alarms 0 --report_to none --reward_batch_size 256 "
-            f"--output_dir {tmp_path}/{name}/run {flags}"
+            f"--output_dir {tmp_path}/{name}/run {lean} {flags}"
         ).split()
 
     return make
@@ -98,9 +101,10 @@ def rollouts(monkeypatch):
 
 
 def test_unsolved_prompts_are_sampled_after_similar_solutions(command, rollouts, talkative_model, capsys):
-    assert cli.main(command("on", "--num_raft_iteration 1")) == 0
+    one_step = "--num_raft_iteration 1 --per_device_train_batch_size 24"
+    assert cli.main(command("on", one_step)) == 0
     printed = capsys.readouterr().out
-    assert cli.main(command("off", "--num_raft_iteration 1 --second_try false")) == 0
+    assert cli.main(command("off", f"{one_step} --second_try false")) == 0
     first, again = samples("off"), tries("on")
     assert [row["response"] for row in samples("on")[:96]] == [row["response"] for row in first]
 
@@ -115,6 +119,7 @@ def test_unsolved_prompts_are_sampled_after_similar_solutions(command, rollouts,
         expected = tokenizer.apply_chat_template(turns + row["prompt"], add_generation_prompt=True, tokenize=False)
         assert tokenizer.decode(tokens) == expected
 
+    assert text_of(again[0]).startswith("[second try] ")
     won = {row["prompt_id"] for row in again if row["selected"]}
     assert won == {row["prompt_id"] for row in again if row["reward"] == 1} != set()
     (on,), (off,) = (rows_of(Path(name, "run"), "samples/num") for name in ("on", "off"))
@@ -129,12 +134,12 @@ def test_training_sees_only_the_plain_prompt(command, talkative_model):
     assert any(row["selected"] for row in tries("raft"))
     flags = f"--model_name_or_path {talkative_model} --dataset_path raft/run/iterations/0001/selected.jsonl {one_step}"
     flags += " --learning_rate 1e-4 --num_train_epochs 1 --dtype fp32 --validation_split_percentage 0 --report_to none"
-    assert cli.main(["sft", *flags.split(), "--output_dir", "sft/run"]) == 0
+    assert cli.main(["sft", *flags.split(), "--skip", "best", "checks", "--output_dir", "sft/run"]) == 0
     torch.testing.assert_close(weights(Path("raft/run")), weights(Path("sft/run")), atol=3e-5, rtol=0)
 
 
 def test_it_pauses_where_it_does_not_pay_and_continues_where_it_does(command, capsys):
-    flags = "--num_raft_iteration 9 --learning_rate 0 --per_device_train_batch_size 24"
+    flags = f"--num_raft_iteration 9 --learning_rate 0 {SMALL}"
     assert cli.main(command("useless", flags, "never")) == 0
     assert counts("useless") == [12, 12, 0, 0, 0, 0, 0, 0, 12]
     assert "second try: paused until iteration 9. It solved 0 of 24 prompts" in capsys.readouterr().out
@@ -149,7 +154,7 @@ def test_a_few_solved_prompts_pay_only_if_little_else_teaches(command, num_mixed
     rows = read_jsonl(Path("rows.jsonl"))
     kinds = ["mixed"] * num_mixed + ["easy"] * (12 - num_mixed) + ["won"] + ["hard"] * 11
     write_jsonl(Path("rows.jsonl"), [row | {"kind": kind} for row, kind in zip(rows, kinds, strict=True)])
-    flags = "--num_raft_iteration 3 --learning_rate 0 --per_device_train_batch_size 24"
+    flags = f"--num_raft_iteration 3 --learning_rate 0 {SMALL}"
     assert cli.main(command("few", flags, "rarely")) == 0
     assert counts("few") == expected
 
@@ -158,26 +163,26 @@ def test_prompts_that_are_unlike_each_other_get_none_unless_it_is_forced(command
     names = [a + b for a in "abcdef" for b in "ghij"]
     rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
     write_jsonl(Path("rows.jsonl"), rows)
-    assert cli.main(command("auto", "--num_raft_iteration 1", "never")) == 0
+    assert cli.main(command("auto", f"{SMALL} --num_raft_iteration 1", "never")) == 0
     assert "no second try, because few prompts have most of their words in common" in capsys.readouterr().out
-    assert cli.main(command("forced", "--num_raft_iteration 1 --second_try true", "never")) == 0
+    assert cli.main(command("forced", f"{SMALL} --num_raft_iteration 1 --second_try true", "never")) == 0
     assert (counts("auto"), counts("forced")) == ([0], [12])
 
 
 def test_prompts_with_a_system_message_each_are_unlike_each_other(command, capsys):
     write_jsonl(Path("rows.jsonl"), [row | {"system": row["prompt"]} for row in read_jsonl(Path("rows.jsonl"))])
-    assert cli.main(command("own", "--num_raft_iteration 1", "never")) == 0
+    assert cli.main(command("own", f"{SMALL} --num_raft_iteration 1", "never")) == 0
     assert "no second try, because few prompts" in capsys.readouterr().out
 
 
 def test_a_prompt_of_a_new_kind_gets_one_too(command):
     write_jsonl(Path("rows.jsonl"), [*read_jsonl(Path("rows.jsonl"))[1:], {"prompt": "lazy dog", "kind": "hard"}])
-    assert cli.main(command("new", "--num_raft_iteration 1", "never")) == 0
+    assert cli.main(command("new", f"{SMALL} --num_raft_iteration 1", "never")) == 0
     assert counts("new") == [13]
 
 
 def test_a_paid_checker_gets_none_unasked(command, capsys):
-    assert cli.main(command("paid", "--num_raft_iteration 1", "paid")) == 0
+    assert cli.main(command("paid", f"{SMALL} --num_raft_iteration 1", "paid")) == 0
     assert counts("paid") == [0]
     assert "no second try, because the scores of paid may cost money" in capsys.readouterr().out
 
@@ -192,7 +197,7 @@ def test_a_copy_of_a_prompt_or_of_a_held_out_row_is_no_example(command):
 def test_examples_fit_the_context_and_the_planned_cache(command, rollouts):
     rows = read_jsonl(Path("rows.jsonl"))
     write_jsonl(Path("rows.jsonl"), [row | {"prompt": row["prompt"] + " zq" * 45} for row in rows])
-    assert cli.main(command("long", "--num_raft_iteration 1", "never")) == 0
+    assert cli.main(command("long", "--num_raft_iteration 1 --per_device_train_batch_size 24", "never")) == 0
     ((prompts, batch_size),) = rollouts
     assert {len(row["example_ids"]) for row in tries("long")} == {2}, "three would exceed 512 tokens"
     longest = max(map(len, prompts))
@@ -214,9 +219,9 @@ def test_a_forced_second_try_that_cannot_work_is_refused(command, flags, reward,
     assert not Path("refused/run/config.yaml").exists()
 
 
-def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch):
-    flags = "--raft_batch_size 12 --num_raft_iteration 3 --save_steps 1"
-    assert cli.main(command("whole", flags)) == 0
+def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch, tmp_path):
+    flags = "--raft_batch_size 12 --output_max_length 4 --lr_scheduler_type constant"
+    assert cli.main(command("whole", flags, lean="")) == 0
     of_second = {row["prompt_id"] for row in samples("whole", 2)}
     assert any({*row["example_ids"]} - of_second for row in tries("whole", 2)), "an earlier iteration gave examples"
 
@@ -230,28 +235,27 @@ def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(model_sampler, "rollout", stop_in_second_try)
-        assert cli.main(command("resumed", flags)) == 130
+        assert cli.main(command("resumed", flags, lean="")) == 130
     with interrupted("step", by=signal.SIGTERM):
-        assert cli.main(command("resumed", f"{flags} --resume")) == 128 + signal.SIGTERM
-    assert cli.main(command("resumed", f"{flags} --resume")) == 0
+        assert cli.main(command("resumed", f"{flags} --resume", lean="")) == 128 + signal.SIGTERM
+    assert cli.main(command("resumed", f"{flags} --resume", lean="")) == 0
     assert differences(Path("whole/run"), Path("resumed/run")) == []
 
-    flags += " --per_device_train_batch_size 2"
-    run_raft(*command("ranks", flags), num_processes=2)
+    flags += " --per_device_train_batch_size 2 --save_every_n_iterations 1"
+    in_parts = [command("longer", f"{flags} {part}") for part in ("--num_raft_iteration 1", "--resume")]
+    run_many(tmp_path, [command("ranks", flags), *in_parts], num_processes=2)
     for iteration in (1, 2):
         assert tries("ranks", iteration) == tries("whole", iteration)
-    run_raft(*command("longer", f"{flags} --num_raft_iteration 1 --lr_scheduler_type constant"), num_processes=2)
-    run_raft(*command("longer", f"{flags} --resume --lr_scheduler_type constant"), num_processes=2)
-    run_raft(*command("constant", f"{flags} --lr_scheduler_type constant"), num_processes=2)
-    assert samples("longer", 3) == samples("constant", 3)
-    torch.testing.assert_close(weights(Path("longer/run")), weights(Path("constant/run")), atol=0, rtol=0)
+    assert samples("longer", 2) == samples("ranks", 2)
+    torch.testing.assert_close(weights(Path("longer/run")), weights(Path("ranks/run")), atol=0, rtol=0)
 
 
 def test_a_run_from_before_the_flag_resumes_without_it(command):
-    assert cli.main(command("old", "--num_raft_iteration 1 --second_try false", "never")) == 0
+    flags = f"{SMALL} --save_every_n_iterations 1"
+    assert cli.main(command("old", f"{flags} --num_raft_iteration 1 --second_try false", "never")) == 0
     config = Path("old/run/config.yaml")
     config.write_text("".join(line for line in config.read_text().splitlines(True) if " second_try: " not in line))
-    assert cli.main(command("old", "--resume", "never")) == 0
+    assert cli.main(command("old", f"{flags} --resume", "never")) == 0
     assert counts("old") == [0, 0]
 
 

@@ -11,6 +11,7 @@ import raft
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.test_policy_gradient import LEAN
 from tests.interruptions import interrupted
 from tests.reports.page_runs import data_of
 
@@ -36,13 +37,14 @@ class Said(Game):
 """
 BASE = (
     "align --model_name_or_path model --dtype fp32 --dataset_path train.jsonl --eval_dataset_path held.jsonl "
-    "--num_raft_iteration 1 --raft_batch_size 4 --num_samples_per_prompt 4 --output_max_length 8 --num_train_epochs 1 "
+    "--num_raft_iteration 1 --raft_batch_size 4 --num_samples_per_prompt 4 --output_max_length 1 --num_train_epochs 1 "
     "--kl_num_responses 0 --output_dir run --overwrite_output_dir"
 )
 
 
 @pytest.fixture(autouse=True)
 def work(tiny_model, tmp_path, monkeypatch, no_curves):
+    monkeypatch.setattr("raft.reports.model_card.write_card", lambda run, name="final": None)
     monkeypatch.chdir(tmp_path)
     Path("model").symlink_to(tiny_model)
     Path("judging.py").write_text(CODE)
@@ -51,8 +53,8 @@ def work(tiny_model, tmp_path, monkeypatch, no_curves):
     write_jsonl(Path("held.jsonl"), (row | {"prompt": f"H{row['n']}"} for row in rows))
 
 
-def align(flags):
-    assert main(shlex.split(f"{BASE} {flags}")) == 0
+def align(flags, lean=LEAN):
+    assert main(shlex.split(f"{BASE} {lean} {flags}")) == 0
     metrics = {name: value for row in read_jsonl(Path("run/metrics.jsonl")) for name, value in row.items()}
     return read_jsonl(Path("run/iterations/0001/samples.jsonl")), metrics
 
@@ -62,7 +64,7 @@ def selected(samples, name):
 
 
 def test_raft_trains_on_correct_answers_only_and_shows_accuracy(capsys):
-    samples, metrics = align("--reward judging.py:said --eval_samples_per_prompt 4")
+    samples, metrics = align("--reward judging.py:said --eval_samples_per_prompt 4", lean="")
     assert selected(samples, "said") == [5, 5]
     assert {(row["verdict"], row["discarded"]) for row in samples} == {("correct", None), ("wrong", "wrong answer")}
     assert (metrics["samples/accuracy"], metrics["reward/all_mean"]) == (0.25, 2.75)
@@ -81,7 +83,7 @@ def test_raft_trains_on_correct_answers_only_and_shows_accuracy(capsys):
 
 
 def test_a_rule_never_selects_a_wrong_answer_and_keeps_its_scores():
-    samples, metrics = align("--reward rule:exact --candidates column:known")
+    samples, metrics = align("--reward rule:exact --candidates column:known --output_max_length 8")
     assert [(row["response"], row["reward"]) for row in samples if row["selected"]] == [("123456", 0)] * 2
     assert (metrics["reward/all_mean"], metrics["samples/accuracy"]) == (-1, 0)
 
@@ -140,9 +142,11 @@ def test_a_response_without_a_score_is_not_wrong():
 
 
 def test_reinforce_and_the_switch_ask_the_checker():
-    samples, _ = align("--reward judging.py:said --algorithm reinforce")
+    samples, _ = align("--reward judging.py:said --algorithm reinforce --updates_per_iteration 1")
     assert all(row["selected"] == (row["verdict"] == "correct") and not row["discarded"] for row in samples)
-    samples, _ = align("--reward judging.py:said --reward judging.py:style --algorithm reinforce")
+    samples, _ = align(
+        "--reward judging.py:said --reward judging.py:style --algorithm reinforce --updates_per_iteration 1"
+    )
     assert all(row["selected"] == (row["verdict"] == "correct") for row in samples)
     _, metrics = align("--reward judging.py:said --algorithm raft,grpo --switch_when solved --discard_wrong false")
     assert metrics["samples/num_newly_solved"] == 2
@@ -190,7 +194,7 @@ def test_a_run_on_sql_says_why_queries_fail_and_resumes_exactly(capsys):
     assert "wrong: 16 x sql no query" in capsys.readouterr().out
     assert metrics["skills/queries"] == metrics["skills/numbers"] == 0
     with interrupted("step"):
-        assert main(shlex.split(f"{BASE} {flags}")) == 130
+        assert main(shlex.split(f"{BASE} {flags} --skip best report")) == 130
     assert main(["align", "--resume", "--output_dir", "run"]) == 0
     assert read_jsonl(Path("run/iterations/0001/samples.jsonl")) == samples
     Path("t.sql").write_text("CREATE TABLE t (x); INSERT INTO t VALUES (2);")

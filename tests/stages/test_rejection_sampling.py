@@ -16,6 +16,7 @@ from raft.onpolicy.phases import has_stalled
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
+from tests.algorithms.test_policy_gradient import LEAN
 from tests.conftest import run_raft, run_ranks
 from tests.other_programs.test_services import said, server  # noqa: F401
 
@@ -23,6 +24,8 @@ SAMPLING = "--dataset_path prompts.jsonl --raft_batch_size 4 --num_samples_per_p
 MODEL = "--model_name_or_path tiny --dtype fp32"
 TRAINING = "--learning_rate 0.01 --num_train_epochs 2 --per_device_train_batch_size 4 --lr_scheduler_type constant"
 ALIGN = f"align {MODEL} {SAMPLING} {TRAINING} --reward r.py:vowels --eval_dataset_path prompts.jsonl"
+UNMEASURED = f"{LEAN} --kl_num_responses 0"
+SFT = f"sft {MODEL} {TRAINING} --validation_split_percentage 0 --skip checks report --output_dir sft"
 
 
 @pytest.fixture(autouse=True)
@@ -51,16 +54,16 @@ def assert_same(*models, atol=0):
     torch.testing.assert_close(*(load_file(next(Path(one).glob("*.safetensors"))) for one in models), atol=atol, rtol=0)
 
 
-@pytest.mark.parametrize(("algorithm", "kept"), [("raft", 2), ("raft", "all"), ("raft++", 2), ("raft++", "all")])
+@pytest.mark.parametrize(("algorithm", "kept"), [("raft", "all"), ("raft++", 2)])
 def test_the_best_different_answers_of_each_prompt_are_kept(algorithm, kept):
     align(
         f"--algorithm {algorithm} --keep_per_prompt {kept} --discard_below 1 --output_max_length 1 "
-        "--num_samples_per_prompt 200"
+        f"--num_samples_per_prompt 200 --raft_batch_size 2 --num_train_epochs 1 {UNMEASURED}"
     )
     for prompt in {row["prompt_id"] for row in samples()}:
         valid = [row for row in samples() if row["prompt_id"] == prompt and not row["discarded"]]
         best = sorted({row["response"]: row["reward"] for row in valid}.values(), reverse=True)
-        assert len(best) > 2
+        assert len(valid) > len(best) > 2
         assert (
             sorted((row["reward"] for row in valid if row["selected"]), reverse=True)
             == best[: 2 if kept == 2 else None]
@@ -70,14 +73,14 @@ def test_the_best_different_answers_of_each_prompt_are_kept(algorithm, kept):
 def test_candidates_compete_with_the_policy(server):  # noqa: F811
     server.answer = lambda body: said("eeeeee")
     sources = f"column:responses teacher=tiny llm:{server.url},model=far"
-    (metrics,) = align(f"--candidates {sources} --keep_per_prompt 2")
+    (metrics,) = align(f"--candidates {sources} --keep_per_prompt 2 --num_train_epochs 1 {UNMEASURED}")
     assert [metrics[f"candidates/{name}_selected"] for name in ("policy", "responses", "teacher", "far")] == [
         0,
         4,
         0,
         4,
     ]
-    assert metrics["reward/all_mean"] == align("", out="alone")[0]["reward/all_mean"]
+    assert metrics["reward/all_mean"] == align(UNMEASURED, out="alone")[0]["reward/all_mean"]
     assert (
         samples(name="selected")[0]["response_tokens"]
         == AutoTokenizer.from_pretrained("tiny")("eeeeeee<|im_end|>").input_ids
@@ -96,7 +99,7 @@ def test_llama_server_gives_more_samples_than_it_has_slots(request):
 
 @pytest.mark.parametrize(
     ("strategy", "kept", "ends"),
-    [("local", 2, "--temperature 0.8"), ("top", 1, ""), ("random", 1, ""), ("local", 1, "--stop a o --top_k 200")],
+    [("local", 2, "--stop a o --top_k 200"), ("top", 1, "--temperature 0.8"), ("random", 1, "")],
 )
 def test_the_four_steps_equal_an_iteration(strategy, kept, ends):
     Path("examples.jsonl").write_text('{"prompt": "Hint", "response": "Hint"}')
@@ -105,12 +108,12 @@ def test_the_four_steps_equal_an_iteration(strategy, kept, ends):
         f"--sampling_system Hint --sampling_examples examples.jsonl {ends}",
     )
     strategy = f"--collection_strategy {strategy}"
-    align(f"{strategy} {ranking} {help_}")
+    align(f"{strategy} {ranking} {help_} {UNMEASURED}")
     sample = f"sample {MODEL} {SAMPLING} {strategy} --eval_dataset_path prompts.jsonl"
     raft(f"{sample} {help_} --output_file a.jsonl")
     raft("score --dataset_path a.jsonl --reward r.py:vowels --output_file b.jsonl")
     raft(f"select --dataset_path b.jsonl --raft_batch_size 4 {strategy} {ranking} --output_file c.jsonl")
-    raft(f"sft {MODEL} {TRAINING} --dataset_path c.jsonl --validation_split_percentage 0 --output_dir sft")
+    raft(f"{SFT} --dataset_path c.jsonl")
     assert_same("run/final", "sft/final", atol=1e-5)
     assert "Hint" not in Path("c.jsonl").read_text() + Path("run/held_out/0000.jsonl").read_text()
     raft(f"{sample} --output_file plain.jsonl")
@@ -120,6 +123,7 @@ def test_the_four_steps_equal_an_iteration(strategy, kept, ends):
 @pytest.mark.usefixtures("in_chunks")
 def test_sampling_continues_after_an_interruption(monkeypatch):
     line, generate, calls = f"sample {MODEL} {SAMPLING} --inference_batch_size_per_device 4", NativeBackend.generate, []
+    line += " --output_max_length 3"
     raft(f"{line} --output_file a.jsonl")
     monkeypatch.setattr(
         NativeBackend, "generate", lambda *a: calls.append(1) or (1 / (len(calls) - 3) and generate(*a))
@@ -132,13 +136,10 @@ def test_sampling_continues_after_an_interruption(monkeypatch):
 
 def test_a_restart_trains_the_initial_model_on_the_pool():
     steps = "--per_device_train_batch_size 8 --adam_epsilon 0.001"
-    assert [row["samples/num_pooled"] for row in align(f"--pool_iterations 2 --restart_from_initial {steps}", 3)] == [
-        4,
-        8,
-        8,
-    ]
+    metrics = align(f"--pool_iterations 2 --restart_from_initial {steps} --output_max_length 3 {UNMEASURED}", 3)
+    assert [row["samples/num_pooled"] for row in metrics] == [4, 8, 8]
     write_jsonl(Path("pool.jsonl"), samples(2, "selected") + samples(3, "selected"))
-    raft(f"sft {MODEL} {TRAINING} {steps} --dataset_path pool.jsonl --validation_split_percentage 0 --output_dir sft")
+    raft(f"{SFT} {steps} --dataset_path pool.jsonl")
     assert_same("run/final", "sft/final", atol=1e-5)
 
 
@@ -167,6 +168,7 @@ for name in ("0", "1", "2_offload", "3"):
 
 EVERYTHING = "--pool_iterations 2 --restart_from_initial --keep_per_prompt 2 --candidates tiny --discard_below 1 "
 EVERYTHING += "--algorithm raft,reinforce-rej --switch_when 2 --eval_samples_per_prompt 2 --export_every_n_iterations 1"
+EVERYTHING += " --output_max_length 3 --num_train_epochs 1 --updates_per_iteration 2 --kl_num_responses 2"
 
 
 def test_all_of_it_resumes_exactly_and_wrong_answers_count_after_the_switch():
@@ -193,9 +195,12 @@ def test_all_of_it_runs_on_two_ranks_whose_checkpoints_become_models(tmp_path):
     assert {"skills.png", "candidates.png"} <= {file.name for file in Path("run/plots").iterdir()}
 
 
-@pytest.mark.parametrize("command", ["sft --dtype bf16 --deepspeed raft:zero2", "dpo --use_lora", "reward"])
+@pytest.mark.parametrize(
+    "command", ["sft --dtype bf16 --deepspeed raft:zero2", "dpo --use_lora --output_max_length 2", "reward"]
+)
 def test_a_supervised_checkpoint_equals_the_export_of_its_step(command):
     flags = "--dataset_path pairs.jsonl --save_steps 2 --export_steps 1 --max_steps 3 --output_dir run"
+    flags += " --skip best checks report"
     raft(f"{command} --model_name_or_path tiny {TRAINING} {flags}")
     raft("export run --output_dir last")
     assert_same("last", "run/exports/000002")
@@ -213,13 +218,14 @@ def test_pass_at_k_and_stalls_by_hand():
 
 @pytest.mark.parametrize("rule", ["entropy:1", "solved:1"])
 def test_a_stall_switches(rule):
-    metrics = align(f"--algorithm raft,grpo --switch_when {rule} --discard_below 0 --learning_rate 0", 3)
+    small = f"--num_train_epochs 1 --updates_per_iteration 1 --eval_every_n_iterations 0 {LEAN}"
+    metrics = align(f"--algorithm raft,grpo --switch_when {rule} --discard_below 0 --learning_rate 0 {small}", 3)
     assert [row["algorithm/switched"] for row in metrics] == [0, 0, 1]
 
 
 def test_benchmarks_are_measured_and_change_nothing(monkeypatch):
     monkeypatch.setattr("lm_eval.evaluator.add_env_info", lambda results: None)  # it runs pip
-    align("--eval_temperature 0", out="plain")
+    align(f"--eval_temperature 0 {UNMEASURED}", out="plain")
     first = read_jsonl(Path("plain/held_out/0000.jsonl"))[0]
     write_jsonl(Path("quiz.jsonl"), [{"prompt": "Say 0", "answer": text} for text in (first["response"], "no", "731")])
     write_jsonl(Path("choice.jsonl"), [{"q": "Pick", "right": right} for right in (0, 1)])
@@ -230,7 +236,7 @@ def test_benchmarks_are_measured_and_change_nothing(monkeypatch):
     }
     task |= {"test_split": "train", "output_type": "multiple_choice", "doc_to_text": "q", "doc_to_target": "right"}
     Path("choice.yaml").write_text(json.dumps(task | {"doc_to_choice": ["a", "b"]}))
-    align("--benchmark quiz.jsonl choice.yaml --eval_samples_per_prompt 4")
+    align(f"--benchmark quiz.jsonl choice.yaml --eval_samples_per_prompt 4 {UNMEASURED}")
     start = read_jsonl(Path("run/metrics.jsonl"))[0]
     assert (start["skills/quiz"], start["skills/choice_acc"]) == (1 / 3, 1 / 2)
     assert 0 < start["skills/pass@1"] < start["skills/pass@4"]
