@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import io
 import json
 import math
 import shutil
 import subprocess
 import sys
+from contextlib import closing, redirect_stderr, redirect_stdout
+from functools import cache
 from importlib.metadata import EntryPoint
 from operator import attrgetter
 from pathlib import Path
@@ -19,7 +22,7 @@ from safetensors.numpy import load_file
 
 from raft.cli.arguments import parse
 from raft.cli.flag import convert_texts
-from raft.cli.main import COMMANDS
+from raft.cli.main import COMMANDS, main
 from raft.cli.schema import schema_of
 from raft.core import hub
 from raft.core.moves import MOVES
@@ -28,8 +31,7 @@ from raft.functional.step_size import selection_kl
 from raft.onpolicy.config import AlignConfig
 from raft.runs._earlier import CORRECTIONS
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.documented import NO_CURVES
-from tests.processes import ROOT, Forked
+from tests.processes import ROOT, Forked, working_directory
 
 RELEASES = ROOT / "tests/releases"
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = COMMITS = (
@@ -38,20 +40,42 @@ FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = COMMITS = (
 STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
 
 
+def run_here(line, code=0):
+    """Run a command line, and return what it prints."""
+    with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()) as errors:
+        ended = main(line.split())
+    assert ended == code, errors.getvalue()[-3000:]
+    return errors.getvalue() if code else output.getvalue()
+
+
+def run_apart(line, code=0):
+    """The same in a new process, for the real model."""
+    with closing(Forked(("-m", "raft"), line.split(), directory=Path.cwd())) as process:
+        ended, (output, errors) = process.wait(300), process.printed()
+    assert ended == code, errors[-3000:]
+    return errors if code else output
+
+
 @pytest.fixture
-def raft(commit, tmp_path, monkeypatch):
-    """Run a command line in a copy of a release's folder, and return what it prints."""
+def raft(commit, tmp_path, monkeypatch, no_curves):
+    """Run command lines in a copy of a release's folder."""
     shutil.copytree(RELEASES / commit, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
+    return run_here
 
-    def run(line, code=0):
-        process = Forked(("-m", "raft"), line.split(), directory=tmp_path, before=NO_CURVES)
-        ended, (output, errors) = process.wait(300), process.printed()
-        process.close()
-        assert ended == code, errors[-3000:]
-        return errors if code else output
 
-    return run
+@pytest.fixture(scope="module")
+def continued(tmp_path_factory):
+    """Continue a stopped run, once for all tests; return the copy of its directory, and what it has printed."""
+
+    @cache
+    def resume(commit, run):
+        folder = shutil.copytree(RELEASES / commit, tmp_path_factory.mktemp(commit), dirs_exist_ok=True)
+        shorter = "--num_train_epochs 2" if "_text" in run else ""  # of 40
+        with working_directory(folder):
+            return folder / run, run_here(f"{run.partition('_')[0]} --resume --output_dir {run} {shorter}")
+
+    return resume
 
 
 def losses(run):
@@ -127,20 +151,21 @@ def test_both_entry_points_work(module):
 
 
 @pytest.mark.parametrize(("commit", "run"), STOPPED)
-def test_a_stopped_run_continues(raft, commit, run):
-    before, is_within = losses(run), any(Path(run).glob("checkpoints/*-*"))
-    printed = raft(f"{run.partition('_')[0]} --resume --output_dir {run} {'--num_train_epochs 4' * ('_text' in run)}")
-    assert Path(run, "final/adapter_model.safetensors").is_file()
-    assert len(losses(run)) > len(before)
+def test_a_stopped_run_continues(continued, no_curves, commit, run):
+    release = RELEASES / commit
+    before, is_within = losses(release / run), any((release / run).glob("checkpoints/*-*"))
+    copy, printed = continued(commit, run)
+    assert (copy / "final/adapter_model.safetensors").is_file()
+    assert len(losses(copy)) > len(before)
     (lacking,) = (line for line in printed.splitlines() if line.startswith("this run keeps the rules of "))
     assert ("rules of 1.2.0" in lacking, "rules of 1.3.0" in lacking) == (commit == EIGHTH, commit == NINTH)
     assert ("the split of changed data" in lacking) == (commit not in (EIGHTH, NINTH))
     assert ("KL budget" in lacking) == (run.startswith("align") and commit != NINTH)
     assert ("going back to the last whole checkpoint" in printed) == (commit == FIRST and is_within)
-    expected = json.loads(Path("losses.json").read_text())[run] if commit != FIRST else before
-    assert losses(run)[: len(expected)] == pytest.approx(expected, abs=0.05 if "bf16" in run else 1e-3)
+    expected = json.loads((release / "losses.json").read_text())[run] if commit != FIRST else before
+    assert losses(copy)[: len(expected)] == pytest.approx(expected, abs=0.05 if "bf16" in run else 1e-3)
     if commit == NINTH:
-        assert_same_adapter(f"{run}/final/adapter_model.safetensors", f"weights/{run}.safetensors")
+        assert_same_adapter(copy / "final/adapter_model.safetensors", release / f"weights/{run}.safetensors")
 
 
 def test_a_resumed_run_names_every_rule_that_changes_more_than_speed_or_memory():
@@ -151,20 +176,16 @@ def test_a_resumed_run_names_every_rule_that_changes_more_than_speed_or_memory()
     }
 
 
-@pytest.mark.parametrize("commit", [FIFTH])
-def test_a_stored_run_with_a_checker_keeps_its_linear_schedule(raft):
-    raft("align --resume --output_dir align_checker_stopped")
-    rates = [
-        row["train/learning_rate"] for row in read_jsonl(Path("align_checker_stopped/metrics.jsonl")) if "step" in row
-    ]
+def test_a_stored_run_with_a_checker_keeps_its_linear_schedule(continued, no_curves):
+    run, _ = continued(FIFTH, "align_checker_stopped")
+    rates = [row["train/learning_rate"] for row in read_jsonl(run / "metrics.jsonl") if "step" in row]
     assert rates == pytest.approx([5e-4 * (12 - step) / 12 for step in range(12)])
 
 
-@pytest.mark.parametrize("commit", [SIXTH])
-def test_a_stored_run_keeps_its_step_control_and_its_discards(raft):
-    raft("align --resume --output_dir align_defaults_stopped")
-    last = json.loads(Path("align_defaults_stopped/iterations/0003/metrics.json").read_text())
-    rows = read_jsonl(Path("align_defaults_stopped/iterations/0003/samples.jsonl"))
+def test_a_stored_run_keeps_its_step_control_and_its_discards(continued, no_curves):
+    run, _ = continued(SIXTH, "align_defaults_stopped")
+    last = json.loads((run / "iterations/0003/metrics.json").read_text())
+    rows = read_jsonl(run / "iterations/0003/samples.jsonl")
     rewards = [math.nan if row["reward"] is None else row["reward"] for row in rows]
     selected = [i for i, row in enumerate(rows) if row["selected"]]
     of_selection = selection_kl(rewards, [i // 8 for i in range(len(rows))], selected)
@@ -279,16 +300,16 @@ def test_scores_of_pairs_have_both_names_unless_one_is_data(raft):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [FIRST])
-def test_the_first_reward_model_gives_its_recorded_scores_on_the_prepared_base(raft):
+def test_the_first_reward_model_gives_its_recorded_scores_on_the_prepared_base(tmp_path, monkeypatch):
     if reason := hub.unreachable():
         pytest.skip(reason)
+    monkeypatch.chdir(tmp_path)
     shutil.copytree(ROOT / "data/reward_model", "old")
     example = json.loads(Path("old/reward_model.json").read_text())["examples"][0]
     write_jsonl(Path("one.jsonl"), [{"prompt": example["messages"], "response": example["chosen"]}])
     score = "score --dataset_path one.jsonl --reward_model_or_path old --reward_dtype fp32 --no_reward_self_test"
-    assert "`raft prepare` writes it" in raft(score, 2)
-    raft("prepare")
-    assert "is there already" in raft("prepare")
-    assert json.loads(raft(score))["score"] == pytest.approx(example["chosen_score"], abs=1e-3)
+    assert "`raft prepare` writes it" in run_apart(score, 2)
+    run_apart("prepare")
+    assert "is there already" in run_apart("prepare")
+    assert json.loads(run_apart(score))["score"] == pytest.approx(example["chosen_score"], abs=1e-3)
     shutil.rmtree("output_models")
