@@ -17,6 +17,7 @@ import raft as toolkit
 from raft.core.requirements import install_command, install_libraries
 from raft.data.loading import load_rows
 from raft.runs.files import write_text
+from tests.adapters import build_adapter
 from tests.conftest import ROOT
 from tests.published import raft
 
@@ -100,10 +101,9 @@ def test_no_hint_installs_the_toolkit_by_name():
         assert not re.search(r"install[^\n`]*raft[-_]toolkit", file.read_text()), file
 
 
-def test_deepspeed_does_not_speak_while_a_model_is_saved(tiny_model, no_curves):
-    flags = "--dataset_path raft:reviews --use_lora true --max_steps 1"
-    raft(f"sft --model_name_or_path {tiny_model} {flags} --output_dir run")
+def test_deepspeed_does_not_speak_while_a_model_is_saved(tiny_model):
+    adapter = build_adapter(tiny_model, Path("adapter"))
     environment = {name: value for name, value in os.environ.items() if name != "DS_ACCELERATOR"}
-    command = [sys.executable, "-m", "raft", "merge", "--adapter", "run/final", "--output_dir", "merged"]
+    command = [sys.executable, "-m", "raft", "merge", "--adapter", adapter, "--output_dir", "merged"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     assert "WARNING" not in done.stdout + done.stderr

@@ -37,6 +37,13 @@ def references_in(file: Path) -> list[ast.AST]:
     return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom | ast.Attribute)]
 
 
+def dotted(node: ast.AST) -> str:
+    """The name in an expression such as ``raft.core.hub``. Anything else before a dot is left empty."""
+    if isinstance(node, ast.Attribute):
+        return f"{dotted(node.value)}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else ""
+
+
 def imports_of(file: Path, modules: dict[str, Path]) -> set[str]:
     """Modules that a file imports: at its top, within functions, for type checking, or as attributes of a package."""
     found: set[str] = set()
@@ -47,7 +54,7 @@ def imports_of(file: Path, modules: dict[str, Path]) -> set[str]:
             names = {f"{node.module}.{alias.name}" for alias in node.names}
             found |= names & modules.keys() or {node.module}
         elif isinstance(node, ast.Attribute):
-            found.add(ast.unparse(node))
+            found.add(dotted(node))
     return found & modules.keys()
 
 
@@ -56,18 +63,17 @@ def subpackage_of(name: str) -> str:
     return name.split(".")[1] if "." in name else ""
 
 
-@pytest.mark.parametrize("name", MODULES)
-def test_imports_point_down(name: str) -> None:
-    own = subpackage_of(name)
-    if own in ("", "__main__"):
-        return  # the public API, on top of everything
-    for other in imports_of(MODULES[name], MODULES) - {"raft"}:
-        assert ORDER.index(subpackage_of(other)) >= ORDER.index(own), f"{name} imports {other}, which is above it"
+@pytest.mark.parametrize("own", ORDER)
+def test_imports_point_down(own: str) -> None:
+    for name in (name for name in MODULES if subpackage_of(name) == own):
+        for other in imports_of(MODULES[name], MODULES) - {"raft"}:
+            assert ORDER.index(subpackage_of(other)) >= ORDER.index(own), f"{name} imports {other}, which is above it"
 
 
 def test_the_root_of_the_package_contains_only_its_api() -> None:
     assert {file.name for file in ROOT.glob("*.py")} == {"__init__.py", "__main__.py"}
     assert {folder.name for folder in ROOT.iterdir() if (folder / "__init__.py").exists()} == set(ORDER)
+    assert {*map(subpackage_of, MODULES)} == {"", "__main__", *ORDER}, "a folder without __init__.py"
 
 
 @pytest.mark.parametrize("root", [ROOT, REPOSITORY / "benchmarks"], ids=lambda root: root.name)

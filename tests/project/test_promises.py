@@ -85,6 +85,7 @@ def is_field(module, name):
     return any(member in inspect.get_annotations(base) for base in bases)
 
 
+@cache  # most entries are in the lists of several releases
 def fault_of(module, entry, *, by_keyword=False):
     """Describe how today's module breaks one entry of a list; "" if it does not."""
     name, bracket, arguments = entry.removesuffix(")").partition("(")
