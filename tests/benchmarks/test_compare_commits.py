@@ -22,6 +22,13 @@ ONLY_LIBRARIES = """
 for name in [name for name in sys.modules if name.partition(".")[0] in ("raft", "tests")]:
     del sys.modules[name]
 """
+SHORTER = """
+import benchmarks.checks.tiny_runs as runs
+def shorter(directory, command_flags=runs.command_flags):
+    more = {"align": "--raft_batch_size 2 --output_max_length 4 --skip report", "sft": "--skip checks"}
+    return {command: (*command_flags(directory)[command], *flags.split()) for command, flags in more.items()}
+runs.command_flags = shorter
+"""
 
 
 def write_run(run: Path, *, score: float, bias: float = 0.5) -> None:
@@ -107,7 +114,8 @@ def test_only_the_changed_result_of_two_trees_differs(tmp_path: Path) -> None:
     trees = ["--before", ".", "--after", module.parent.parent]
     cases = ["--cases", "align-local-kl-full-zero0-1p-whole", "sft-lora-zero2-2p-killed"]
     program, environment = ("", "benchmarks/checks/compare_commits.py"), {**os.environ, "TMPDIR": str(tmp_path)}
-    with closing(Forked(program, ["--quick", *trees, *cases], environment=environment, before=ONLY_LIBRARIES)) as run:
+    arguments = ["--quick", *trees, *cases]
+    with closing(Forked(program, arguments, environment=environment, before=ONLY_LIBRARIES + SHORTER)) as run:
         code, (output, errors) = run.wait(300), run.printed()
     assert code == 1, output + errors[-3000:]
     before, after, align, sft, counts, *_ = output.splitlines()

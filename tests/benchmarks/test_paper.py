@@ -6,13 +6,27 @@ from subprocess import CalledProcessError
 
 import pytest
 
+from benchmarks.common import run_raft
+from benchmarks.tasks import paper, trial
 from benchmarks.tasks.paper import LONGER, Experiment, main, print_rankings, print_results, split
 from raft.runs.files import write_jsonl
+from tests.processes import working_directory
 
 
 def pair(question, turn=""):
     start = f"\n\nHuman: {question}\n\nAssistant:{turn}"
     return {"chosen": f"{start} Yes.", "rejected": f"{start} No."}
+
+
+@pytest.fixture(autouse=True)
+def _commands_run_in_this_process(monkeypatch):
+    """A new process would import torch."""
+
+    def raft(folder, *words):
+        with working_directory(folder):
+            run_raft(*words)
+
+    monkeypatch.setattr(paper, "raft", raft)
 
 
 @pytest.fixture
@@ -23,6 +37,14 @@ def by_letters(tmp_path, monkeypatch):
         file.write_text(f"def count(responses): return [float(one.count({letter!r})) for one in responses]")
         monkeypatch.setattr(Experiment, name, lambda self, file=file: f"{file}:count")
     monkeypatch.setattr(Experiment, "sft", lambda self: "unused")
+
+
+def test_a_command_gets_a_process_in_its_folder(tmp_path, capfd):
+    (tmp_path / "responses.txt").write_text("a few words\n")
+    assert trial.raft(tmp_path, "diversity", "responses.txt") > 0
+    assert "distinct-2" in capfd.readouterr().out
+    with pytest.raises(CalledProcessError):
+        trial.raft(tmp_path, "absent")
 
 
 def test_dialogues_with_the_same_opening_stay_in_one_part(tmp_path):
@@ -72,6 +94,7 @@ def test_scorers_are_compared_with_length_on_the_same_pairs(tmp_path, by_letters
 
 def test_each_sheet_has_its_own_draw_of_the_sft_model_with_advice(tmp_path, tiny_model, monkeypatch):
     monkeypatch.setattr(Experiment, "sft", lambda self: tiny_model)
+    monkeypatch.setattr(paper, "MAX_RESPONSE", 16)
     write_jsonl(tmp_path / "data/test.jsonl", [pair("Why?")])
     experiment = Experiment(tmp_path, Namespace(part="test", num_prompts=1))
     draws = experiment.rival("sft"), experiment.rival("top")

@@ -18,6 +18,8 @@ ROWS = {
     "word_problems": {"question": "What is 2 + 3?", "answer": "2 + 3 = <<2+3=5>>5\n#### 5"},
 }
 PROMPTS = {"mbpp": "Write one.\nIt must pass this test: assert one() == 1"}
+SHORT = ["--output_max_length=2", "--num_samples_per_prompt=2"]
+TINY = {"probe": SHORT, "evaluate": ["--output_max_length=2"], "sft": ["--max_steps=1", "--skip=checks"]}
 
 
 @pytest.fixture(autouse=True)
@@ -90,12 +92,12 @@ def test_a_mark_gets_the_last_model_before_it_and_saving_takes_no_time(monkeypat
 def test_the_benchmarks_choose_a_prompt_train_and_test(talkative_model, tmp_path, monkeypatch, no_reports, capsys):
     def raft(folder, *words):
         monkeypatch.chdir(folder)
-        assert main([*words, *["--output_max_length=2"] * (words[0] in ("probe", "evaluate"))]) == 0
+        assert main([*words, *TINY.get(words[0], ())]) == 0
         return 1.0
 
     for module in (trial, published):
         monkeypatch.setattr(module, "raft", raft)
-    monkeypatch.setattr(published, "timed", lambda train, *parts: train(*parts, "--output_max_length=2"))
+    monkeypatch.setattr(published, "timed", lambda train, *parts: train(*parts, *SHORT))
     monkeypatch.setattr(timed_runs.Clock, "minutes", property(lambda clock: 1 + 9 * len(clock.reached)))
     monkeypatch.setattr(published, "NUM_EXAMPLES", 1)
     task = replace(trial.TASKS["wikisql"], model=str(talkative_model), num_prompts=64, advice="Be brief.")
