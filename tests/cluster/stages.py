@@ -35,6 +35,17 @@ def slowly(*arguments, step=Engine.take_step, sleep=time.sleep, **options):
     return step(*arguments, **options)
 Engine.take_step = slowly
 """
+NO_CALLERS = """
+import inspect
+inspect.getmodule = lambda *_: None  # for the caller's name in each event, torchrun would search all preloaded modules
+"""
+
+
+def code_before(program: str, arguments: list[str]) -> str:
+    """Code that a stage or a launcher runs first."""
+    if "torch.distributed.run" in program:
+        return NO_CALLERS
+    return NO_CURVES + (SLOWLY if program in TINY else "")
 
 
 def cluster_shell(home: Path, model: str, conversations: str) -> Shell:
@@ -44,7 +55,7 @@ def cluster_shell(home: Path, model: str, conversations: str) -> Shell:
     (shell.root / "output_models/data").mkdir(parents=True)
     shutil.copy(conversations, shell.root / "output_models/data/chats.jsonl")
     shell.adapt = lambda program, arguments: with_flags(arguments, TINY.get(program, {}))
-    shell.before = lambda program, arguments: NO_CURVES + (SLOWLY if program in TINY else "")
+    shell.before = code_before
     return shell
 
 

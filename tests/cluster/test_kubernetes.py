@@ -19,8 +19,9 @@ import yaml
 
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS
-from tests.cluster.stages import add_node, cluster_shell, differences_from, undisturbed
+from tests.cluster.stages import TINY, add_node, cluster_shell, differences_from, undisturbed
 from tests.processes import ROOT, free_port
+from tests.shell import with_flags
 
 MANIFESTS = ROOT / "scripts/cluster/kubernetes"
 SCHEMAS = json.loads(Path(__file__).with_name("kubernetes_schemas.json").read_text())
@@ -151,8 +152,10 @@ def pods(manifest: str, *directories: Path) -> str:
 
 def test_a_stopped_job_restarts_and_ends_as_if_undisturbed(tmp_path: Path, tiny_model: str, conversations: str) -> None:
     shell = cluster_shell(tmp_path, tiny_model, conversations)
+    twelve_steps = TINY["raft sft"] | {"num_train_epochs": 2, "save_steps": 6}
+    shell.adapt = lambda program, arguments: with_flags(arguments, twelve_steps if program == "raft sft" else {})
     expected, nodes = undisturbed(shell), (shell.root, add_node(shell))
-    shell.environment["STEP_SECONDS"] = "0.1"
+    shell.environment["STEP_SECONDS"] = "0.3"  # the signal has three seconds to arrive
     stopped = shell.run(
         pods("pytorchjob.yaml", *nodes) + "until [ -s output_models/sft/metrics.jsonl ]; do sleep 0.05; done\n"
         "kill -TERM $pod0 $pod1; wait $pod0; first=$?; wait $pod1; exit $((10 * first + $?))"

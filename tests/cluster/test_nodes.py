@@ -99,7 +99,8 @@ def test_nodes_meet_by_torchrun_and_by_the_deepspeed_launcher(
     tmp_path: Path, tiny_model: str, conversations: str
 ) -> None:
     shell = cluster_shell(tmp_path, tiny_model, conversations)
-    shell.adapt = lambda program, arguments: with_flags(arguments, {"max_steps": 2} if program == "raft sft" else {})
+    short = {"max_steps": 2, "skip": ["checks", "report"]}
+    shell.adapt = lambda program, arguments: with_flags(arguments, short if program == "raft sft" else {})
     expected, other = undisturbed(shell), add_node(shell)
     (tmp_path / "hosts").write_text("n1 slots=1\nn2 slots=1\n")
     for launcher in (
