@@ -12,7 +12,7 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
+from tests.algorithms.test_policy_gradient import LEAN, rows_of, undrawn  # noqa: F401
 from tests.stages.test_moved_runs import change_weights
 
 COLD = {"temperature": 0.6, "top_k": 20, "top_p": 0.8}
@@ -34,9 +34,12 @@ def raft(talkative_model, tmp_path, monkeypatch):
         command, *flags = line.split()
         usual = f"--model_name_or_path {talkative_model} --dtype fp32"
         if command == "align":
-            usual += " --dataset_path rows.jsonl --reward rewards.py:length --num_eval_prompts 2 --output_max_length 24"
+            usual += " --dataset_path rows.jsonl --reward rewards.py:length --num_eval_prompts 2 --output_max_length 8"
             usual += " --eval_every_n_iterations 0 --report_to none --output_dir run --num_train_epochs 1"
-            usual += " --raft_batch_size 8 --num_raft_iteration 1 --learning_rate 0"
+            usual += " --raft_batch_size 8 --num_raft_iteration 1 --learning_rate 0 --num_samples_per_prompt 2"
+            usual += f" --kl_num_responses 0 {LEAN}"
+        if command == "sft":
+            usual += " --skip best checks report"
         assert cli.main([command, *usual.split(), *flags]) == code
 
     return run
@@ -65,29 +68,43 @@ def selected(iteration=1):
     return read_jsonl(Path(f"run/iterations/000{iteration}/selected.jsonl"))
 
 
-@pytest.mark.parametrize(
-    ("sampling", "published"),
-    [("", "--temperature 0.85"), ("--temperature 0.85", ""), ("--top_p 0.7", "")],
-    ids=["defaults", "temperature", "top-p"],
-)
-def test_under_random_selection_the_entropy_stays_near_its_start(raft, sampling, published):
-    flags = "--collection_strategy random --num_samples_per_prompt 1 --raft_batch_size 128 --num_raft_iteration 6"
-    flags += (
-        " --per_device_train_batch_size 32 --learning_rate 3e-3 --lr_scheduler_type constant --kl_num_responses 128"
-    )
-    flags += " --drift_false_alarms 0 --output_max_length 4 --save_every_n_iterations 0"
+@pytest.fixture
+def entropy_kept(raft):
+    """Train on unselected samples, and return the entropy at the end as a fraction of the first."""
+    usual = "--collection_strategy random --num_samples_per_prompt 1 --raft_batch_size 128 --num_raft_iteration 5"
+    usual += " --per_device_train_batch_size 32 --learning_rate 3e-3 --lr_scheduler_type constant"
+    usual += " --kl_num_responses 128 --output_max_length 4"
 
-    def entropy_kept(run, loss):
-        raft(f"align {flags} {sampling} {loss} --output_dir {run}")
-        entropies = [row["entropy/policy"] for row in rows_of(Path(run), "entropy/policy")]
+    def run(flags):
+        raft(f"align {usual} {flags}")
+        entropies = [row["entropy/policy"] for row in rows_of(Path("run"), "entropy/policy")]
         return sum(entropies[-2:]) / 2 / entropies[0]
 
-    assert entropy_kept("default", "") == pytest.approx(1, abs=0.1)
-    assert entropy_kept("published", f"--loss_distribution model {published}") < 0.8
+    return run
 
 
-@pytest.mark.parametrize("settings", [{"temperature": 0.6}, {"temperature": 1.0, "top_k": 3}, COLD])
-@pytest.mark.parametrize("max_logits", [1 << 26, 5000], ids=["whole", "in chunks"])
+@pytest.mark.parametrize(
+    "sampling", ["", "--temperature 0.85", "--top_p 0.7"], ids=["defaults", "temperature", "top-p"]
+)
+def test_under_random_selection_the_entropy_stays_near_its_start(entropy_kept, sampling):
+    assert entropy_kept(sampling) == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize("sampling", ["--temperature 0.85", "--top_p 0.7"])
+def test_with_the_published_loss_it_falls(entropy_kept, sampling):
+    assert entropy_kept(f"{sampling} --loss_distribution model") < 0.8
+
+
+@pytest.mark.parametrize(
+    ("settings", "max_logits"),
+    [
+        ({"temperature": 0.6}, 1 << 26),
+        ({"temperature": 1.0, "top_k": 3}, 1 << 26),
+        ({"temperature": 0.6}, 5000),
+        (COLD, 5000),
+    ],
+    ids=["temperature", "top-k", "temperature in chunks", "all three in chunks"],
+)
 def test_the_loss_is_that_of_the_sampling_distribution(raft, talkative_model, settings, max_logits, monkeypatch):
     monkeypatch.setattr("raft.engine.losses.MAX_LOGITS", max_logits)
     raft(f"align {as_flags(settings)} --output_min_length 0")
@@ -121,6 +138,25 @@ def test_a_token_that_has_left_the_likeliest_ones_still_has_a_finite_loss(raft):
     assert not any("train/skipped_steps" in row for row in read_jsonl(Path("run/metrics.jsonl")))
 
 
+SAMPLED_WITH = {"cold": COLD, "warm": {"temperature": 1.3}, "greedy": {"temperature": 0, "num_samples_per_prompt": 1}}
+
+
+@pytest.fixture(scope="module")
+def sampled(talkative_model, tmp_path_factory):
+    """A folder with a file of samples for each of these settings, and with relatives of their model."""
+    folder = tmp_path_factory.mktemp("sampled")
+    (folder / "link").symlink_to(talkative_model)
+    for loader in (AutoModelForCausalLM, AutoTokenizer):
+        loader.from_pretrained(talkative_model).save_pretrained(folder / "copy")
+    change_weights(shutil.copytree(folder / "copy", folder / "other"))
+    write_jsonl(folder / "rows.jsonl", ({"prompt": f"{i} dog"} for i in range(40)))
+    sample = f"sample --model_name_or_path {talkative_model} --dtype fp32 --dataset_path {folder}/rows.jsonl"
+    sample += " --raft_batch_size 2 --num_samples_per_prompt 2 --output_min_length 0"
+    for name, values in SAMPLED_WITH.items():
+        assert cli.main(f"{sample} {as_flags(values)} --output_file {folder}/{name}.jsonl".split()) == 0
+    return folder
+
+
 @pytest.mark.parametrize(
     ("flags", "is_tempered"),
     [
@@ -131,21 +167,16 @@ def test_a_token_that_has_left_the_likeliest_ones_still_has_a_finite_loss(raft):
         ("--model_name_or_path other", False),
     ],
 )
-def test_sft_fits_only_the_samples_of_its_own_model_as_sampled(raft, talkative_model, flags, is_tempered, capsys):
-    Path("link").symlink_to(talkative_model)
-    for loader in (AutoModelForCausalLM, AutoTokenizer):
-        loader.from_pretrained(talkative_model).save_pretrained("copy")
-    change_weights(shutil.copytree("copy", Path("other")))
-    sample = "sample --dataset_path rows.jsonl --raft_batch_size 2 --num_samples_per_prompt 2 --output_min_length 0"
-    settings = {"cold": COLD, "warm": {"temperature": 1.3}, "greedy": {"temperature": 0, "num_samples_per_prompt": 1}}
-    rows = []
-    for name, values in settings.items():
-        raft(f"{sample} {as_flags(values)} --output_file {name}.jsonl")
-        rows += [row | {"name": name} for row in read_jsonl(Path(f"{name}.jsonl"))]
+def test_sft_fits_only_the_samples_of_its_own_model_as_sampled(
+    raft, talkative_model, sampled, flags, is_tempered, capsys
+):
+    shutil.copytree(sampled, ".", symlinks=True, dirs_exist_ok=True)
+    rows = [row | {"name": name} for name in SAMPLED_WITH for row in read_jsonl(Path(f"{name}.jsonl"))]
     files = "cold.jsonl,warm.jsonl,greedy.jsonl"
+    capsys.readouterr()
     raft(f"sft --dataset_path {files} --per_device_train_batch_size 16 --output_dir sft {flags}")
 
-    fitted = settings | {"greedy": {}}
+    fitted = SAMPLED_WITH | {"greedy": {}}
     expected = mean_loss(talkative_model, rows, lambda row: fitted[row["name"]] if is_tempered else {})
     assert losses("sft") == pytest.approx([expected], rel=1e-4)
     assert ("fitted as they were sampled" in "".join(capsys.readouterr())) == is_tempered

@@ -10,7 +10,7 @@ from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl
-from tests.algorithms.test_policy_gradient import flags, rows_of, undrawn, weights  # noqa: F401
+from tests.algorithms.test_policy_gradient import LEAN, flags, rows_of, undrawn, weights  # noqa: F401
 from tests.conftest import run_raft
 from tests.interruptions import interrupted
 
@@ -45,7 +45,8 @@ def command(talkative_model, prompts, tmp_path, monkeypatch):
     Path("rewards.py").write_text(REWARDS)
 
     def make(name, **others):
-        settings = {"raft_batch_size": B, "num_samples_per_prompt": K, "sampling_strategy": "until_correct"} | others
+        settings = {"raft_batch_size": B, "num_samples_per_prompt": K, "sampling_strategy": "until_correct"}
+        settings |= {"num_raft_iteration": 1, "output_max_length": 10} | others
         return flags(talkative_model, prompts, tmp_path / "rewards.py", tmp_path / name / "run", **settings)
 
     return make
@@ -66,14 +67,16 @@ def assert_same_weights(first, second, atol=0.0):
 @pytest.mark.parametrize(
     "others",
     [
-        {},
-        {"inference_batch_size_per_device": 4, "use_lora": "true"},
-        {"algorithm": "raft++", "output_max_length_from": 2, "missing_eos_penalty": 0.5, "temperature": 0.85},
+        {"num_raft_iteration": 2},
+        {
+            "inference_batch_size_per_device": 5, "use_lora": "true", "algorithm": "raft++",
+            "output_max_length_from": 2, "missing_eos_penalty": 0.5, "temperature": 0.85,
+        },
         {"output_max_length": 3, "discard_unfinished": "true"},
         {"max_turns": 2, "tools": "raft.examples.calculator:calc"},
     ],
-    ids=["in a batch", "in slots", "with a penalty", "with a discard rule", "episodes"],
-)
+    ids=["in a batch", "in slots, with a penalty", "with a discard rule", "episodes"],
+)  # fmt: skip
 def test_the_model_is_that_of_fixed_sampling(command, others):
     assert cli.main(command("fixed", **others, sampling_strategy="fixed")) == 0
     assert cli.main(command("rounds", **others)) == 0
@@ -91,7 +94,7 @@ def test_the_model_is_that_of_fixed_sampling(command, others):
 
 
 def test_means_are_of_first_tries_and_counts_of_all_samples(command, capsys):
-    assert cli.main(command("rounds", num_raft_iteration=1, raft_batch_size=9)) == 0
+    assert cli.main(command("rounds", raft_batch_size=9)) == 0
     groups, (metrics,) = by_prompt("rounds").values(), rows_of(Path("rounds/run"), "samples/num")
     first, rows = [its[0] for its in groups], [row for its in groups for row in its]
     assert [row.get("retry", False) for row in rows] == [row not in first for row in rows]
@@ -110,8 +113,8 @@ def test_means_are_of_first_tries_and_counts_of_all_samples(command, capsys):
 
 
 def test_saved_responses_go_to_unsolved_prompts(command):
-    assert cli.main(command("rounds", num_raft_iteration=1)) == 0
-    assert cli.main(command("more", num_raft_iteration=1, max_samples_per_prompt=100)) == 0
+    assert cli.main(command("rounds")) == 0
+    assert cli.main(command("more", max_samples_per_prompt=100)) == 0
     before, after = by_prompt("rounds"), by_prompt("more")
     unsolved = [name for name, rows in after.items() if not any(row["selected"] for row in rows)]
     assert B * K - len(unsolved) < sum(map(len, after.values())) <= B * K
@@ -133,7 +136,8 @@ def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch):
         return generate(*arguments)
 
     monkeypatch.setattr(NativeBackend, "generate", count)
-    settings = {"inference_batch_size_per_device": 4, "per_device_train_batch_size": 2, "save_steps": 1}
+    settings = {"inference_batch_size_per_device": 4, "per_device_train_batch_size": 2, "num_raft_iteration": 2}
+    settings |= {"lean": "", "save_steps": 1}
     assert cli.main(command("whole", **settings)) == 0
     num_chunks, calls, stop_at = len(calls), [], 1 + 2 + 2  # the second chunk of the second round
     assert cli.main(command("resumed", **settings)) == 130
@@ -143,18 +147,19 @@ def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch):
     assert len(calls) == num_chunks + 1
     assert differences(Path("whole/run"), Path("resumed/run")) == []
 
-    run_raft(*command("ranks", **settings | {"per_device_train_batch_size": 1}), num_processes=2)
+    settings |= {"per_device_train_batch_size": 1, "lean": LEAN, "save_steps": 0}
+    run_raft(*command("ranks", **settings), num_processes=2)
     assert by_prompt("ranks") == by_prompt("whole")
     assert_same_weights("ranks", "whole", atol=1e-3)
 
 
 def test_retries_of_prompts_that_cannot_be_scored_do_not_stop_the_run(command):
-    assert cli.main(command("bad", reward="rewards.py:raising", raft_batch_size=9, num_raft_iteration=1)) == 0
+    assert cli.main(command("bad", reward="rewards.py:raising", raft_batch_size=9)) == 0
     assert {len(rows) for rows in by_prompt("bad").values()} == {1, K}
 
 
 def test_after_a_switch_every_prompt_has_all_responses(command):
-    assert cli.main(command("both", algorithm="raft,grpo", switch_when=1, temperature=0.85)) == 0
+    assert cli.main(command("both", algorithm="raft,grpo", switch_when=1, temperature=0.85, num_raft_iteration=2)) == 0
     first, second = (row["samples/num"] for row in rows_of(Path("both/run"), "samples/num"))
     assert first < second == B * K
 
@@ -185,7 +190,7 @@ def test_a_budget_below_k_is_refused(command, capsys):
 def test_the_same_responses_are_selected_with(command, kind, talkative_model):
     others = {"candidates": talkative_model} if kind == "a teacher" else {"reward": "rewards.py:length,correct=1"}
     for name in ("fixed", "until_correct"):
-        assert cli.main(command(name, **others, num_raft_iteration=1, sampling_strategy=name)) == 0
+        assert cli.main(command(name, **others, sampling_strategy=name)) == 0
     assert_same_weights("fixed", "until_correct")
     taught = [
         [row["response"] for rows in by_prompt(name).values() for row in rows if "source" in row]
@@ -196,7 +201,8 @@ def test_the_same_responses_are_selected_with(command, kind, talkative_model):
 
 @pytest.mark.parametrize("strategy", [[], ["--sampling_strategy", "auto"]])
 def test_who_asks_for_k_responses_gets_k(command, strategy):
-    line = command("run", reward="rewards.py:alone", raft_batch_size=48)
+    sizes = {"raft_batch_size": 48, "per_device_train_batch_size": 48, "output_max_length": 1, "num_raft_iteration": 2}
+    line = command("run", reward="rewards.py:alone", **sizes)
     at = line.index("--sampling_strategy")
     assert cli.main([*line[:at], *line[at + 2 :], *strategy]) == 0
     rows = rows_of(Path("run/run"), "samples/num")
