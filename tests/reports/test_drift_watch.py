@@ -24,7 +24,7 @@ from raft.runs.run_directory import RunDirectory
 
 Change = Callable[[str], str]
 TEXT = "the a old new man dog tree river house sees finds likes paints green red small large now here often"
-WORDS = TEXT.split()
+WORDS = np.array(TEXT.split())
 STOCK = "I am sorry for any confusion."
 NUM_PROMPTS, K = 16, 8
 
