@@ -51,7 +51,7 @@ flags = dict(
     model_name_or_path=Path(model), dataset_path=prompts, eval_dataset_path=None, validation_split_percentage=25,
     reward=[longest, lambda responses: [1.0] * len(responses), "rule:eos"], judge=make(1), judge_samples=True,
     discard_rule=make(99), raft_batch_size=2, num_samples_per_prompt=2, output_max_length=4, num_raft_iteration=4,
-    eval_every_n_iterations=2, kl_num_responses=0, num_train_epochs=1, output_dir=run,
+    eval_every_n_iterations=2, kl_num_responses=0, num_train_epochs=1, output_dir=run, skip=["best", "report"],
 )
 first = raft.align(on_iteration=stop, **flags)
 again = raft.align(resume=True, **flags)  # stopped runs stay stopped
@@ -103,6 +103,7 @@ asyncio.run(cells())
 """
 
 
+@pytest.mark.usefixtures("no_curves")
 def test_several_calls_in_a_running_event_loop(
     tiny_model: str, conversations: str, prompts: str, tmp_path: Path
 ) -> None:
@@ -135,7 +136,7 @@ def test_rows_in_place_of_a_path(tiny_model: str, tmp_path: Path, monkeypatch: p
     flags: dict[str, Any] = {
         "model_name_or_path": tiny_model, "per_device_train_batch_size": 8, "dtype": "fp32", "report_to": "none",
         "save_steps": 1, "num_train_epochs": 2, "eval_dataset_path": Dataset.from_list(rows[:3]),
-        "output_dir": tmp_path / "run",
+        "output_dir": tmp_path / "run", "skip": ["best", "checks"],
     }  # fmt: skip
     run = raft.sft(dataset_path=(row for row in rows), max_steps=1, **flags)
     assert run.summary["num_held_out_rows"] == 3

@@ -346,7 +346,7 @@ def test_unreadable_files(tmp_path: Path) -> None:
     assert error_of("--config", str(tmp_path)) == f"{tmp_path}: cannot be read (Is a directory)"
     (tmp_path / "b.yaml").write_bytes(b"name: \xff")
     assert error_of("--config", str(tmp_path / "b.yaml")).endswith("b.yaml: not UTF-8 text (byte 6). Save it as UTF-8")
-    deep = write(tmp_path / "c.yaml", "a: " + "[" * 5000)
+    deep = write(tmp_path / "c.yaml", "a:\n" + "- " * 5000)
     assert error_of("--config", deep) == f"{deep}: nested too deeply for a configuration"
 
 

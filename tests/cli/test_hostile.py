@@ -7,6 +7,7 @@ import gzip
 import io
 import json
 import logging
+import re
 import socket
 import sys
 import threading
@@ -109,7 +110,10 @@ def test_nothing_here_unpickles() -> None:
     """`torch.load` is only used with weights_only, and nothing else constructs arbitrary objects."""
     calls = []
     for path in sorted((ROOT / "raft").rglob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        text = path.read_text(encoding="utf-8")
+        if not re.search(r"pickle|dill|joblib|marshal|shelve|\b(eval|exec|load|unsafe_load)\(", text):
+            continue
+        for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Import | ast.ImportFrom):
                 names = [alias.name for alias in node.names] + [getattr(node, "module", None) or ""]
                 assert not {"pickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"} & set(names), path.name

@@ -57,7 +57,7 @@ def test_steps(migrate, kind, settings, num_steps):
     pairs = [{"prompt": row["text"], "chosen": " sat", "rejected": " ran"} for row in texts]
     write_jsonl(Path("rows.jsonl"), texts if kind == "SFT" else pairs)
     migrate(trl(settings, kind))
-    raft(f"{kind.lower()} --config run.yaml --output_dir run")
+    raft(f"{kind.lower()} --config run.yaml --output_dir run --skip checks")
     assert len(logged("train/loss")) == num_steps
 
 
@@ -89,7 +89,7 @@ def test_loss_mask(migrate, script, row, trained):
 def test_a_run_resumes_with_its_mask_even_if_it_is_older_than_the_flag(migrate, capsys, train_on):
     write_jsonl(Path("rows.jsonl"), [MESSAGES])
     flags = "--num_train_epochs 1000000000 --max_steps 3 --save_steps 2" + " --train_on all" * bool(train_on)
-    raft(f"sft --model_name_or_path tiny --dataset_path rows.jsonl {flags} --output_dir run")
+    raft(f"sft --model_name_or_path tiny --dataset_path rows.jsonl {flags} --skip checks --output_dir run")
     shutil.copytree("run", "resumed", ignore=shutil.ignore_patterns("final", "summary.json"))
     config = Path("resumed/config.yaml")
     config.write_text(config.read_text().replace("  train_on: responses\n", ""))

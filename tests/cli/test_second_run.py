@@ -43,6 +43,11 @@ def test_an_unchanged_config_repeats_its_run_and_its_record():
         assert to_yaml(parsed("--config run/config.yaml", command)) == text
 
 
+def values_in(line):
+    values = flattened(to_dict(parsed(line)))
+    return {name: values[name] for name in re.findall(r"--(\w+)", line)}
+
+
 CHANGES = [
     "--use_lora",
     "--use_lora --lora_alpha 64",
@@ -63,10 +68,8 @@ CHANGES = [
 def test_a_change_gives_the_run_that_it_would_have_given_at_first(first, change):
     """The change is a flag, an edit of the text, or an edit of the loaded file."""
     text = stored(first)
-    flags = {name: flattened(to_dict(parsed(change)))[name] for name in re.findall(r"--(\w+)", change)}
-    expected = from_dict(
-        AlignConfig, {name: flattened(to_dict(parsed(first)))[name] for name in re.findall(r"--(\w+)", first)} | flags
-    )
+    flags = values_in(change)
+    expected = from_dict(AlignConfig, values_in(first) | flags)
     assert parsed(f"--config run/config.yaml {change}") == expected
 
     settings = yaml.safe_load(text)
@@ -207,7 +210,7 @@ def test_a_config_of_version_1_gives_way_too():
     assert parsed("--config old.yaml").step.target_step == 0
 
 
-def test_a_run_that_still_improves_names_the_command_that_trains_on(tiny_model, capsys, no_curves):
+def test_a_run_that_still_improves_names_the_command_that_trains_on(tiny_model, capsys, no_reports):
     write_jsonl(Path("rows.jsonl"), ({"prompt": f"row {n}"} for n in range(140)))
     write_jsonl(Path("held.jsonl"), ({"prompt": f"held {n}"} for n in range(30)))
     Path("own.py").write_text("def letters(responses): return [float(text.count('e')) for text in responses]")

@@ -25,6 +25,8 @@ from tests import families
 from tests.processes import ROOT
 
 SMALL = "--num_raft_iteration 1 --raft_batch_size 2 --output_max_length 3 --validation_split_percentage 20"
+BARE = f"{SMALL} --num_train_epochs 1 --kl_num_responses 0 --perplexity_num_texts 0 --drift_false_alarms 0 --skip best"
+UNCHECKED = "--skip best checks"
 CHAT_FLAGS = """--data_path pairs.jsonl --data_split 0,0,10 --actor_model_name_or_path tiny \\
   --critic_model_name_or_path rm --per_device_generation_batch_size 6 --generation_batches 1 \\
   --warmup_rate 0.05 \\ # a flag of our own
@@ -121,7 +123,8 @@ def test_a_translation_has_the_same_settings_and_runs(name, capsys):
     printed = migrate(name, text, capsys)
     assert yaml.safe_load(printed) == expected | {"output_dir": "out"}
     assert f"raft {command} --config" in printed
-    raft(f"{command} --config run.yaml {SMALL if command == 'ppo' else '--max_steps 1'}")
+    flags = BARE if command == "ppo" else f"--max_steps 1 {UNCHECKED}"
+    raft(f"{command} --config run.yaml {flags}")
 
 
 def test_the_three_jobs_of_llama_factory(capsys):
@@ -138,7 +141,7 @@ def test_the_three_jobs_of_llama_factory(capsys):
         printed = migrate("job.yaml", yaml.dump({"apiVersion": "v1", "kind": "DeepSpeedJob", "spec": spec}), capsys)
         if stage == "rm":
             raft(re.search("# first: raft (.*)", printed)[1])
-        raft(f"{command} --config run.yaml {SMALL * (stage == 'ppo')}")
+        raft(f"{command} --config run.yaml {BARE if stage == 'ppo' else UNCHECKED}")
     assert yaml.safe_load(printed).items() >= {"model_name_or_path": "sft/final_merged", "raft_batch_size": 24}.items()
     script = "python merge_lora.py --model_name_or_path tiny --lora_model_path sft/final --output_model_path merged"
     assert yaml.safe_load(migrate("merge.sh", script, capsys))["model_name_or_path"] == "tiny"
@@ -151,7 +154,7 @@ def test_all_unknown_flags_are_named_with_a_command_that_runs(capsys):
     assert main(["ppo", *re.sub(r"#.*|\\", "", CHAT_FLAGS).split()]) == 2
     error = capsys.readouterr().err
     assert re.search("unknown flags --data_path, --data_split, .*--enable_tensorboard", error)
-    raft(f"{re.search('`raft (.*)`', error)[1]} {SMALL}")
+    raft(f"{re.search('`raft (.*)`', error)[1]} {BARE}")
 
 
 @pytest.mark.parametrize(
@@ -201,7 +204,7 @@ GRPOTrainer(model, args=GRPOConfig(seed=1))
 def test_a_base_model_is_told_that_its_prompts_get_markup(template, is_noted, capsys):
     Path("tiny/chat_template.jinja").unlink()
     line = f"plan align --model_name_or_path tiny --dataset_path pairs.jsonl --reward rule:eos --template {template}"
-    assert main([*line.split(), *SMALL.split()]) == 0
+    assert main([*line.split(), *BARE.split()]) == 0
     assert ("add --template raw" in capsys.readouterr().out) == is_noted
 
 
@@ -236,7 +239,7 @@ def test_lmflows_markup_comes_back_exactly():
     text = "###Human: Q###Assistant: A###Human: R###Assistant:"
     Path("rows.json").write_text(json.dumps({"type": "text_only", "instances": [{"text": text}]}))
     (row,) = load_rows("rows.json", kinds={"prompt"}).rows
-    raft("sft --model_name_or_path tiny --dataset_path chats.jsonl --template lmflow --output_dir out")
+    raft("sft --model_name_or_path tiny --dataset_path chats.jsonl --template lmflow --output_dir out --max_steps 1")
     for model, name in (("tiny", "lmflow"), ("out/final", "auto")):
         assert ConversationTemplate(AutoTokenizer.from_pretrained(model), name).render_prompt(row.messages) == text
 
@@ -261,12 +264,12 @@ def test_the_jobs_for_one_node_build_on_each_other():
     os.mkdir("output_models/data")
     for name in ("chats", "pairs", "prompts"):
         shutil.copy("pairs.jsonl", f"output_models/data/{name}.jsonl")
-    for stage in ("sft", "merge", "reward", "align", "ppo"):
+    for stage, flags in {"sft": UNCHECKED, "merge": "", "reward": UNCHECKED, "align": BARE, "ppo": BARE}.items():
         settings, job = yaml.safe_load_all((ROOT / f"scripts/cluster/kubernetes/one_node/{stage}.yaml").read_text())
         pod = job["spec"]["template"]["spec"]
         assert pod["volumes"][0]["configMap"]["name"] == settings["metadata"]["name"]
         Path("run.yaml").write_text(settings["data"]["run.yaml"])
-        raft(" ".join([*pod["containers"][0]["args"], SMALL * (stage in ("align", "ppo"))]).replace("/settings/", ""))
+        raft(" ".join([*pod["containers"][0]["args"], flags]).replace("/settings/", ""))
 
 
 def test_paths_in_a_settings_file_are_the_callers_then_the_repositorys(tmp_path, monkeypatch):

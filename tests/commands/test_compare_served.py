@@ -20,6 +20,7 @@ from tests.conftest import skip_curves
 from tests.other_programs.test_services import server  # noqa: F401
 
 NUM = 40
+HALF = "--num_rows 20"  # enough for a finding; the run has gained on 12 of them
 
 
 @pytest.fixture(autouse=True)
@@ -90,12 +91,12 @@ def test_the_share_of_the_gain_with_the_runs_prompts_and_reward_and_the_servers_
 @pytest.mark.parametrize(("field", "default", "own"), [("temperature", 1, 0.25), ("min_p", 0.05, 0)])
 def test_a_servers_own_decoding_is_measured_and_named(far, field, default, own):
     far.say = lambda i: ("good" if i < 32 and far.seen[-1][1].get(field, default) == own else "bad", "stop")
-    result = compare(far, "--reward_requests 1")
+    result = compare(far, f"{HALF} --reward_requests 1")
     assert result["gain_kept"]["share"] < 0
     assert "its default decoding differs from the run's" in result["findings"][0]
     assert f"{field} {own}" in result["findings"][0]
     flags, option = ("--temperature 0.25", "") if field == "temperature" else ("", ',extra_body={"min_p":0}')
-    result = compare(far, f"--reward_requests 1 {flags}", option=option)
+    result = compare(far, f"{HALF} --reward_requests 1 {flags}", option=option)
     assert (result["gain_kept"]["share"], result["findings"]) == (1, [])
 
 
@@ -110,7 +111,7 @@ def test_a_run_on_rows_in_memory_is_checked_on_its_recorded_prompts(far, capsys)
 
 def test_a_server_that_ignores_the_seed_has_no_other_decoding(far):
     far.say = lambda i: (f"good{len(far.seen)}", "stop")
-    assert compare(far)["findings"] == []
+    assert compare(far, HALF)["findings"] == []
 
 
 def test_a_server_that_turns_thinking_on_is_noticed_unless_the_user_sends_the_setting(far):
@@ -120,11 +121,11 @@ def test_a_server_that_turns_thinking_on_is_noticed_unless_the_user_sends_the_se
     config.write_text(config.read_text().replace("chat_template_kwargs: null", f"chat_template_kwargs: '{off}'"))
     assert off in config.read_text()
     far.write = partial(far.write, chat_template=file.read_text())
-    assert compare(far)["findings"] == []
+    assert compare(far, HALF)["findings"] == []
     far.settings = {"enable_thinking": True}  # as llama-server
-    (finding,) = compare(far)["findings"]
+    (finding,) = compare(far, HALF)["findings"]
     assert "--reasoning off" in finding
-    assert compare(far, f"--chat_template_kwargs '{off}'")["findings"] == []
+    assert compare(far, f"{HALF} --chat_template_kwargs '{off}'")["findings"] == []
 
 
 def test_a_small_loss_is_called_chance(far):
@@ -143,7 +144,7 @@ def test_another_reward_scores_all_three_and_other_sampling_is_named(far, capsys
 def test_another_template_is_noticed(far, shows, finding):
     write, far.shows = far.write, shows
     far.write = lambda messages: write(messages[1:])
-    assert finding in compare(far)["findings"][0]
+    assert finding in compare(far, HALF)["findings"][0]
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ TOOLS, END = "--tools raft.examples.calculator", "<|im_end|>"
 CALL = {"id": "own-id", "type": "function", "function": {"name": "calc", "arguments": '{"expression": "2*3"}'}}
 ALIGN = (
     "align --model_name_or_path model --dtype fp32 --dataset_path rows.jsonl --eval_dataset_path rows.jsonl "
+    "--num_eval_prompts 1 --num_train_epochs 1 --kl_num_responses 0 --skip best "
     "--reward own.py:six --num_raft_iteration 1 --raft_batch_size 3 --num_samples_per_prompt 2 --output_dir run"
 )
 
@@ -219,9 +220,11 @@ def trained_text(tokens, mask):
 
 
 @pytest.mark.parametrize("flag", ["", "--teacher_thoughts false", "--teacher_thoughts true"])
-def test_a_student_learns_all_turns_of_a_teacher_in_a_run_and_step_by_step(far, flag):
+def test_a_student_learns_all_turns_of_a_teacher_in_a_run_and_step_by_step(far, flag, talkative_model):
     far.answer = teacher
     first, second = (f"<think>\n{text}\n</think>\n" * ("true" in flag) for text in ("Why", "So"))
+    Path("model").unlink()
+    Path("model").symlink_to(talkative_model)  # it does not use all the room that the teacher needs
     raft(f"{ALIGN} --candidates {far.llm} {TOOLS} {flag} --output_max_length 150")
     in_run = next(read_samples(Path("run/iterations/0001/selected.jsonl")))
     text = trained_text(in_run.response_tokens, in_run.loss_mask)

@@ -132,6 +132,7 @@ def test_files_and_screen(evaluation: Callable[..., Any], tmp_path: Path, capsys
     assert "ROBUSTNESS" not in capsys.readouterr().out
 
 
+@pytest.mark.usefixtures("no_curves")
 def test_two_processes_write_the_same_as_one(
     evaluation: Callable[..., Any], tiny_reward_model: str, preferences: str, tmp_path: Path
 ) -> None:
@@ -290,6 +291,7 @@ def test_rows_other_than_pairs_are_refused(conversations: str) -> None:
 
 
 @pytest.mark.skipif(not HH_RLHF.is_file(), reason=f"needs {HH_RLHF.name} of the HH-RLHF data beside the repository")
+@pytest.mark.usefixtures("no_curves")
 def test_real_pairs(tiny_reward_model: str, tmp_path: Path) -> None:
     evaluate(
         "--dataset_path", HH_RLHF, "--num_rows", 8, "--reward_model_or_path", tiny_reward_model,

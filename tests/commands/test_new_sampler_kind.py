@@ -117,15 +117,15 @@ def test_evaluate(task, played):
     assert [sample.text for sample in samples[3:]] == [played] * 3
 
 
-def test_probe(task, played, monkeypatch):
-    monkeypatch.setattr("raft.reports.probe_picture.draw", lambda findings, path: None)
+def test_probe(task, played, rough_probes):
     raft.probe(model_name_or_path=SAMPLER, probe_dir="out", **task)
     assert set(texts_in("out/samples.jsonl")) == {played}
 
 
-def test_align_trains_on_its_candidates(task, played):
-    sizes = {"num_raft_iteration": 1, "raft_batch_size": 2, "num_samples_per_prompt": 2}
-    raft.align(model_name_or_path="model", candidates=[f"teacher={SAMPLER}"], output_dir="run", **sizes, **task)
+def test_align_trains_on_its_candidates(task, played, talkative_model):
+    sizes = {"num_raft_iteration": 1, "raft_batch_size": 2, "num_samples_per_prompt": 2, "num_train_epochs": 1}
+    sizes |= {"num_eval_prompts": 1, "kl_num_responses": 0, "skip": ["best"]}
+    raft.align(model_name_or_path=talkative_model, candidates=[f"teacher={SAMPLER}"], output_dir="run", **sizes, **task)
     selected = list(read_samples(Path("run/iterations/0001/selected.jsonl")))
     assert [(sample.source, sample.text) for sample in selected] == [("teacher", played)] * 2
     tokenizer = AutoTokenizer.from_pretrained("model")

@@ -13,6 +13,7 @@ from raft.analysis.probe import advice
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.core.yaml_file import load_yaml
+from raft.functional import best_of_n
 from raft.reports import canvas, probe_picture
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
@@ -53,17 +54,21 @@ def short(responses): return [float(len(text) < 12) for text in responses]
 DICE = {"model_name_or_path": "own.py:Dice", "dataset_path": "rows.jsonl", "eval_dataset_path": "rows.jsonl"}
 CHECKER = "own.py:right,correct=1"
 MODEL = "--model_name_or_path model --dtype fp32 --dataset_path rows.jsonl --eval_dataset_path rows.jsonl"
-DRAW, SAVE = probe_picture.draw, canvas.save
+DRAW, SAVE, NUM_SIMULATIONS = probe_picture.draw, canvas.save, best_of_n.NUM_SIMULATIONS
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(probe_picture, "draw", lambda found, path: None)
     monkeypatch.setattr(advice, "names_model", lambda text: not text.startswith("llm:"))  # Dice stands for the policy
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)
     write_rows()
+
+
+@pytest.fixture
+def all_simulations(work, monkeypatch):
+    monkeypatch.setattr(best_of_n, "NUM_SIMULATIONS", NUM_SIMULATIONS)
 
 
 def write_rows(rates=(0.5,), count=32, **columns):
@@ -79,7 +84,7 @@ def run(line):
     assert main(shlex.split(line.removeprefix("raft "))) == 0
 
 
-def test_figures_of_a_checker_by_hand(capsys):
+def test_figures_of_a_checker_by_hand(all_simulations, capsys):
     write_rows([0, 0.25, 0.25, 1], count=16)
     result = probe(raft_batch_size=16, num_samples_per_prompt=8)
     found = result["settings"]["main"]
@@ -189,7 +194,7 @@ def test_a_judge_shows_where_the_reward_is_exploited(monkeypatch):
 @pytest.mark.parametrize(("b", "k"), [(16, 8), (32, 2), (48, 4), (4, 2), (128, 8)])
 @pytest.mark.parametrize("help", [None, "Hint"])
 def test_a_probe_writes_at_most_two_iterations_and_a_greedy_response_to_each_prompt(b, k, help):
-    write_rows(count=300, needs=100)
+    write_rows(count=32 + b, needs=100)
     probe(raft_batch_size=b, num_samples_per_prompt=k, sampling_system=help)
     trials = [row["trial"] for row in read_jsonl(Path("probe/samples.jsonl"))]
     assert len(trials) + 3 * trials.count("longer") - trials.count("greedy") <= 2 * b * k
@@ -205,8 +210,9 @@ def test_a_reward_model_at_chance(tiny_reward_model):
         assert probe(reward="coin", raft_batch_size=2, num_samples_per_prompt=8)["verdict"]["kind"] == kind
 
 
-def test_the_recommended_command_runs_and_selects_what_was_predicted(capsys):
+def test_the_recommended_command_runs_and_selects_what_was_predicted(all_simulations, capsys):
     flags = "--reward own.py:uniform --output_max_length 12 --num_raft_iteration 1 --raft_batch_size 100"
+    flags += " --num_train_epochs 1 --max_steps 1 --kl_num_responses 0 --drift_false_alarms 0 --skip best"
     run(f"probe {MODEL} {flags} --top_reward_percentage 0.25 --num_eval_prompts 2 --output_dir 'my run' --json")
     result = json.loads(capsys.readouterr().out)
     assert not Path("my run").exists()
@@ -256,6 +262,7 @@ def test_align_skips_the_prompts_that_are_always_solved(capsys):
     assert "--skip_solved probe/pass_rates.jsonl" in probe(probe_prompts="all")["command"]
     Path("moved.jsonl").write_text("".join(Path("rows.jsonl").read_text().splitlines(keepends=True)[::-1]))
     line = f"align {MODEL.replace('t_path rows', 't_path moved')} --reward own.py:uniform --num_raft_iteration 1"
+    line += " --num_samples_per_prompt 2 --num_eval_prompts 1 --kl_num_responses 0 --skip best"
     line += " --raft_batch_size 8 --output_max_length 3 --skip_solved probe/pass_rates.jsonl --output_dir run"
     run(line)
     assert {row["columns"]["id"] for row in raft.Run("run").samples()} == {1, 3, 5, 7}
@@ -283,7 +290,7 @@ def test_python_objects_and_a_run_with_an_adapter_and_tools(capsys):
     result = raft.probe(model_name_or_path="model", **flags)
     assert result["command"] is None
     assert "raft.align(..." in capsys.readouterr().out
-    flags |= result["flags"] | {"num_raft_iteration": 1}
+    flags |= result["flags"] | {"num_raft_iteration": 1, "kl_num_responses": 0, "skip": ["best"]}
     trained = raft.align(model_name_or_path="model", use_lora=True, **flags)
     result = raft.probe(
         model_name_or_path=trained.path, tools=["raft.examples.calculator"], prompt_max_length=999, **flags
@@ -331,9 +338,11 @@ def test_responses_that_fill_the_context_are_not_recommended(tiny_model):
     chat = AutoTokenizer.from_pretrained(tiny_model).apply_chat_template(
         [{"role": "user", "content": "Q0"}], add_generation_prompt=True
     )
-    room = AutoConfig.from_pretrained(tiny_model).max_position_embeddings - len(chat.input_ids)
+    room = 16
+    shutil.copytree(tiny_model, "narrow")
+    AutoConfig.from_pretrained("narrow", max_position_embeddings=len(chat.input_ids) + room).save_pretrained("narrow")
     lengths = {"output_max_length": room, "output_min_length": room - 1, "num_samples_per_prompt": 2}
-    last = probe(model_name_or_path=tiny_model, reward="own.py:uniform", raft_batch_size=1, **lengths)
+    last = probe(model_name_or_path="narrow", reward="own.py:uniform", raft_batch_size=1, **lengths)
     assert (last["verdict"]["kind"], last["command"]) == ("cut_off", None)
 
 
@@ -375,7 +384,7 @@ def test_responses_in_the_data_lead_to_sft_with_the_same_config(capsys):
     assert (result["verdict"]["kind"], result["raft_alone"]["verdict"]["step"] != "sft") == ("sft", True)
     assert "Always answering 'fee' would score 75%." in screen
     assert screen.endswith("raft sft --config run_probe/align.yaml --columns response=category\n")
-    run(result["command"])
+    run(f"{result['command']} --skip best checks")
     assert load_yaml(Path("run/config.yaml"))["training"]["learning_rate"] == pytest.approx(10 * 2e-4, rel=0.1)
     assert "is read as plain text" not in capsys.readouterr().err
     assert json.loads(Path("run/summary.json").read_text())["num_train_rows"] == 40

@@ -11,7 +11,6 @@ from transformers import AutoConfig
 import raft
 from raft.analysis.probe import advice
 from raft.cli.main import main
-from raft.reports import probe_picture
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.reports.page_runs import data_of
 
@@ -67,9 +66,8 @@ TASK |= {"reward": "own.py:right,correct=1", "system": "Be right"}
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(probe_picture, "draw", lambda found, path: None)
     monkeypatch.setattr(advice, "names_model", lambda text: not text.startswith("llm:"))  # Pupil stands for the policy
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)

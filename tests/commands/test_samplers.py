@@ -49,6 +49,7 @@ def six(responses): return [float(text == "It is 6") for text in responses]
 """
 ALIGN = (
     "align --model_name_or_path model --dtype fp32 --dataset_path rows.jsonl --eval_dataset_path rows.jsonl "
+    "--num_eval_prompts 1 --num_train_epochs 1 --kl_num_responses 0 --skip best "
     "--reward own.py:six --num_raft_iteration 1 --raft_batch_size 2 --num_samples_per_prompt 2 --output_dir run"
 )
 
@@ -101,7 +102,9 @@ def test_every_kind_answers_in_sample_and_compare(kinds, tools):
 
 
 @pytest.mark.parametrize("tools", ["", TOOLS])
-def test_every_kind_gives_candidates_in_the_policys_tokens(kinds, tools):
+def test_every_kind_gives_candidates_in_the_policys_tokens(kinds, tools, talkative_model):
+    Path("model").unlink()
+    Path("model").symlink_to(talkative_model)  # it does not use all the room that the teachers need
     raft(f"{ALIGN} --candidates {' '.join(kinds.values())} {tools} --output_max_length 90")
     tokenizer = AutoTokenizer.from_pretrained("model")
     others = [one for one in read_samples(Path("run/iterations/0001/samples.jsonl")) if one.source != "policy"]
