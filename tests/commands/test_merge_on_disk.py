@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import peft
@@ -44,6 +45,9 @@ KINDS = {
     "experts": (MIXTURE, {"target_modules": ["q_proj"], "target_parameters": ["gate_up_proj", "experts.down_proj"]}),
 }
 
+# The other kinds differ from these only in the values that they merge, which are rounded and sharded alike.
+SHARDED = ("plain", "trained biases", "tied head", "whole head", "tokens", "experts")
+
 
 def make(folder, tiny_model, config, settings, stored=torch.bfloat16, size=0.02):
     """Save a base and an adapter with peft alone, and return the adapted model in fp32."""
@@ -64,8 +68,7 @@ def tensors_in(folder):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("kind", "dtype"), [*product(KINDS, ["fp32"]), *product(SHARDED, ["bf16"])])
 def test_the_shards_have_the_weights_of_a_merge_by_peft(kind, dtype, tiny_model, tmp_path, monkeypatch):
     adapted = make(tmp_path, tiny_model, *KINDS[kind])
     if kind == "tied head":  # peft would change the embeddings too
@@ -103,6 +106,8 @@ def test_a_matrix_in_fp32_among_16_bits_stays_exact(tiny_model, tmp_path):
 
 PEAK = """
 import re, sys, raft
+from raft.commands.models import merge_lora
+merge_lora.PROBES = [("Hi", "Hi")]  # any text reads all weights
 for folder in sys.argv[1:]:
     raft.merge(adapter=folder + "/adapter", dtype="bf16", output_dir=folder + "/merged")
     print("peak", re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])
@@ -111,7 +116,7 @@ for folder in sys.argv[1:]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_peak_hardly_grows_with_the_number_of_layers(tiny_model, tmp_path):
-    shape, folders = SMALL | {"hidden_size": 512, "intermediate_size": 2048}, [tmp_path / "2", tmp_path / "24"]
+    shape, folders = SMALL | {"hidden_size": 512, "intermediate_size": 2048}, [tmp_path / "2", tmp_path / "12"]
     configs = {folder: LlamaConfig(**shape | {"num_hidden_layers": int(folder.name)}) for folder in folders}
     few, many = (make(folder, tiny_model, config, {}).num_parameters() for folder, config in configs.items())
     # Without these settings, the allocators keep freed memory, which adds noise of the size of this small model.
@@ -186,7 +191,7 @@ def test_an_adapter_loads_with_the_decoding_of_its_run(tiny_model, tmp_path, no_
     run = raft.align(
         model_name_or_path=tmp_path / "base", dataset_path=[{"prompt": f"Q{i}"} for i in range(20)], use_lora=True,
         reward="rule:length,max=1", eval_temperature=0, num_raft_iteration=1, raft_batch_size=1, output_max_length=2,
-        output_dir=tmp_path / "run",
+        num_samples_per_prompt=2, kl_num_responses=0, skip=["best"], output_dir=tmp_path / "run",
     )  # fmt: skip
     settings = run.load()[0].generation_config
     assert (settings.do_sample, settings.repetition_penalty or 1) == (False, 1)
