@@ -11,6 +11,7 @@ import pytest
 
 from raft.cli.main import main
 from raft.core._extras import STRICT
+from raft.runs.files import read_jsonl, write_jsonl
 from raft.runs.manifest import HashedFile, write_manifest
 from tests.conftest import run_ranks
 from tests.stages.test_offline_care import DPO, REWARD, assert_same_weights, crash, logged
@@ -18,8 +19,8 @@ from tests.stages.test_offline_care import clock as clock
 from tests.stages.test_offline_care import train as train
 
 pytestmark = pytest.mark.usefixtures("no_curves")
-LEARNS = "--eval_dataset_path pairs.jsonl --num_train_epochs 2 --max_steps 6 --eval_steps 3 --learning_rate 1e-3"
-SAMPLES = "--reward peak.py:score --num_raft_iteration 2 --raft_batch_size 2 --output_max_length 4 --num_eval_prompts 2"
+LEARNS = "--num_rows 8 --eval_dataset_path first.jsonl --num_train_epochs 6 --eval_steps 3 --learning_rate 1e-3"
+SAMPLES = "--reward peak.py:score --num_raft_iteration 2 --raft_batch_size 2 --output_max_length 2 --num_eval_prompts 2"
 SAMPLES += " --num_train_epochs 1"  # so an iteration has one step
 SAMPLES += " --num_samples_per_prompt 2"
 SAMPLES += " --eval_every_n_iterations 1 --kl_num_responses 0 --no_discard_unfinished --no_reward_self_test"
@@ -38,6 +39,7 @@ QUOTA = os.strerror(errno.EDQUOT)
 @pytest.fixture(autouse=True)
 def as_for_users(monkeypatch, train):
     monkeypatch.delenv(STRICT)
+    write_jsonl(Path("first.jsonl"), read_jsonl(Path("pairs.jsonl"))[:8])  # trained rows, so each evaluation is better
     Path("peak.py").write_text(  # the first of two iterations is the best
         "def score(responses, trainer_state):\n"
         "    return [99 * (trainer_state.global_step == 1) + len(one) / 99 for one in responses]"
@@ -190,7 +192,7 @@ def test_a_failure_of_the_default_anchor_is_a_warning(train, monkeypatch, capsys
 )
 def test_the_verdict_names_a_failed_check(train, monkeypatch, capsys, command, place, name):
     monkeypatch.setattr(f"raft.{place}", bug)
-    summary, said = train(f"{command} --max_steps 1 --skip report"), capsys.readouterr().err
+    summary, said = train(f"{command} --max_steps 1 --num_rows 16 --skip report"), capsys.readouterr().err
     assert f"{name} failed (KeyError: 'oops')" in said
     assert said.count(" failed (") == 1
     assert f"lacks {name}" in summary["verdict"]["notes"][-1]
@@ -311,7 +313,7 @@ def run(name, line):
     assert main(f"{line} {files} --deepspeed raft:zero3 --skip report".split()) == 0
 
 checks.Checks.run, SftAnchor.__init__ = counted(checks.Checks.run), counted(SftAnchor.__init__)
-short, adapter = "--max_steps 2 --eval_steps 1 --per_device_train_batch_size 16", "--lora_target_modules q_proj"
+short, adapter = "--max_steps 2 --eval_steps 1 --per_device_train_batch_size 4", "--lora_target_modules q_proj"
 _keeping.is_overdue = lambda *_: True
 export._check_weights_written = lambda folder: "best.part" in folder.parts and quota()
 if distributed.rank() == 1:

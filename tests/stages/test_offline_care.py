@@ -93,7 +93,8 @@ def assert_same_weights(*folders):
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_the_schedule_ends_with_the_time(train, clock, command):
-    line = f"{command} --num_train_epochs 5 --learning_rate 1e-3 --lr_scheduler_type linear --warmup_ratio 0"
+    line = f"{command} --num_rows 8 --num_train_epochs 20 --eval_steps 6"
+    line += " --learning_rate 1e-3 --lr_scheduler_type linear --warmup_ratio 0"
     # Of 600 seconds, 12 are for the export, 8 for the report and 60 for the checks.
     assert train(f"{line} --max_minutes 10")["stopped"]["rule"] == "max_minutes"
     assert [*logged("train/learning_rate").values()][2:] == pytest.approx([1e-3 * left / 8 for left in range(6, 0, -1)])
