@@ -43,7 +43,7 @@ DEFAULTS = (  # the run chooses its lengths, learning rate and batches
     "--eval_dataset_path {data}/held_out.jsonl --reward_model_or_path {runs}/reward/final --num_raft_iteration 2 "
     "--raft_batch_size 4 --num_samples_per_prompt 3"
 )
-CASES = {  # "reward" comes first, because others read its model
+CASES = {  # "reward" comes first, because others read its model; "defaults" come last, because their patches last
     "reward": Case(BOTH, f"{REWARD} {FULL}"),
     "reward-lora": Case(H100, f"{REWARD} {LORA}"),
     "sft": Case(BOTH, f"{SFT} {FULL}"),

@@ -1,6 +1,6 @@
 """Run commands on the second device: python -m tests.second_device.driver TINY_MODEL FOLDER [CASE ...]
 
-Each rank of a case is forked from this process, which imports the libraries once. It writes CARD/CASE.RANK.log, and
+This process imports the libraries once, and forks the ranks. For each case, a rank writes CARD/CASE.RANK.log, and
 CARD/CASE.RANK.json with its exit code and all that the device counted and refused, even where the toolkit caught that.
 """
 
@@ -41,12 +41,13 @@ ENGINE_MODULES = [  # DeepSpeed imports them for its first engine, if its versio
 ]  # fmt: skip
 
 
-def run_rank(program: Callable[[], int], stem: str) -> None:
-    """Run a program in this forked process, and end it."""
+def run_recorded(program: Callable[[], int], stem: str) -> None:
+    """Run a program in this forked process, and write its log and its record."""
+    counts.clear()
+    refusals.clear()
     with open(f"{stem}.log", "w") as file:
         for descriptor in (1, 2):
             os.dup2(file.fileno(), descriptor)
-    spare_time()
     sys.stdin = io.StringIO("Hello\nAnd again\n")
     try:
         code = program()
@@ -57,7 +58,6 @@ def run_rank(program: Callable[[], int], stem: str) -> None:
         traceback.print_exc()
     sys.stdout.flush()
     Path(f"{stem}.json").write_text(json.dumps({"code": code, "refused": sorted({*refusals}), "counts": counts}))
-    os._exit(0)
 
 
 def run_planted(folder: Path) -> None:
@@ -68,19 +68,30 @@ def run_planted(folder: Path) -> None:
         return 0
 
     if (child := os.fork()) == 0:
-        run_rank(program, f"{folder}/planted")
+        run_recorded(program, f"{folder}/planted")
+        os._exit(0)
     os.waitpid(child, 0)
 
 
-def run_case(name: str, card_name: str, model: str, folder: Path) -> None:
-    """Run a command on all its ranks."""
+def run_case(name: str, model: str, folder: Path, rank: int) -> None:
+    """Run a command in this forked process."""
     from raft.cli.main import main
 
+    if name in doctor.CASES:
+        doctor.prepare(name)
+    elif name.startswith("defaults"):
+        prepare_defaults()
+    runs, words = folder / card.name, shlex.split(ALL_CASES[name].command)
+    arguments = [word.format(model=model, data=folder, runs=runs, out=runs / name) for word in words]
+    run_recorded(partial(main, arguments), f"{runs / name}.{rank}")
+
+
+def launch(names: list[str], card_name: str, model: str, folder: Path) -> None:
+    """Fork ranks with this card, which run the cases in their order."""
     card.name = card_name
     (card.major, card.minor), card.total_memory = CARDS[card_name]
-    (runs := folder / card_name).mkdir(exist_ok=True)
-    _, command, num_ranks = ALL_CASES[name]
-    arguments = [word.format(model=model, data=folder, runs=runs, out=runs / name) for word in shlex.split(command)]
+    (folder / card_name).mkdir(exist_ok=True)
+    num_ranks = max((ALL_CASES[name].num_ranks for name in names), default=0)
     with socket.create_server(("127.0.0.1", 0)) as free:
         world = {"WORLD_SIZE": num_ranks, "LOCAL_WORLD_SIZE": num_ranks, "MASTER_PORT": free.getsockname()[1]}
     sys.stdout.flush()  # or the children would print it again
@@ -89,11 +100,10 @@ def run_case(name: str, card_name: str, model: str, folder: Path) -> None:
         if (child := os.fork()) == 0:
             if num_ranks > 1:
                 os.environ |= {key: str(value) for key, value in (world | {"RANK": rank, "LOCAL_RANK": rank}).items()}
-            if name in doctor.CASES:
-                doctor.prepare(name)
-            elif name.startswith("defaults"):
-                prepare_defaults()
-            run_rank(partial(main, arguments), f"{runs / name}.{rank}")
+            spare_time()
+            for name in names:
+                run_case(name, model, folder, rank)
+            os._exit(0)
         children.append(child)
     for child in children:
         os.waitpid(child, 0)
@@ -125,10 +135,9 @@ def prepare_first_case() -> None:
     _head_fit.PENALTIES = _head_fit.PENALTIES[::4]  # the same range; each takes thousands of operators
 
 
-def prepare_later_cases(model: str) -> None:
-    """Import DeepSpeed, let it find out which of its ops this machine can compile, and fill the caches of a model."""
+def prepare_later_cases() -> None:
+    """Import DeepSpeed, and let it find out which of its ops this machine can compile."""
     import deepspeed
-    from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
     from raft.internals.of_deepspeed.importing import import_muon_uncompiled
 
@@ -137,29 +146,25 @@ def prepare_later_cases(model: str) -> None:
     for module in ENGINE_MODULES:
         with suppress(ImportError):
             importlib.import_module(module)
-    logging.disable_progress_bar()  # it has a thread, which a fork would lose
-    tokens = AutoTokenizer.from_pretrained(model).apply_chat_template(
-        [{"role": "user", "content": "Hello"}], return_dict=True, return_tensors="pt"
-    )
-    AutoModelForCausalLM.from_pretrained(model).to("cuda")(tokens["input_ids"].to("cuda"))
-    logging.enable_progress_bar()
-    counts.clear()
 
 
-def main(model: str, folder: str, *names: str) -> None:
-    """Run the cases. The first imports DeepSpeed itself, which then has to find the device and stay silent."""
-    first, *others = names or ALL_CASES
+def main(model: str, folder: str, *chosen: str) -> None:
+    """Run the cases. The first of a card imports DeepSpeed itself, which has to find the device and stay silent."""
+    names = chosen or ALL_CASES
+    # A new process is slow until it has filled its caches. But ranks that fail wait, and the doctor's patches last.
+    alone = [name for name in names if ALL_CASES[name].num_ranks > 1 or name in doctor.CASES]
     with lasting_objects():
         install()
         prepare_first_case()
     run_planted(Path(folder))
-    for card_name in ALL_CASES[first].cards:
-        run_case(first, card_name, model, Path(folder))
+    for card_name in CARDS:
+        together = [name for name in names if name not in alone and card_name in ALL_CASES[name].cards]
+        launch(together, card_name, model, Path(folder))
     with lasting_objects():
-        prepare_later_cases(model)
-    for name in others:
+        prepare_later_cases()
+    for name in alone:
         for card_name in ALL_CASES[name].cards:
-            run_case(name, card_name, model, Path(folder))
+            launch([name], card_name, model, Path(folder))
 
 
 if __name__ == "__main__":
