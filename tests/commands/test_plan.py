@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from safetensors.torch import load_file
 
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.cli.arguments import parse
-from raft.cli.main import main
+from raft.cli.main import main, rewrite_dry_run
 from raft.engine.engine import Engine
 from raft.models import loading
 from raft.onpolicy.config import AlignConfig
@@ -23,6 +24,8 @@ from raft.runs.run_directory import RunDirectory
 from raft.stages.plans import align_parts, ppo_parts
 
 Capture = pytest.CaptureFixture[str]
+SLOTS = ["--inference_batch_size_per_device", 4]  # choosing them takes two passes through the model
+NO_CHECKS = ["--skip", "checks"]
 
 
 def planned(capsys: Capture, *arguments: object) -> dict[str, Any]:
@@ -84,7 +87,7 @@ def test_reward(tiny_model: str, preferences: str, capsys: Capture) -> None:
 
 def test_align_holds_frozen_models_only_if_the_run_loads_them(align: list[object], capsys: Capture) -> None:
     def frozen(*flags: object) -> set[str]:
-        held = planned(capsys, *align, *flags)["held"]
+        held = planned(capsys, *align, *SLOTS, *flags)["held"]
         return {name.removesuffix(": weights") for name in held} & {"reward model", "reference policy"}
 
     assert frozen() == {"reward model", "reference policy"}, "the KL to the reference is measured"
@@ -96,17 +99,14 @@ def test_align_holds_frozen_models_only_if_the_run_loads_them(align: list[object
 
 @pytest.mark.parametrize("algorithm", ["raft++", "reinforce", "grpo", "online-dpo"])
 def test_every_algorithm_has_a_plan(algorithm: str, align: list[object], capsys: Capture) -> None:
-    plan = planned(capsys, *align, "--algorithm", algorithm)
+    plan = planned(capsys, *align, *SLOTS, "--algorithm", algorithm)
     assert plan["verdict"] == "fits"
     assert list(plan["peaks"]) == ["sampling", "scoring", "measuring", "training"]
 
 
 def test_ppo_also_holds_a_critic(align: list[object], capsys: Capture) -> None:
-    flags = align[1:]
-    without, full = (
-        planned(capsys, *align, "--no_use_lora")["held"],
-        planned(capsys, "ppo", *flags, "--no_use_lora")["held"],
-    )
+    flags = [*align[1:], *SLOTS]
+    without, full = (planned(capsys, stage, *flags, "--no_use_lora")["held"] for stage in ("align", "ppo"))
     assert set(full) - set(without) == {"critic: weights", "critic: optimizer state"}
     assert full["critic: optimizer state"] == pytest.approx(full["policy: optimizer state"], rel=0.3), (
         "no output matrix"
@@ -122,7 +122,7 @@ def test_offloaded_models_are_on_the_gpu_only_in_their_phases(align: list[object
     gpu = Machine(memory=2**40, on_gpu=True)
 
     def planned_on_gpu(*flags: str) -> Any:
-        config = parse(PpoRunConfig, [*map(str, align[1:]), "--no_use_lora", *flags], prog="raft ppo")
+        config = parse(PpoRunConfig, [*map(str, align[1:] + SLOTS), "--no_use_lora", *flags], prog="raft ppo")
         return estimate(ppo_parts(config, gpu), gpu)
 
     held, away = planned_on_gpu(), planned_on_gpu("--offload_reward_model", "--offload_reference_model")
@@ -135,7 +135,7 @@ def test_offloaded_models_are_on_the_gpu_only_in_their_phases(align: list[object
 
 
 def test_dpo_holds_a_reference_policy_to_measure_the_kl(tiny_model: str, preferences: str, capsys: Capture) -> None:
-    flags = ["dpo", "--model_name_or_path", tiny_model, "--dataset_path", preferences]
+    flags = ["dpo", "--model_name_or_path", tiny_model, "--dataset_path", preferences, *NO_CHECKS]
     assert "reference policy: weights" in planned(capsys, *flags)["held"]
     assert "reference policy: weights" not in planned(capsys, *flags, "--use_lora")["held"]
 
@@ -153,9 +153,10 @@ def test_the_batch_size_of_each_phase(phase: str, flag: str, align: list[object]
     machine = Machine(memory=2**40, on_gpu=True)
 
     def peak(batch_size: int) -> int:
-        flags = [*align[1:], "--raft_batch_size", 64, flag, batch_size]
+        flags = [*align[1:], *SLOTS, "--raft_batch_size", 64, flag, batch_size]
         config = parse(AlignConfig, list(map(str, flags)), prog="raft align")
-        return estimate(align_parts(config, machine), machine).peaks[phase]
+        parts = align_parts(config, machine)
+        return estimate(replace(parts, passes=[one for one in parts.passes if one.phase == phase]), machine).peak
 
     assert peak(1) < peak(8)
 
@@ -169,16 +170,19 @@ def test_text(align: list[object], capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize("stage", ["sft", "reward", "dpo", "align", "ppo"])
-def test_dry_run_is_the_same(stage: str, align: list[object], preferences: str, capsys: Capture) -> None:
-    flags = align[1:] if stage in ("align", "ppo") else [*align[1:3], "--dataset_path", preferences]
+def test_the_dry_run_of_every_stage_is_its_plan(stage: str) -> None:
+    assert rewrite_dry_run([stage, "--dry_run", "--seed", "1"]) == ["plan", stage, "--seed", "1"]
+
+
+def test_dry_run_is_the_same(sft: list[object], capsys: Capture) -> None:
     pages = []
-    for words in (["plan", stage, *flags], [stage, "--dry_run", *flags]):
+    for words in (["plan", *sft], [*sft, "--dry_run"]):
         assert main(list(map(str, words))) == 0
         pages.append([line for line in capsys.readouterr().out.splitlines() if ": weights" in line])
     assert pages[0] == pages[1] != []
 
 
-WIDE = ["--model_shape", "num_hidden_layers=2", "hidden_size=4096", "vocab_size=400"]
+WIDE = ["--model_shape", "num_hidden_layers=1", "hidden_size=8192", "vocab_size=400"]
 
 
 def advised(capsys: Capture, *arguments: object) -> dict[str, str]:
@@ -188,6 +192,7 @@ def advised(capsys: Capture, *arguments: object) -> dict[str, str]:
 
 
 def test_too_little_memory(sft: list[object], capsys: Capture) -> None:
+    sft += NO_CHECKS
     assert main(["plan", *map(str, sft), "--device_memory", "0.01", "--use_cpu"]) == 0
     assert "\nno single flag saves much" in capsys.readouterr().out, "the libraries alone need more"
     small = [*sft, *WIDE, "--device_memory", "0.01", "--use_cpu"]
@@ -198,6 +203,7 @@ def test_too_little_memory(sft: list[object], capsys: Capture) -> None:
 
 def test_the_advice_for_vllm_names_only_changes_that_fit(align: list[object], capsys: Capture) -> None:
     flags = [*align, *WIDE, "--use_lora", "--output_max_length", 8, "--kl_num_responses", 0]
+    flags += ["--kl_loss_coefficient", 0, "--micro_batch_tokens", 0, "--no_gradient_checkpointing"]
     weights = planned(capsys, *flags, "--device_memory", 80)["held"]["policy: weights"]
     flags += ["--device_memory", 1.6 * weights / 2**30, "--rollout_backend", "vllm"]
     advice = advised(capsys, *flags)

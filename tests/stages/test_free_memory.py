@@ -53,8 +53,9 @@ def machine(monkeypatch):
     ("free", "verdict"),
     [((24, 24), "of 24.00 GiB\n"), ((24, 0.5), "of 512.0 MiB free (23.50 GiB of 24.00 GiB are in use)\n")],
 )
-def test_a_plan_has_what_is_free_on_the_fullest_card(free, verdict, machine, capsys):
+def test_a_plan_has_what_is_free_on_the_fullest_card(free, verdict, machine, monkeypatch, capsys):
     machine(*free)
+    monkeypatch.setattr("raft.commands.before.plan.tried_remedies", lambda *_: [])  # a plan for each
     assert raft(f"plan {WIDE} {LEANEST} --dtype bf16 --num_processes 2") == 0
     out = capsys.readouterr().out
     assert verdict in out
@@ -102,10 +103,10 @@ def test_a_plan_names_a_card_that_another_process_holds(machine, monkeypatch, ca
     def busy(device):
         raise RuntimeError("CUDA error: busy or unavailable")
 
-    machine(24)
+    machine(24, 24)
     monkeypatch.setattr(torch.cuda, "mem_get_info", busy)
     terminal.warn_once.cache_clear()
-    assert raft(f"plan {LOOP}") == 0
+    assert raft(f"plan {LOOP} {LEANEST} --num_processes 2") == 0
     out, error = capsys.readouterr()
     assert "of 0.0 MiB free (24.00 GiB of 24.00 GiB are in use)" in out
     assert "GPU 0 refuses this process (CUDA error: busy or unavailable). See with nvidia-smi" in error
