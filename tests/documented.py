@@ -86,7 +86,8 @@ EXCLUDED = {
 }
 """Commands that are not run: a substring, and the reason. Each entry must match a command."""
 
-SIZES = {"num_prompts": 2, "num_samples_per_prompt": 2, "output_max_length": 4}
+SHORT = {"num_samples_per_prompt": 2, "output_max_length": 4}
+ONE_ITERATION = {"num_raft_iteration": 1, "raft_batch_size": 2, "num_eval_prompts": 2, **SHORT}
 TINY: dict[str, dict[str, object]] = {
     "raft align": {
         "raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 4, "num_eval_prompts": 2,
@@ -110,12 +111,12 @@ TINY: dict[str, dict[str, object]] = {
     "raft sample": {"output_max_length": 4},
     "comparison.py": {"quick": None, "methods": ["RAFT", "best of n"], "jobs": 1},
     "drift_watch.py": {"sizes": 16, "num_runs": 1, "num_iterations": 2, "num_held_out": 8, "num_workers": 1},
-    "reviews.py": {"seeds": 0, "num_raft_iteration": 1, "raft_batch_size": 2, "num_eval_prompts": 2},
-    "sql.py": {"seeds": 0, "num_questions": 1, "num_raft_iteration": 1, "raft_batch_size": 1, "num_eval_prompts": 1},
+    "reviews.py": {"seeds": 0, **ONE_ITERATION},
+    "sql.py": {"seeds": 0, "num_questions": 1, **ONE_ITERATION},
     "probe.py": {"cases": ["sums", "calculator_unaided"], "num_raft_iteration": 1, "raft_batch_size": 1,
                  "num_eval_prompts": 1, "output_max_length": 2},
     "sentiment.py": {"model": "my-model", "settings": ["RAFT 6e-5, replay", "PPO 1e-3"], "seeds": 0, "num_prompts": 2,
-                     "num_raft_iteration": 1, "raft_batch_size": 2},
+                     "num_raft_iteration": 1, "raft_batch_size": 2, "output_min_length": 4, "output_max_length": 4},
     "counts.py": {},
     "sums.py": {"num_questions": 1},
     "rounds.py": {"model_name_or_path": "HuggingFaceTB/SmolLM2-135M-Instruct", "num_raft_iteration": 1,
@@ -123,20 +124,23 @@ TINY: dict[str, dict[str, object]] = {
     "sampler.py": {"num_prompts": 1, "num_tokens": 3, "turns": 1},
     "waiting.py": {"slots": 1, "num_tokens": 2, "sleep": 0},
     "idle.py": {"seconds": 0, "raft_batch_size": 2, "output_max_length": 4},
-    "summaries.py": {"seeds": 0, "num_texts": 1, "num_raft_iteration": 1, "raft_batch_size": 1, "num_eval_prompts": 1},
+    "summaries.py": {"seeds": 0, "num_texts": 1, **ONE_ITERATION},
     "long_run.py": {"num_prompts": 2, "num_tokens": 40, "num_iterations": 4, "num_held_out": 2},
     "fuzz.py": {"cases": 20},
     "gpu.py": {"small": None},
-    "iteration.py": {**SIZES, "iterations": 1, "num_eval_prompts": 2},
+    "iteration.py": {"num_prompts": 2, **SHORT, "iterations": 1, "num_eval_prompts": 2},
     "plan.py": {"settings": "sft-zero0"},
-    "precision.py": {"seeds": 0, "num_raft_iteration": 1, "raft_batch_size": 2, "num_eval_prompts": 2},
-    "rejection.py": {
-        "seeds": 0, "num_raft_iteration": 1, "raft_batch_size": 2, "num_eval_prompts": 2, "benchmark_rows": 2,
-        "output_max_length": 4,
-    },
+    "precision.py": {"seeds": 0, **ONE_ITERATION},
+    "rejection.py": {"seeds": 0, "benchmark_rows": 2, **ONE_ITERATION},
 }  # fmt: skip
 """Flags that replace those in the documentation, by command or benchmark."""
-
+WITH_VERDICT = TINY["raft align"] | {"num_eval_prompts": 10}  # the fewest that a verdict needs
+TINY_CALLS = f"""
+import raft
+raft.probe = lambda call=raft.probe, **flags: call(**flags | {TINY["raft probe"]})
+raft.align = lambda call=raft.align, **flags: call(**flags | {WITH_VERDICT})
+"""
+"""Code that replaces the numbers in calls of the Python API by tiny ones."""
 
 NO_CURVES = """
 import raft.reports.curves as curves
@@ -147,9 +151,10 @@ canvas.save = curves.save
 """Code to run first if pictures do not matter: they take most of the time of a tiny run."""
 GRADED = """
 import raft.rewards.arithmetic as sums
-sums.correct = lambda responses, **columns: [len(response) % 5 / 4 for response in responses]
+from tests.documented import graded
+sums.correct = graded
 """
-"""Code that gives the answers of a tiny model to sums different rewards: all of them are wrong."""
+"""Code that puts :func:`graded` in the place of the checker of sums."""
 NAMED = ("output_models/first_run", "output_models/seed_0")
 """Runs whose sixth iteration the pages use: they keep the default number of iterations."""
 
@@ -171,6 +176,16 @@ class Printed:
     def is_benchmark(self) -> bool:
         """Whether it runs a benchmark."""
         return "benchmarks/" in self.text and self.language == "bash"
+
+
+def graded(responses: Sequence[str], **columns: object) -> list[float]:
+    """Give the answers of a tiny model to sums different rewards: all of them are wrong."""
+    return [len(response) % 5 / 4 for response in responses]
+
+
+def with_few_prompts(code: str) -> str:
+    """Let the code of docs/first_model.md write 20 prompts."""
+    return code.replace("range(1000, 10000), 500)", "range(1000, 10000), 20)")
 
 
 def without_comment(line: str) -> str:
@@ -221,6 +236,7 @@ def tiny(program: str, arguments: Sequence[str]) -> list[str]:
     flags = dict(TINY[program])
     if program == "raft align" and any(argument.endswith(NAMED) for argument in arguments):
         flags |= {"num_raft_iteration": 6, "eval_every_n_iterations": 1, "learning_rate": 0.01}
+    arguments = [re.sub(r"^num_hidden_layers=\d+$", "num_hidden_layers=2", argument) for argument in arguments]
     return with_flags(arguments, flags)
 
 

@@ -31,9 +31,10 @@ from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
 from benchmarks.speed import gpu, iteration, plain_loop
 from benchmarks.tasks import sentiment_report
 from raft.core.argument import with_settings
+from raft.planning.disk import REPORTS
 from tests import documented
 from tests.documented import BENCHMARKS, Printed, benchmark_of
-from tests.shell import Result, Shell, furnish
+from tests.shell import Result, Shell, furnish, with_flags
 
 pytestmark = pytest.mark.benchmarks
 
@@ -270,6 +271,50 @@ def test_every_phase_starts_with_an_existing_function(place: tuple[str, str, str
     assert callable(getattr(getattr(found, owner) if owner else found, name))
 
 
+SMALLER = [
+    ("speed/counts.py", "MICRO_BATCH = 1024,", "MICRO_BATCH = 256,"),
+    ("speed/long_run.py", "NUM_WORDS = 30_000", "NUM_WORDS = 1000"),
+    ("speed/plan.py", '"num_hidden_layers": 10', '"num_hidden_layers": 2'),
+    ("speed/waiting.py", "--output_max_length 24", "--output_max_length 2"),
+    ("tasks/reviews.py", "max_new_tokens=24", "max_new_tokens=4"),
+    ("tasks/sentiment.py", "TOP_K = 64, 48,", "TOP_K = 16, 16,"),
+    ("tasks/sql.py", "MAX_TOKENS = 40", "MAX_TOKENS = 4"),
+    ("tasks/summaries.py", "MAX_TOKENS = 40, 64", "MAX_TOKENS = 40, 4"),
+]
+"""Sizes that no flag sets: the file, its text, and the text in the copy."""
+NO_REPORTS = """
+import raft.reports.model_card as card, raft.reports.page.page as page
+page.write_page = card.write_card = lambda *arguments: None
+"""
+ONE_PROCESS = """
+import pathlib, sys
+sys.path.insert(0, str(pathlib.Path.cwd()))
+import benchmarks.common
+def as_if_in_own_process(*call):
+    import pickle
+    function, *arguments = pickle.loads(pickle.dumps(call))
+    return pickle.loads(pickle.dumps(function(*arguments)))
+benchmarks.common.in_own_process = as_if_in_own_process
+"""
+"""Code that spares a benchmark of what is learned its many processes. Those of speed and memory keep them."""
+
+
+def tiny(program: str, arguments: list[str]) -> list[str]:
+    """Also omit the checks after SFT, which no benchmark reads."""
+    flags = {"skip": ["best", "checks"]} if program == "raft sft" else {}
+    return with_flags(documented.tiny(program, arguments), flags)
+
+
+def code_before(program: str, arguments: list[str]) -> str:
+    """Code that omits what a program does not measure."""
+    code = documented.NO_CURVES
+    if program not in ("long_run.py", "fuzz.py"):  # these test the report
+        code += NO_REPORTS
+    if (BENCHMARKS / "tasks" / program).is_file():
+        code += ONE_PROCESS
+    return code
+
+
 @dataclass
 class Session:
     """A copy of the repository in which all commands have run, and their results."""
@@ -300,8 +345,11 @@ def session(
     for split in ("train", "test"):
         rows = [json.dumps({"text": f"Film {i} is good.<br />" + "It rains in it. " * 40}) for i in range(12)]
         (shell.root / f"imdb/{split}.jsonl").write_text("\n".join(rows))
-    shell.adapt = documented.tiny
-    shell.before = lambda program, arguments: documented.NO_CURVES
+    for name, large, small in SMALLER:
+        file = shell.root / "benchmarks" / name
+        assert large in file.read_text(), name
+        file.write_text(file.read_text().replace(large, small))
+    shell.adapt, shell.before = tiny, code_before
     yield Session(
         shell.root, {one: shell.run("SMALL=1 " * ("gpu.sh" in one.text) + one.text, timeout=300) for one in commands()}
     )
@@ -379,7 +427,8 @@ def test_a_plan_is_compared_with_its_run(session: Session) -> None:
         ratio = setting["estimated"][kind] / setting["measured"][kind]
         assert setting["estimated / measured"][kind] == pytest.approx(ratio)
     # Not the peak: here a command is a fork of a process that has imported the libraries, which are most of it.
-    assert 0.9 < setting["estimated / measured"]["disk"] / 2 < 1.1  # random weights need no exact/
+    models = setting["estimated"]["disk"] - REPORTS  # this run writes hardly any
+    assert 0.9 < models / setting["measured"]["disk"] / 2 < 1.1  # random weights need no exact/
 
 
 def test_the_drift_watch_is_simulated_for_every_case(session: Session) -> None:

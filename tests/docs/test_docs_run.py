@@ -1,16 +1,21 @@
 """Run every command and Python snippet of README.md, docs/ and the benchmarks' pages, with tiny models and numbers.
 
-Bash runs the unmodified commands in the order of the pages, in a copy of the repository with a tiny random model in
-place of the default one (``tests.shell``). ``tests.documented`` lists the replaced flags and the excluded commands.
+The commands run in the order of the pages, in a copy of the repository with a tiny random model in place of the default
+one (``tests.shell``). Bash runs all except plain lines of ``raft``, which it would only split into words.
+``tests.documented`` lists the replaced flags and the excluded commands.
 tests/benchmarks/test_benchmarks.py runs the benchmarks.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import re
 import shutil
+import time
+import traceback
 from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +23,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from raft.cli.main import main
 from tests import documented
+from tests.conftest import skip_curves
 from tests.docs.test_docs import tables
 from tests.documented import EXCLUDED, Printed
 from tests.shell import MODEL, Result, Shell, furnish, write_dialogues
@@ -26,6 +33,8 @@ from tests.shell import MODEL, Result, Shell, furnish, write_dialogues
 ROOT = Path(__file__).parents[2]
 WITH_CURVES = ("--output_dir output_models/first_run", "raft plot")
 WITH_OWN_TESTS = ("docs/first_model.md", "docs/tasks.md")
+PLAIN = re.compile(r"raft (?!chat|serve-reward)[\w ./:=,-]+")
+"""A command without any syntax of the shell, which neither reads its input nor keeps running."""
 RELEASED = [
     Printed("scripts/configs/reviews", f"raft {command} --config raft:reviews_{name}")
     for command, name in (("sft", "sft"), ("reward", "reward"), ("align", "raft"))
@@ -52,6 +61,47 @@ def remove_earlier_run(root: Path, printed: Printed) -> None:
         shutil.rmtree(root / directory[1], ignore_errors=True)
 
 
+def run_in_this_process(shell: Shell, line: str) -> Result:
+    """Run a plain command in the shell's copy, without curves. A new process would take as long again."""
+    _, command, *arguments = line.split()
+    output, errors, begin = io.StringIO(), io.StringIO(), time.monotonic()
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(output), redirect_stderr(errors):
+        patch.chdir(shell.root)
+        patch.setattr("raft.core.resources.ROOT", shell.root)
+        patch.setattr("raft.rewards.arithmetic.correct", documented.graded)
+        skip_curves(patch)
+        try:
+            code = main([command, *documented.tiny(f"raft {command}", arguments)])
+        except Exception:  # only the test of this command fails
+            traceback.print_exc()
+            code = 1
+    return Result(code, output.getvalue(), errors.getvalue(), time.monotonic() - begin)
+
+
+def run(shell: Shell, printed: Printed) -> Result:
+    """Run a command or a snippet with tiny numbers."""
+    has_curves = any(part in printed.text for part in WITH_CURVES)
+    if PLAIN.fullmatch(printed.text) and not has_curves:
+        return run_in_this_process(shell, printed.text)
+    line, first = printed.text, documented.GRADED
+    if not has_curves:
+        first += documented.NO_CURVES
+    if printed.language == "python":
+        (shell.root / "snippet.py").write_text(documented.with_few_prompts(printed.text))
+        line = "python snippet.py"
+        first += documented.TINY_CALLS
+    shell.adapt = documented.tiny
+    shell.before = lambda program, arguments: first
+    return shell.run(line)
+
+
+def save_modules(root: Path, items: list[Printed]) -> None:
+    """Save the snippets whose first line names a file."""
+    for item in items:
+        if name := re.match(r"# (\w+\.py)\n", item.text):
+            (root / name[1]).write_text(item.text)
+
+
 def commands() -> list[Printed]:
     items = [item for item in documented.printed() if item.where not in WITH_OWN_TESTS]
     return [item for item in items if not item.is_excluded and not item.is_benchmark]
@@ -63,22 +113,12 @@ def session(
 ) -> Iterator[Session]:
     shell = Shell(tmp_path_factory.mktemp("docs"))
     furnish(shell, tiny_model, preferences, conversations, prompts)
-    shell.adapt = documented.tiny
     items = [*RELEASED, *commands()]  # the README's commands then replace those runs
-    for item in items:
-        if name := re.match(r"# (\w+\.py)\n", item.text):
-            (shell.root / name[1]).write_text(item.text)
+    save_modules(shell.root, items)
     results: dict[Printed, Result] = {}
     for item, adapted in zip(items, documented.with_free_ports(items), strict=True):
-        first = documented.GRADED
-        first += "" if any(part in item.text for part in WITH_CURVES) else documented.NO_CURVES
-        shell.before = lambda program, arguments, first=first: first  # type: ignore[misc]
-        text = adapted.text
-        if item.language == "python":
-            (shell.root / "snippet.py").write_text(text)
-            text = "python snippet.py"
         remove_earlier_run(shell.root, item)
-        results[item] = shell.run(text)
+        results[item] = run(shell, adapted)
     yield Session(shell.root, results)
     shell.close()
 
@@ -86,16 +126,13 @@ def session(
 def test_the_first_model_needs_only_the_files_of_its_page(tmp_path, tiny_model):
     shell = Shell(tmp_path)
     shutil.copytree(tiny_model, shell.root / MODEL)
-    shell.adapt = documented.tiny
     page = ROOT / "docs/first_model.md"
     for name, text in documented.settings_in(page).items():
         (shell.root / name).write_text(text)
-    for item in documented.printed_in(page):
-        if item.is_excluded:
-            continue
-        name = match[1] if (match := re.match(r"# (\w+\.py)\n", item.text)) else "snippet.py"
-        (shell.root / name).write_text(item.text)
-        result = shell.run(f"python {name}" if item.language == "python" else item.text)
+    items = [item for item in documented.printed_in(page) if not item.is_excluded]
+    save_modules(shell.root, items)
+    for item in items:
+        result = run(shell, item)
         assert result.code == 0, f"{item.text}\n{result.errors[-3000:]}"
     assert (shell.root / "output_models/shop_model/model.safetensors").is_file()
     shell.close()
@@ -142,6 +179,7 @@ def test_every_command_and_snippet_runs(session: Session, printed: Printed) -> N
 def test_failing_commands_are_detected(tmp_path: Path) -> None:
     shell = Shell(tmp_path)
     assert shell.run("raft align --no_such_flag 1").code == 2
+    assert run_in_this_process(shell, "raft align --no_such_flag 1").code == 2
     script = "bash scripts/run_score.sh --reward_model_or_path x --y 1"
     line = f"printf 'a\\nb\\n' | python snippet.py --flag 'c  d' && {script}"
     (shell.root / "snippet.py").write_text("import sys; print(sys.argv[1:], [line for line in sys.stdin])")
@@ -170,14 +208,14 @@ def run_files() -> list[str]:
 
 @pytest.mark.parametrize("name", run_files())
 def test_every_documented_file_of_the_run_directory_exists(session: Session, name: str) -> None:
-    run = session.root / "output_models/first_run"
+    folder = session.root / "output_models/first_run"
     if "drift" in name:  # the first run has no drift watch
-        run, name = session.root / "output_models/reviews_raft", name.replace("0006", "0001")
+        folder, name = session.root / "output_models/reviews_raft", name.replace("0006", "0001")
     if name == "unsolved.jsonl":  # only a run with a checker has it
-        run = session.root / "output_models/sql"
+        folder = session.root / "output_models/sql"
     if name == "metrics.json":
         name = "iterations/0006/metrics.json"
-    paths = [path for path in run.glob(name.rstrip("/")) if path.is_file() or any(path.iterdir())]
+    paths = [path for path in folder.glob(name.rstrip("/")) if path.is_file() or any(path.iterdir())]
     assert paths, f"docs/run_directory.md lists {name}"
 
 

@@ -15,12 +15,6 @@ from tests.shell import MODEL, Shell
 PAGE = ROOT / "docs/first_model.md"
 CELLS = json.loads(PAGE.with_suffix(".ipynb").read_text(encoding="utf-8"))["cells"]
 WRITES_FILE = re.compile(r"%%writefile (\S+)\n(.*)", re.S)
-SHRINK = f"""
-import raft
-raft.probe = lambda call=raft.probe, **flags: call(**flags | {documented.TINY["raft probe"]})
-raft.align = lambda call=raft.align, **flags: call(**flags | {documented.TINY["raft align"]})
-"""
-"""Code that replaces the numbers in the notebook's calls by those that the pages' commands get."""
 
 
 def sources(kind: str) -> list[str]:
@@ -36,8 +30,9 @@ def as_python(cell: str) -> str:
 def test_the_notebook_runs_from_top_to_bottom(tmp_path: Path, tiny_model: str) -> None:
     shell = Shell(tmp_path)
     shutil.copytree(tiny_model, shell.root / MODEL)
-    shell.before = lambda program, arguments: documented.NO_CURVES + SHRINK
-    (shell.root / "snippet.py").write_text("\n".join(map(as_python, sources("code"))))
+    shell.before = lambda program, arguments: documented.NO_CURVES + documented.TINY_CALLS
+    code = "\n".join(map(as_python, sources("code")))
+    (shell.root / "snippet.py").write_text(documented.with_few_prompts(code))
     result = shell.run("python snippet.py")
     shell.close()
     assert result.code == 0, result.errors[-3000:]
