@@ -76,7 +76,7 @@ EVALUATE = f"evaluate {{model}} --dataset_path {{rows}} --reward {{code}}:share 
 ALIGN = (
     f"align {MODEL} --dataset_path {{rows}} --reward {{code}}:share {SHORT} --raft_batch_size 4 --deepspeed {{zero}} "
     "--num_samples_per_prompt 2 --kl_num_responses 0 --perplexity_num_texts 0 --validation_split_percentage 25 "
-    "--no_discard_unfinished --save_every_n_iterations 1"
+    "--no_discard_unfinished --save_every_n_iterations 1 --num_train_epochs 1 --skip report"
 )
 SFT = f"sft {MODEL} --dataset_path {{rows}} --deepspeed {{zero}} --output_dir ../refused"
 SCORE = "score --dataset_path {rows} --reward {code}:share"
@@ -110,8 +110,8 @@ HONEST = {
     "align, moved": (f"{ALIGN} --num_raft_iteration 1 --output_dir ../moved", MOVED),
     "align, moved and resumed": (f"{ALIGN} --num_raft_iteration 2 --output_dir ../moved --resume", MOVED),
     "teacher": (f"{ALIGN} --num_raft_iteration 1 --output_dir ../taught --candidates teacher={{model}}", MOVED),
-    "sft of a task": ("sft --config {task} --max_steps 1 --output_dir ../sft", {}),
-    "task": (f"sample --config {{task}} {SHORT} --output_file task.jsonl", MOVED),
+    "sft of a task": ("sft --config {task} --max_steps 1 --skip report --output_dir ../sft", {}),
+    "task": (f"sample --config {{task}} {SHORT} --num_samples_per_prompt 2 --output_file task.jsonl", MOVED),
     "card": ("evaluate-reward --dataset_path pairs.jsonl --reward {code}:share --update_card card.md", MOVED),
     "sheet": ("compare {model} column:response --dataset_path {rows} --max_new_tokens 4 --blind", MOVED),
     "sheet on one node": ("compare {model} column:response --dataset_path {rows} --blind", MOVED),
