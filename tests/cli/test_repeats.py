@@ -3,6 +3,7 @@
 import importlib
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,9 @@ from raft.core.config import LoraConfig
 from raft.core.origins import origin_of
 from raft.core.shared_files import flattened
 from raft.onpolicy._rate_search import searches_its_rate
+from raft.stages import dpo
 from raft.stages.sft_config import SFTConfig
-from tests.repeats.make import HERE, STAGES, steps_of, train, write_inputs
+from tests.repeats.make import HERE, STAGES, steps_of, write_inputs
 
 RELEASES = sorted(path.parent.name for path in HERE.parent.glob("releases/*/flags.txt"))
 STORED = [
@@ -28,12 +30,24 @@ CORRECTED = {  # these runs had a fault that no flag brings back, so only their 
     *((commit, "align") for commit in ("e3029c6", "d79b153")),  # half a character at the end of a response
 }
 FUNCTIONS = {"sft": raft.sft, "reward": raft.reward_model, "dpo": raft.dpo, "align": raft.align}
+SKIP = ["best", "checks", "report"]
 
 
 @pytest.fixture(autouse=True)
-def _inputs(tmp_path, monkeypatch, no_curves):
+def _inputs(tmp_path, monkeypatch, no_reports):
     monkeypatch.chdir(tmp_path)
     write_inputs()
+
+
+@pytest.fixture(autouse=True)
+def _kl_of_short_responses(monkeypatch):
+    """DPO only logs this KL. A flag would shorten its responses too, but the files must run as they are."""
+    kl_metrics = dpo.kl_metrics
+
+    def shortened(config, *others):
+        return kl_metrics(replace(config, kl=replace(config.kl, output_max_length=2)), *others)
+
+    monkeypatch.setattr(dpo, "kl_metrics", shortened)
 
 
 def settings(file):
@@ -42,7 +56,7 @@ def settings(file):
 
 
 def repeat(stage, file, *flags, run="again"):
-    assert main([stage, "--config", str(file), "--output_dir", run, "--skip", "checks", "report", *flags]) == 0
+    assert main([stage, "--config", str(file), "--output_dir", run, "--skip", *SKIP, *flags]) == 0
     return settings(f"{run}/config.yaml")
 
 
@@ -57,17 +71,27 @@ def test_the_config_of_a_release_repeats_its_run(commit, stage):
     assert (commit, stage) in CORRECTED or now["loss"] == pytest.approx(before["loss"], abs=1e-4)
 
 
+def flags_of(stage):
+    return [*f"--model_name_or_path tiny --dtype fp32 {STAGES[stage]} --output_dir run".split(), "--skip", *SKIP]
+
+
+def train(stage):
+    assert main([stage, *flags_of(stage)]) == 0
+
+
 @pytest.mark.parametrize("stage", STAGES)
 def test_so_does_todays(stage):
     train(stage)
-    assert repeat(stage, f"{stage}/config.yaml") == settings(f"{stage}/config.yaml")
-    assert steps_of("again") == steps_of(stage)
+    assert repeat(stage, "run/config.yaml") == settings("run/config.yaml")
+    assert steps_of("again") == steps_of("run")
 
 
-def test_so_does_the_config_of_a_repeated_run():
+def test_so_does_the_config_of_a_repeated_run_and_the_rate_from_which_it_searched_stays_a_default():
     first = repeat("align", HERE / "7c48bc65/align.yaml", run="first")
     assert repeat("align", "first/config.yaml") == first
     assert (first["second_try"], steps_of("again")) == ("false", steps_of("first"))
+    assert parsed("align", "first/config.yaml", "--no_use_lora").training.learning_rate == 2e-6
+    assert parsed("align", "first/config.yaml", "--learning_rate 3e-5").step.target_step == 0
 
 
 def parsed(stage, file, flags):
@@ -78,12 +102,6 @@ def test_a_run_of_1_3_0_still_searches_if_it_is_repeated_after_a_resume():
     shutil.copytree(HERE.parent / "releases/7c48bc65", ".", dirs_exist_ok=True)
     assert main(["align", "--resume", "--output_dir", "align_checker_stopped", "--skip", "report"]) == 0
     assert searches_its_rate(parsed("align", "align_checker_stopped/config.yaml", ""))
-
-
-def test_a_rate_from_which_a_run_searched_stays_a_default():
-    repeat("align", HERE / "7c48bc65/align.yaml", run="first")
-    assert parsed("align", "first/config.yaml", "--no_use_lora").training.learning_rate == 2e-6
-    assert parsed("align", "first/config.yaml", "--learning_rate 3e-5").step.target_step == 0
 
 
 @pytest.mark.parametrize("flags", ["--eval_dataset_path pairs.jsonl", "--lora_r 4", "--model_name_or_path ./tiny"])
@@ -113,18 +131,20 @@ def test_another_model_gets_its_own_rate_and_the_run_says_which_it_took(capsys):
 def test_data_counts_as_changed_by_its_contents():
     train("sft")
     shutil.copy("labels.jsonl", "copy.jsonl")
-    assert repeat("sft", "sft/config.yaml", "--dataset_path", "copy.jsonl", "--learning_rate", "1e-3", run="copy")[
-        "num_train_epochs"
-    ] == 5
+    assert (
+        repeat("sft", "run/config.yaml", "--dataset_path", "copy.jsonl", "--learning_rate", "1e-3", run="copy")[
+            "num_train_epochs"
+        ]
+        == 5
+    )
     Path("labels.jsonl").write_text('{"prompt": "Hi", "completion": "A free text."}\n')
-    assert repeat("sft", "sft/config.yaml")["num_train_epochs"] == 1
+    assert repeat("sft", "run/config.yaml")["num_train_epochs"] == 1
 
 
 @pytest.mark.parametrize("stage", FUNCTIONS)
 def test_a_config_object_runs_with_the_values_that_it_shows(stage):
     module = importlib.import_module(f"raft.stages.{stage.replace('reward', 'reward_modeling')}")
-    line = f"--model_name_or_path tiny --dtype fp32 {STAGES[stage]} --skip checks report --output_dir run"
-    config = parse(COMMANDS[stage].load(())[0], line.split(), prog=stage)
+    config = parse(COMMANDS[stage].load(())[0], flags_of(stage), prog=stage)
     module.main(config)
     FUNCTIONS[stage](config, output_dir="called")
     shown = {name: value for name, value in flattened(to_dict(config)).items() if value not in ("auto", None)}

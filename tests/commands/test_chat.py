@@ -7,11 +7,11 @@ import json
 import os
 import pty
 import select
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -29,7 +29,7 @@ from raft.rollout.samplers.responder import Answer, load_responder
 from raft.rollout.samplers.saved_model import find_sources
 from raft.runs.files import read_jsonl
 from tests.adapters import build_adapter
-from tests.conftest import ROOT
+from tests.processes import Forked
 
 Message = dict[str, str]
 
@@ -201,7 +201,7 @@ def test_help_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
 def test_several_processes_are_refused(
     tiny_model: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("raft.core.distributed.world_size", lambda: 2)
+    monkeypatch.setattr(chat, "distributed", SimpleNamespace(world_size=lambda: 2))
     assert raft_main(["chat", tiny_model]) == 2
     assert "got several processes, expected one" in capsys.readouterr().err
 
@@ -275,14 +275,13 @@ def test_the_old_answer_stays_if_regenerating_fails(monkeypatch: pytest.MonkeyPa
 
 
 FAKE = """
-import sys
+import os, sys
 from types import SimpleNamespace
-from unittest.mock import Mock
-for slow in ("rollout.responder", "rollout.saved_model", "environments.agent", "environments.episodes"):
-    sys.modules[f"raft.{slow}"] = Mock()
+for descriptor in (1, 2):
+    os.dup2(os.open(sys.argv[1], os.O_WRONLY | os.O_NOCTTY), descriptor)
+sys.stdout, sys.stderr = (open(descriptor, "w", closefd=False) for descriptor in (1, 2))
 from raft.cli import main as cli
 from raft.commands.task import chat
-chat.silence_libraries = lambda: None
 class Model:
     name, reads_system = "model", True
     def answer(self, messages, sampling, seed, on_text):
@@ -298,16 +297,13 @@ sys.exit(cli.main(["chat", "model"]))
 
 def test_at_a_real_terminal() -> None:
     controller, terminal = pty.openpty()
-    process = subprocess.Popen(
-        [sys.executable, "-c", FAKE], stdin=terminal, stdout=terminal, stderr=terminal, cwd=ROOT, close_fds=True
-    )
-    os.close(terminal)
+    process = Forked(("-c", FAKE), [os.ttyname(terminal)], input_path=os.ttyname(terminal))
     seen = everything = b""
 
     def wait_for(text: bytes) -> None:
         nonlocal seen, everything
         end = time.monotonic() + 240
-        while text not in seen and time.monotonic() < end:
+        while text not in seen and process.poll() is None and time.monotonic() < end:
             if select.select([controller], [], [], 1)[0]:
                 found = os.read(controller, 4096)
                 seen, everything = seen + found, everything + found
@@ -324,6 +320,6 @@ def test_at_a_real_terminal() -> None:
         assert rb"\x1b]0;owned\x07hello you" in everything
         assert b"\x1b]0;" not in everything
     finally:
-        process.kill()
-        process.wait()
+        process.close()
+        os.close(terminal)
         os.close(controller)

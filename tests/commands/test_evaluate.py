@@ -45,7 +45,7 @@ ONLY_IN_RUNS = ("weights_changed_share", "perplexity", "best_iteration", "kl_bud
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
     monkeypatch.chdir(tmp_path)
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)
@@ -129,7 +129,7 @@ def test_the_figures_of_a_run_are_repeated(command, settings, capsys):
 
 def test_a_run_of_sft(conversations, capsys):
     line = f"sft --model_name_or_path model --dataset_path {conversations} --num_rows 10 --max_steps 1 --dtype fp32"
-    assert main(shlex.split(f"{line} --validation_split_percentage 30 --output_dir run")) == 0
+    assert main(shlex.split(f"{line} --validation_split_percentage 30 --output_dir run --skip checks")) == 0
     split = "--validation_split_percentage 30 --num_rows 10"
     for line in ("run", "run --config run/config.yaml", f"run --dataset_path {conversations} {split}"):
         report = evaluate(f"{line} --reward own.py:length --output_max_length 3")
@@ -191,6 +191,7 @@ def test_sft_repeats_a_few_labels(reward, flags, num_steps):
     Path("more.jsonl").write_text(4 * Path("tickets.jsonl").read_text())
     Path("task.yaml").write_text(yaml.safe_dump({"dataset_path": "tickets.jsonl", "reward": reward}))
     line = "sft --config task.yaml --model_name_or_path model --validation_split_percentage 0 --dtype fp32"
+    line += " --kl_loss_coefficient 0 --skip checks"
     assert main(shlex.split(f"{line} --columns response=category answer=category --output_dir run {flags}")) == 0
     assert json.loads(Path("run/summary.json").read_text())["num_steps"] == num_steps
 
@@ -200,7 +201,7 @@ def test_a_resumed_sft_keeps_its_epochs(stored, num_steps):
     Path("task.yaml").write_text("reward: rule:exact,column=category")
     flags = {"task": ["task.yaml"], "model_name_or_path": "model", "output_dir": "run", "save_steps": 2}
     flags |= {"dataset_path": "tickets.jsonl", "validation_split_percentage": 0}
-    flags |= {"columns": ["response=category", "answer=category"], "dtype": "fp32"}
+    flags |= {"columns": ["response=category", "answer=category"], "dtype": "fp32", "skip": ["checks"]}
     config = from_dict(SFTConfig, flags)  # the parser has not seen the run
     sft.main(from_dict(SFTConfig, flags | stored))
     Path("run/summary.json").unlink()
@@ -387,13 +388,21 @@ def wordy_model(tiny_model):
 FEW = "--dataset_path few.jsonl --reward own.py:length --eval_temperature 0"
 
 
-def test_the_limit_on_responses_suffices_for_every_model(wordy_model, capsys):
+LONGEST = "raft.onpolicy.task_defaults._LONGEST_ON_CPU"
+
+
+def test_the_limit_on_responses_suffices_for_every_model(wordy_model, capsys, monkeypatch):
     assert evaluate(f"model {FEW}")["settings"]["output_max_length"] == 64
     assert "--output_max_length 64: 16 of 16 first responses ended within" in capsys.readouterr().err
-    for models in ("model tiny", "tiny model"):
-        assert evaluate(f"{models} {FEW}")["settings"]["output_max_length"] == 256
-        assert capsys.readouterr().err.count("--output_max_length 256: with tiny, ") == 1
-        assert max(len(row["response_tokens"]) for row in responses("tiny")) == 256
+
+    def assert_limit(models, limit):
+        assert evaluate(f"{models} {FEW}")["settings"]["output_max_length"] == limit
+        assert capsys.readouterr().err.count(f"--output_max_length {limit}: with tiny, ") == 1
+        assert max(len(row["response_tokens"]) for row in responses("tiny")) == limit
+
+    assert_limit("model tiny", 256)
+    monkeypatch.setattr(LONGEST, 72)
+    assert_limit("tiny model", 72)
 
 
 def test_a_given_limit_is_obeyed_even_if_it_is_the_lowest_default(wordy_model, capsys):
@@ -422,8 +431,10 @@ def test_columns_have_no_sampling_settings(capsys):
     assert "--output_max_length" not in printed
 
 
-def test_the_limit_that_a_run_derived_is_only_the_minimum_for_other_models(wordy_model, capsys):
+def test_the_limit_that_a_run_derived_is_only_the_minimum_for_other_models(wordy_model, capsys, monkeypatch):
+    monkeypatch.setattr(LONGEST, 72)
     flags = "--eval_dataset_path few.jsonl --num_raft_iteration 1 --raft_batch_size 2 --num_samples_per_prompt 2"
+    flags += " --kl_num_responses 0 --skip best"
     task = "--dataset_path quiz.jsonl --reward own.py:length --eval_temperature 0"
     assert main(shlex.split(f"align --model_name_or_path model {task} {flags} --output_dir run")) == 0
     stored = Path("run/config.yaml").read_text()
@@ -432,12 +443,12 @@ def test_the_limit_that_a_run_derived_is_only_the_minimum_for_other_models(wordy
     limits = {
         **{"run": 64, "model --config run/config.yaml": 64, "run tiny --output_max_length 64": 64},
         **{"tiny --config edited.yaml": 65, "tiny --config run/config.yaml --config alias.yaml": 64},
-        **{"run tiny": 256, "tiny --config run/config.yaml": 256},
+        **{"run tiny": 72, "tiny --config run/config.yaml": 72},
     }
     capsys.readouterr()
     for line, limit in limits.items():
         assert evaluate(line)["settings"]["output_max_length"] == limit, line
-        assert ("first responses" in capsys.readouterr().err) == (limit == 256), line
+        assert ("first responses" in capsys.readouterr().err) == (limit == 72), line
 
     write_jsonl(Path("long.jsonl"), [{"prompt": " so" * 600}])
     for line in ("run", "tiny --config run/config.yaml"):

@@ -24,11 +24,14 @@ from raft.runs.files import read_jsonl, write_jsonl
 RELEASES = Path(__file__).parents[1] / "releases"
 ROWS = [{"question": f"Code {i}?", "answer": "abcd"[i % 4]} for i in range(80)]
 SCORED = {"reward": "own.py:length", "output_max_length": 3, "dtype": "fp32"}
-SHORT = {"num_raft_iteration": 1, "raft_batch_size": 4, "num_samples_per_prompt": 2, **SCORED}
+SHORT = {"num_raft_iteration": 1, "raft_batch_size": 4, "num_samples_per_prompt": 2, "num_train_epochs": 1, **SCORED}
+SHORT |= {"kl_num_responses": 0, "perplexity_num_texts": 0, "drift_false_alarms": 0, "skip": ["best"]}
+ONE_STEP = {"max_steps": 1, "skip": ["best", "checks"]}
+REWARD = "reward --max_steps 1 --num_stored_examples 0 --score_head_init small --spoiled_pairs false --skip best checks"
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
     monkeypatch.chdir(tmp_path)
     shutil.copytree(talkative_model, "model")
     Path("own.py").write_text("def length(responses): return [float(sum(map(ord, text))) for text in responses]")
@@ -36,7 +39,7 @@ def work(talkative_model, tmp_path, monkeypatch, no_reports):
 
 
 def sft(rows, name="first", **flags):
-    return raft.sft(model_name_or_path="model", dataset_path=rows, max_steps=1, output_dir=name, **flags)
+    return raft.sft(model_name_or_path="model", dataset_path=rows, output_dir=name, **ONE_STEP | flags)
 
 
 def num_seen(model, rows, **flags):
@@ -45,7 +48,7 @@ def num_seen(model, rows, **flags):
 
 
 def test_prompts_are_recognised_by_content_through_a_merged_model(capsys):
-    sft(ROWS[:20], use_lora=True, system="Be brief.", prompt_template="Answer this: {question}")
+    sft(ROWS[:20], use_lora=True, system="Be brief.", prompt_template="Answer this: {question}", skip=[])
     raft.merge(adapter="first/final", output_dir="merged")
     shutil.rmtree("first")
     retyped = [{"prompt": f" Code\n{i}?"} for i in range(15, 30)]  # 15 to 19 were trained on
@@ -138,7 +141,8 @@ def test_every_turn_of_a_dialogue_and_both_stages_count(capsys):
     sft([{"messages": turns}])
     pairs = [{"prompt": "E", "chosen": "yes", "rejected": "no"}]
     known = [pairs[0] | {"prompt": "A"}]
-    raft.dpo(model_name_or_path="first/final", dataset_path=pairs, eval_dataset_path=known, output_dir="second")
+    data = {"dataset_path": pairs, "eval_dataset_path": known}
+    raft.dpo(model_name_or_path="first/final", kl_num_responses=0, output_dir="second", **data, **ONE_STEP)
     assert "1 of 1 held-out rows have a prompt from the model's earlier training" in capsys.readouterr().out
     seen = [{"prompt": turns[:1]}, {"prompt": turns[:3]}, {"prompt": "E"}]
     assert num_seen("second/final", [*seen, {"prompt": "C"}]) == 3
@@ -154,7 +158,7 @@ def dialogues():
 
 
 def test_sft_says_how_to_leave_the_reward_model_unseen_prompts(capsys):
-    reward = f"reward --dataset_path {dialogues()} --max_steps 1 --num_stored_examples 0 --model_name_or_path"
+    reward = f"{REWARD} --dataset_path {dialogues()} --model_name_or_path"
     sft("pairs.jsonl")
     printed = capsys.readouterr()
     assert "pass --validation_split_percentage 10 here" in printed.err
@@ -242,20 +246,29 @@ def test_a_run_counts_a_held_out_prompt_only_once_it_has_drawn_it(capsys):
     assert logged("run", "held_out/num_seen") == [None, len(drawn)]
 
 
-@pytest.mark.parametrize("command", ["align", "sft", "dpo", "reward_model"])
+OFFLINE = {"save_steps": 1, "skip": ["best", "checks"]}
+STAGES = {
+    "align": SHORT | {"raft_batch_size": 12},
+    "sft": OFFLINE,
+    "dpo": OFFLINE | {"kl_num_responses": 0},
+    "reward_model": OFFLINE | {"score_head_init": "small", "num_stored_examples": 0},
+}
+
+
+@pytest.mark.parametrize("command", STAGES)
 def test_each_prompt_keeps_its_side_when_the_data_is_shuffled_and_extended(command):
-    pairs = [{"prompt": row["question"], "chosen": "yes", "rejected": "no"} for row in ROWS]
+    pairs = [{"prompt": row["question"], "chosen": "yes", "rejected": "no"} for row in ROWS[:32]]
     flags = {"model_name_or_path": "model", "validation_split_percentage": 25, "output_dir": "run", "resume": "auto"}
-    flags |= SHORT | {"raft_batch_size": 30} if command == "align" else {"save_steps": 1}
+    flags |= STAGES[command]
     length, trained = "num_raft_iteration" if command == "align" else "max_steps", []
     for number, (rows, changes) in enumerate(
-        [(pairs[:40], "refuse"), (pairs[::-1], "accept"), (pairs[::-1], "refuse")]
+        [(pairs[:16], "refuse"), (pairs[::-1], "accept"), (pairs[::-1], "refuse")]
     ):
         run = getattr(raft, command)(dataset_path=rows, changed_inputs=changes, **flags | {length: number + 1})
-        trained.append(recorded("run", ROWS[:40]))
+        trained.append(recorded("run", ROWS[:16]))
         assert not run.summary.get("num_held_out_seen")
     assert trained[0] == trained[2]
-    assert len(trained[0]) == 30
+    assert len(trained[0]) == 12
     if command == "align":
         first, last = (
             {row["prompt"][0]["content"] for row in read_jsonl(Path(f"run/held_out/000{i}.jsonl"))} for i in (0, 3)
@@ -273,26 +286,27 @@ def test_a_run_whose_held_out_rows_are_all_gone_warns_of_the_new_ones():
 
 
 def test_runs_without_a_record_of_their_split_notice_that_new_data_holds_out_their_training_rows(capsys):
+    write_jsonl(Path("all.jsonl"), ROWS[:20])
     data = {"model_name_or_path": "model", "dataset_path": "all.jsonl", "validation_split_percentage": 50}
-    flags = {**SHORT, **data, "raft_batch_size": 40, "output_dir": "run"}
+    flags = {**SHORT, **data, "raft_batch_size": 10, "output_dir": "run"}
     raft.align(**flags)
-    raft.sft(**data, max_steps=1, save_steps=1, output_dir="sft")
+    raft.sft(**data, **OFFLINE, max_steps=1, output_dir="sft")
     held_out = {row["prompt"][0]["content"] for row in read_jsonl(Path("run/held_out/0000.jsonl"))}
-    write_jsonl(Path("all.jsonl"), ROWS[1:] + ROWS[:1])
+    write_jsonl(Path("all.jsonl"), ROWS[1:20] + ROWS[:1])
     for run in ("run", "sft"):
         Path(run, "split.digests").unlink()
     raft.align(**flags | {"num_raft_iteration": 2}, resume=True, changed_inputs="accept")
     count = len({row["prompt"][0]["content"] for row in read_jsonl(Path("run/held_out/0002.jsonl"))} - held_out)
-    assert f"the model has seen {count} of the 40 prompts that are held out now" in capsys.readouterr().err
+    assert f"the model has seen {count} of the 10 prompts that are held out now" in capsys.readouterr().err
     assert logged("run", "held_out/num_seen") == [None, None, count]
-    raft.sft(**data, max_steps=2, save_steps=1, output_dir="sft", resume=True, changed_inputs="accept")
+    raft.sft(**data, **OFFLINE, max_steps=2, output_dir="sft", resume=True, changed_inputs="accept")
     assert json.loads(Path("sft/summary.json").read_text())["num_held_out_seen"] == count
 
 
 def test_a_reward_model_remembers_its_pairs_for_further_training():
     pairs = [{"prompt": row["question"], "chosen": "yes", "rejected": "no"} for row in ROWS[:40]]
     write_jsonl(Path("pairs.jsonl"), pairs)
-    reward = "reward --dataset_path pairs.jsonl --max_steps 1 --num_stored_examples 0 --model_name_or_path"
+    reward = f"{REWARD} --dataset_path pairs.jsonl --model_name_or_path"
     assert main(f"{reward} model --output_dir first".split()) == 0
     raft.merge(adapter="first/final", output_dir="merged")
     assert main(f"{reward} merged --validation_split_percentage 25 --output_dir second".split()) == 0
@@ -312,7 +326,7 @@ def as_of_an_earlier_release(folder):
 
 
 def on_task(model, **flags):
-    """Evaluate on a task with 200 rows; return the prompts, and the sentence about unknown training."""
+    """Evaluate on task.yaml; return the prompts, and the sentence about unknown training."""
     result = raft.evaluate(model, config="task.yaml", output_dir="out", **flags)
     asked = {row["prompt"][0]["content"] for row in read_jsonl(Path("out/responses.jsonl"))}
     return asked, result["models"][-1]["metrics"].get("held_out/unknown_training", "")
@@ -320,12 +334,14 @@ def on_task(model, **flags):
 
 @pytest.fixture
 def task():
-    write_jsonl(Path("many.jsonl"), ({"question": f"Code {i}?", "answer": "a"} for i in range(200)))
+    write_jsonl(Path("many.jsonl"), ({"question": f"Code {i}?", "answer": "a"} for i in range(100)))
     write_jsonl(Path("new.jsonl"), ({"question": f"New {i}?"} for i in range(3)))
     Path("task.yaml").write_text(yaml.safe_dump({"dataset_path": "many.jsonl", **SCORED}))
 
 
 def test_a_model_of_an_earlier_release_keeps_its_split_through_later_stages(task, capsys):
+    # Only 10 or more unseen prompts are evaluated without the others.
+    write_jsonl(Path("many.jsonl"), ({"question": f"Code {i}?", "answer": "a"} for i in range(200)))
     sft("many.jsonl", validation_split_percentage=5, use_lora=True)
     raft.merge(adapter="first/final", output_dir="earlier")
     unseen, said = on_task("earlier")
@@ -338,9 +354,10 @@ def test_a_model_of_an_earlier_release_keeps_its_split_through_later_stages(task
     assert len(on_task("earlier", validation_split_percentage=20)[0]) == 40
     assert on_task("earlier", validation_split_percentage=50, data_rules=5)[1] == said
     assert on_task("earlier", eval_dataset_path="new.jsonl")[1].startswith("The training prompts of earlier are not")
+    flags = "--model_name_or_path earlier --raft_batch_size 2 --num_samples_per_prompt 2 --output_dir before"
     for command in ("align --dry_run", "probe"):
         capsys.readouterr()
-        assert main(f"{command} --config task.yaml --model_name_or_path earlier --output_dir before".split()) == 0
+        assert main(f"{command} --config task.yaml {flags}".split()) == 0
         assert "190 training prompts from many.jsonl, 10 held-out" in capsys.readouterr().out
 
     raft.align(model_name_or_path="earlier", dataset_path="many.jsonl", use_lora=True, output_dir="run", **SHORT)
@@ -354,8 +371,8 @@ def test_a_model_of_an_earlier_release_keeps_its_split_through_later_stages(task
         model_name_or_path="later",
         dataset_path="many.jsonl",
         validation_split_percentage=10,
-        max_steps=1,
         output_dir="last",
+        **ONE_STEP,
     )
     assert json.loads(Path("last/summary.json").read_text())["unknown_training"].startswith(
         "warning: the initial model"
@@ -373,30 +390,30 @@ def test_the_settings_of_an_earlier_run_show_what_it_held_out():
 def test_a_stored_run_keeps_its_split_if_it_started_from_an_earlier_model(task, monkeypatch):
     flags = {**SHORT, "dataset_path": "many.jsonl"}
     raft.align(
-        **flags | {"raft_batch_size": 40}, model_name_or_path="model", validation_split_percentage=5, output_dir="old"
+        **flags | {"raft_batch_size": 20}, model_name_or_path="model", validation_split_percentage=5, output_dir="old"
     )
     as_of_an_earlier_release("old")
     with monkeypatch.context() as as_of_1_0_0:
         as_of_1_0_0.setattr(_seen, "_without_record", lambda model: _seen.NOTHING)
         raft.align(**flags, model_name_or_path="old/final", output_dir="run")
     raft.align(output_dir="run", resume=True, num_raft_iteration=2)
-    assert len(read_jsonl(Path("run/held_out/0002.jsonl"))) == 40
+    assert len(read_jsonl(Path("run/held_out/0002.jsonl"))) == 20
     raft.align("run/config.yaml", num_raft_iteration=1, output_dir="again")
-    assert len(read_jsonl(Path("again/held_out/0001.jsonl"))) == 40, "a repeat keeps the split"
+    assert len(read_jsonl(Path("again/held_out/0001.jsonl"))) == 20, "a repeat keeps the split"
     raft.align(**flags, model_name_or_path="old/final", output_dir="new")
-    assert len(read_jsonl(Path("new/held_out/0001.jsonl"))) == 10, "a new run holds out only unseen rows"
+    assert len(read_jsonl(Path("new/held_out/0001.jsonl"))) == 5, "a new run holds out only unseen rows"
     other = raft.align("new/config.yaml", model_name_or_path="model", output_dir="other")
-    assert len(read_jsonl(other.path / "held_out/0001.jsonl")) == 40, "that split was not the user's choice"
-    assert raft.evaluate("run", output_dir="out")["prompts"]["num_prompts"] == 40
-    assert len(on_task("run", with_initial=True, model_name_or_path="old/final")[0]) == 40
+    assert len(read_jsonl(other.path / "held_out/0001.jsonl")) == 20, "that split was not the user's choice"
+    assert raft.evaluate("run", output_dir="out")["prompts"]["num_prompts"] == 20
+    assert len(on_task("run", with_initial=True, model_name_or_path="old/final")[0]) == 20
 
 
 def test_the_base_of_an_adapter_without_a_record_removes_no_held_out_prompts_from_a_run(task):
-    sft("many.jsonl", validation_split_percentage=10)
-    raft.sft(model_name_or_path="first/final", dataset_path=ROWS[:4], use_lora=True, max_steps=1, output_dir="second")
+    sft("many.jsonl", validation_split_percentage=15)
+    raft.sft(model_name_or_path="first/final", dataset_path=ROWS[:4], use_lora=True, output_dir="second", **ONE_STEP)
     Path("second/final", _seen.FILE).unlink()
     raft.align(model_name_or_path="second/final", dataset_path="many.jsonl", output_dir="run", **SHORT)
-    assert len(read_jsonl(Path("run/held_out/0001.jsonl"))) == 40
+    assert len(read_jsonl(Path("run/held_out/0001.jsonl"))) == 20
 
 
 @pytest.mark.parametrize(
@@ -453,7 +470,7 @@ def test_only_local_fine_tuning_by_another_program_is_a_reason_to_warn(task, cap
     for name in files:
         Path("model", name).write_text("{}")
     asked, said = on_task("model")
-    assert len(asked) == 40
+    assert len(asked) == 20
     assert said.startswith("warning: " if warns else "The training prompts of model are not fully known")
     assert capsys.readouterr().err.count(said) == 1
 
@@ -462,7 +479,7 @@ def test_a_copy_without_its_record_warns_and_keeps_todays_split(task):
     sft("many.jsonl")
     shutil.copytree("first/final", "pushed", ignore=shutil.ignore_patterns("*.digests"))
     asked, said = on_task("pushed")
-    assert len(asked) == 40
+    assert len(asked) == 20
     assert said.startswith("warning: ")
 
 
@@ -471,7 +488,7 @@ def test_copies_of_a_prompt_are_no_further_evidence():
         {"prompt": f"{i} + 100?", "answer": "y", "old": "yn"[i >= 12], "new": "yn"[not 3 <= i < 17]} for i in range(30)
     ]
     flags = {"reward": "rule:exact", "output_dir": "out"}
-    once, copied = (raft.evaluate("column:old", "column:new", dataset_path=rows * n, **flags) for n in (1, 32))
+    once, copied = (raft.evaluate("column:old", "column:new", dataset_path=rows * n, **flags) for n in (1, 8))
     for result in (once, copied):
         new = result["models"][1]
         assert new["accuracy_ci95"] == pytest.approx(wilson_interval(14, 30))
@@ -489,8 +506,8 @@ def calls(monkeypatch):
 
 
 def test_evaluation_reuses_the_first_responses_only_if_nothing_differs(calls):
-    write_jsonl(Path("test.jsonl"), ROWS[:12])
-    write_jsonl(Path("train.jsonl"), ROWS[12:])
+    write_jsonl(Path("test.jsonl"), ROWS[:4])
+    write_jsonl(Path("train.jsonl"), ROWS[4:12])
     data = {"dataset_path": "train.jsonl", "eval_dataset_path": "test.jsonl"}
     raft.align(model_name_or_path="model", output_dir="run", use_lora=True, **data, **SHORT)
 

@@ -2,6 +2,7 @@
 
 import json
 import sqlite3
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from raft.cli.main import main
 from raft.core.resources import located
 from raft.core.shared_files import flattened
 from raft.environments.episodes import Episodes
+from raft.rewards.sql.rule import Sql
 from raft.rollout.samplers.model_sampler import ModelSampler
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.processes import ROOT
@@ -28,6 +30,7 @@ OF_THE_TASK = (
 )
 SMALL = {"model_name_or_path": "model", "dtype": "fp32", "output_max_length": 2, "validation_split_percentage": 25}
 SMALL |= {"num_raft_iteration": 1, "raft_batch_size": 9, "num_samples_per_prompt": 2, "kl_num_responses": 0}
+BARE_RUN = "--learning_rate 0 --num_train_epochs 1 --perplexity_num_texts 0 --drift_false_alarms 0 --skip best"
 FILES = [*(ROOT / "scripts/configs").rglob("*.yaml"), *(ROOT / "benchmarks/tasks").glob("*.yaml")]
 SHIPPED = {str(file.relative_to(ROOT)): flattened(yaml.safe_load(file.read_text())) for file in sorted(FILES)}
 SHIPPED = {name: flags for name, flags in SHIPPED.items() if flags.keys() & {"reward", "reward_model_or_path"}}
@@ -44,10 +47,11 @@ PUBLISHED = {
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
     monkeypatch.chdir(tmp_path)
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)
+    monkeypatch.setattr(Sql, "_run", cache(Sql._run))  # each query takes a process, and the commands repeat them
 
 
 @pytest.fixture
@@ -83,12 +87,13 @@ def prompts_of_all_commands(rows, settings, asked, capsys):
         assert main([*command, "--config", "task.yaml"]) == 0
         return dict(asked)
 
-    of_run = tokens_of("align", "--output_dir", "run", "--learning_rate", "0")
+    of_run = tokens_of("align", "--output_dir", "run", *BARE_RUN.split())
     held_out = of_run.pop("held_out")
     (training,) = of_run.values()
     assert (len(training), len(held_out)) == (9, 3)
     assert [*tokens_of("sample", "--output_file", "samples.jsonl").values()] == [training]
-    assert [*tokens_of("probe", "--probe_prompts", "all", "--probe_samples", "2").values()] == [training]
+    probed = tokens_of("probe", "--probe_prompts", "all", "--probe_samples", "2", "--probe_temperature", "0")
+    assert [*probed.values()] == [training]
     assert tokens_of("evaluate", "model", "--output_dir", "out") == {"held_out": held_out}
     shown = {row["source"]: row["token_ids"] for row in previewed(capsys, "--config", "task.yaml")}
     assert shown == training | held_out
