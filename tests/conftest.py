@@ -14,6 +14,7 @@ from typing import Any
 
 import hypothesis
 import pytest
+import yaml
 from filelock import FileLock
 
 if os.environ.get("RAFT_TEST_GPU") != "1":  # only tests/second_device/test_gpu.py needs a GPU
@@ -257,6 +258,16 @@ def _earlier_files_are_not_collected_again():
     """DeepSpeed and statsmodels search for garbage often, and pytest keeps objects of every test."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _runs_use_libyaml(request):
+    """Every run writes and reads its settings. The other folders and all forks test that with PyYAML's own code."""
+    with pytest.MonkeyPatch.context() as patch:
+        if yaml.__with_libyaml__ and request.path.parent.name in ("algorithms", "commands", "models", "stages"):
+            patch.setattr(yaml, "SafeLoader", yaml.CSafeLoader)
+            patch.setattr(yaml, "SafeDumper", yaml.CSafeDumper)
+        yield
 
 
 @pytest.fixture(autouse=True)

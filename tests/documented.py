@@ -140,7 +140,7 @@ import raft
 raft.probe = lambda call=raft.probe, **flags: call(**flags | {TINY["raft probe"]})
 raft.align = lambda call=raft.align, **flags: call(**flags | {WITH_VERDICT})
 """
-"""Code that replaces the numbers in calls of the Python API by tiny ones."""
+"""Code that gives calls of the Python API the flags of ``TINY``."""
 
 NO_CURVES = """
 import raft.reports.curves as curves

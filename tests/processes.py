@@ -207,8 +207,9 @@ def spare_time() -> None:
     if configs := sys.modules.get("transformers.configuration_utils"):  # every load formats it for a hidden log line
         configs.PreTrainedConfig.__repr__ = lambda config: type(config).__name__
     os.fsync = os.fstat  # type: ignore[assignment]  # which also fails for a closed file
-    if command_line := sys.modules.get("raft.cli.main"):  # tiny models need not be freed after each command
-        command_line.gc = SimpleNamespace(collect=lambda: 0)
+    for name in ("raft.cli.main", "raft.rollout.samplers.saved_model"):  # tiny models need not be freed after use
+        if module := sys.modules.get(name):
+            module.gc = SimpleNamespace(collect=lambda: 0)
     gc.freeze()
     gc.set_threshold(50_000)
     if not HAS_VLLM:  # each call of the Python API counts the millions of frozen objects twice, to see if vLLM adds any

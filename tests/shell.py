@@ -251,7 +251,7 @@ def furnish(shell: Shell, model: str, preferences: str, conversations: str, prom
     relatives = MODEL.replace("135M", "360M"), MODEL.removesuffix("-Instruct")
     for name in (MODEL, *relatives, "my-model", "my-7b", "distilbert/distilgpt2"):
         shutil.copytree(model, root / name)
-    write_encoders(root, model)
+    write_encoders(root / "distilbert", model)
     with working_directory(root):
         build_adapter(MODEL, root / "tiny-reward", reward=True)
         build_adapter("my-model", root / "my-adapter")
@@ -279,22 +279,21 @@ def furnish(shell: Shell, model: str, preferences: str, conversations: str, prom
         (root / f"{name}.txt").write_text(f"{name} all else\nthe quick brown fox\n")
 
 
-def write_encoders(root: Path, model: str) -> None:
-    """Write the encoder and the classifiers that pages and configs name, with the tokenizer of a tiny model."""
+def write_encoders(directory: Path, model: str) -> None:
+    """Write the encoder and the sentiment classifier that the pages name, with the tokenizer of a tiny model."""
     import torch
     from transformers import AutoTokenizer, DistilBertConfig, DistilBertForMaskedLM, DistilBertForSequenceClassification
 
     shape = {"vocab_size": 384, "dim": 16, "n_layers": 1, "n_heads": 2, "hidden_dim": 16, "initializer_range": 0.2}
-    sentiments = {0: "NEGATIVE", 1: "POSITIVE"}
+    config = DistilBertConfig(**shape, id2label={0: "NEGATIVE", 1: "POSITIVE"})
     tokenizer = AutoTokenizer.from_pretrained(model, chat_template=None)
     torch.manual_seed(0)
-    for name, kind, labels in (
-        ("distilbert/distilbert-base-uncased", DistilBertForMaskedLM, sentiments),
-        ("distilbert/distilbert-base-uncased-finetuned-sst-2-english", DistilBertForSequenceClassification, sentiments),
-        ("cross-encoder/ms-marco-MiniLM-L6-v2", DistilBertForSequenceClassification, {0: "LABEL_0"}),
+    for suffix, kind in (
+        ("", DistilBertForMaskedLM),
+        ("-finetuned-sst-2-english", DistilBertForSequenceClassification),
     ):
-        kind(DistilBertConfig(**shape, id2label=labels)).save_pretrained(root / name)
-        tokenizer.save_pretrained(root / name)
+        kind(config).save_pretrained(directory / f"distilbert-base-uncased{suffix}")
+        tokenizer.save_pretrained(directory / f"distilbert-base-uncased{suffix}")
 
 
 def write_dialogues(path: Path) -> None:

@@ -31,7 +31,6 @@ from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
 from benchmarks.speed import gpu, iteration, plain_loop
 from benchmarks.tasks import sentiment_report
 from raft.core.argument import with_settings
-from raft.planning.disk import REPORTS
 from tests import documented
 from tests.documented import BENCHMARKS, Printed, benchmark_of
 from tests.shell import Result, Shell, furnish, with_flags
@@ -300,7 +299,7 @@ benchmarks.common.in_own_process = as_if_in_own_process
 
 
 def tiny(program: str, arguments: list[str]) -> list[str]:
-    """Also omit the checks after SFT, which no benchmark reads."""
+    """Also omit best/ and the checks after SFT, which no benchmark reads."""
     flags = {"skip": ["best", "checks"]} if program == "raft sft" else {}
     return with_flags(documented.tiny(program, arguments), flags)
 
@@ -427,7 +426,7 @@ def test_a_plan_is_compared_with_its_run(session: Session) -> None:
         ratio = setting["estimated"][kind] / setting["measured"][kind]
         assert setting["estimated / measured"][kind] == pytest.approx(ratio)
     # Not the peak: here a command is a fork of a process that has imported the libraries, which are most of it.
-    models = setting["estimated"]["disk"] - REPORTS  # this run writes hardly any
+    models = setting["estimated"]["disk"] - (5 << 20)  # for reports, of which this run writes hardly any
     assert 0.9 < models / setting["measured"]["disk"] / 2 < 1.1  # random weights need no exact/
 
 

@@ -41,7 +41,7 @@ def _inputs(tmp_path, monkeypatch, no_reports):
 
 @pytest.fixture(autouse=True)
 def _kl_of_short_responses(monkeypatch):
-    """DPO only logs this KL. A flag would shorten its responses too, but the files must run as they are."""
+    """DPO only logs this KL. --output_max_length would change a setting that the tests compare."""
     kl_metrics = dpo.kl_metrics
 
     def shortened(config, *others):
@@ -75,13 +75,12 @@ def flags_of(stage):
     return [*f"--model_name_or_path tiny --dtype fp32 {STAGES[stage]} --output_dir run".split(), "--skip", *SKIP]
 
 
-def train(stage):
-    assert main([stage, *flags_of(stage)]) == 0
-
-
 @pytest.mark.parametrize("stage", STAGES)
 def test_so_does_todays(stage):
-    train(stage)
+    """Only the first run has checks and best/, so skipping them changes no loss."""
+    short = " --output_max_length 2" if stage == "dpo" else ""
+    line = f"{stage} --model_name_or_path tiny --dtype fp32 {STAGES[stage]}{short} --output_dir run --skip report"
+    assert main(line.split()) == 0
     assert repeat(stage, "run/config.yaml") == settings("run/config.yaml")
     assert steps_of("again") == steps_of("run")
 
@@ -129,7 +128,7 @@ def test_another_model_gets_its_own_rate_and_the_run_says_which_it_took(capsys):
 
 
 def test_data_counts_as_changed_by_its_contents():
-    train("sft")
+    assert main(["sft", *flags_of("sft")]) == 0
     shutil.copy("labels.jsonl", "copy.jsonl")
     assert (
         repeat("sft", "run/config.yaml", "--dataset_path", "copy.jsonl", "--learning_rate", "1e-3", run="copy")[

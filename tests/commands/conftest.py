@@ -1,7 +1,5 @@
 """Fixtures that spare a command the work that its test does not look at."""
 
-from types import SimpleNamespace
-
 import pytest
 
 
@@ -10,9 +8,3 @@ def rough_probes(monkeypatch):
     """A probe draws no picture, and predicts the first iteration from a few simulations."""
     monkeypatch.setattr("raft.reports.probe_picture.draw", lambda found, path: None)
     monkeypatch.setattr("raft.functional.best_of_n.NUM_SIMULATIONS", 10)
-
-
-@pytest.fixture
-def models_stay(monkeypatch):
-    """Tiny models need not be freed after sampling. The search for garbage takes longer than their responses."""
-    monkeypatch.setattr("raft.rollout.samplers.saved_model.gc", SimpleNamespace(collect=lambda: 0))

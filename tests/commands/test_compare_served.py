@@ -90,7 +90,7 @@ def test_the_share_of_the_gain_with_the_runs_prompts_and_reward_and_the_servers_
 
 @pytest.mark.parametrize(("field", "default", "own"), [("temperature", 1, 0.25), ("min_p", 0.05, 0)])
 def test_a_servers_own_decoding_is_measured_and_named(far, field, default, own):
-    far.say = lambda i: ("good" if i < 32 and far.seen[-1][1].get(field, default) == own else "bad", "stop")
+    far.say = lambda i: ("good" if far.seen[-1][1].get(field, default) == own else "bad", "stop")
     result = compare(far, f"{HALF} --reward_requests 1")
     assert result["gain_kept"]["share"] < 0
     assert "its default decoding differs from the run's" in result["findings"][0]

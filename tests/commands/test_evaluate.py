@@ -45,7 +45,7 @@ ONLY_IN_RUNS = ("weights_changed_share", "perplexity", "best_iteration", "kl_bud
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes):
     monkeypatch.chdir(tmp_path)
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)

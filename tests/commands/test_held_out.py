@@ -31,7 +31,7 @@ REWARD = "reward --max_steps 1 --num_stored_examples 0 --score_head_init small -
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes):
     monkeypatch.chdir(tmp_path)
     shutil.copytree(talkative_model, "model")
     Path("own.py").write_text("def length(responses): return [float(sum(map(ord, text))) for text in responses]")
@@ -48,6 +48,7 @@ def num_seen(model, rows, **flags):
 
 
 def test_prompts_are_recognised_by_content_through_a_merged_model(capsys):
+    # The checks after training run with a prompt template too.
     sft(ROWS[:20], use_lora=True, system="Be brief.", prompt_template="Answer this: {question}", skip=[])
     raft.merge(adapter="first/final", output_dir="merged")
     shutil.rmtree("first")

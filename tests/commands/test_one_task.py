@@ -47,7 +47,7 @@ PUBLISHED = {
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes):
     monkeypatch.chdir(tmp_path)
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)

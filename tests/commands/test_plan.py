@@ -192,11 +192,11 @@ def advised(capsys: Capture, *arguments: object) -> dict[str, str]:
 
 
 def test_too_little_memory(sft: list[object], capsys: Capture) -> None:
-    sft += NO_CHECKS
-    assert main(["plan", *map(str, sft), "--device_memory", "0.01", "--use_cpu"]) == 0
+    assert main(["plan", *map(str, sft), *NO_CHECKS, "--device_memory", "0.01", "--use_cpu"]) == 0
     assert "\nno single flag saves much" in capsys.readouterr().out, "the libraries alone need more"
     small = [*sft, *WIDE, "--device_memory", "0.01", "--use_cpu"]
-    assert advised(capsys, *small) == {"--use_lora": "does not fit"}
+    assert advised(capsys, *small) == {"--use_lora": "does not fit"}, "the checks matter only if all else fits"
+    small += NO_CHECKS
     assert advised(capsys, *small, "--use_lora") == {"--load_in_4bit": "does not fit"}
     assert advised(capsys, *small, "--use_lora", "--deepspeed", "raft:zero3") == {}, "ZeRO-3 refuses 4 bits"
 

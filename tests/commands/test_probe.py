@@ -58,7 +58,7 @@ DRAW, SAVE, NUM_SIMULATIONS = probe_picture.draw, canvas.save, best_of_n.NUM_SIM
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(advice, "names_model", lambda text: not text.startswith("llm:"))  # Dice stands for the policy
     Path("model").symlink_to(talkative_model)

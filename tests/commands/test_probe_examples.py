@@ -66,7 +66,7 @@ TASK |= {"reward": "own.py:right,correct=1", "system": "Be right"}
 
 
 @pytest.fixture(autouse=True)
-def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes, models_stay):
+def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(advice, "names_model", lambda text: not text.startswith("llm:"))  # Pupil stands for the policy
     Path("model").symlink_to(talkative_model)

@@ -136,11 +136,12 @@ def containers(rows):
         table.to_csv(f"{name}.csv", index=False)
         table.to_parquet(f"{name}.parquet")
     frame.to_excel("pandas.xlsx", index=False)
-    if Path("datasets.csv").read_bytes() != Path("pandas.csv").read_bytes():  # or both sheets have the same cells too
+    if Path("datasets.csv").read_bytes() != Path("pandas.csv").read_bytes():  # equal CSV files would give equal sheets
         dataset.to_pandas().to_excel("datasets.xlsx", index=False)
     inferred = pyarrow.json.read_json("rows.jsonl")  # as load_dataset does: a text may become a date
     pyarrow.parquet.write_table(inferred, "inferred.parquet")
     datasets.Dataset(inferred).to_csv("inferred.csv")
+    # Of files with equal bytes the last one stays, so rows.jsonl always does.
     distinct = {path.read_bytes(): path.name for path in sorted(Path().iterdir()) if path.suffix != ".sql"}
     return {name: name for name in distinct.values()} | {
         "list": rows,

@@ -12,6 +12,7 @@ import io
 import json
 import re
 import shutil
+import sys
 import time
 import traceback
 from collections.abc import Iterator
@@ -67,6 +68,7 @@ def run_in_this_process(shell: Shell, line: str) -> Result:
     output, errors, begin = io.StringIO(), io.StringIO(), time.monotonic()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(output), redirect_stderr(errors):
         patch.chdir(shell.root)
+        patch.setattr("sys.path", [*sys.path])  # a reward's module adds the working directory
         patch.setattr("raft.core.resources.ROOT", shell.root)
         patch.setattr("raft.rewards.arithmetic.correct", documented.graded)
         skip_curves(patch)
@@ -89,7 +91,8 @@ def run(shell: Shell, printed: Printed) -> Result:
     if printed.language == "python":
         (shell.root / "snippet.py").write_text(documented.with_few_prompts(printed.text))
         line = "python snippet.py"
-        first += documented.TINY_CALLS
+        if printed.where != "README.md":  # its example runs with its own settings
+            first += documented.TINY_CALLS
     shell.adapt = documented.tiny
     shell.before = lambda program, arguments: first
     return shell.run(line)

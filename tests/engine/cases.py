@@ -83,7 +83,7 @@ ALL = dict.fromkeys(
     [*FULL, *BF16, *LORA, *GENERATING, *OFFLOAD, *SHIPPED, *POISONED, *UNCLIPPED, *SCHEDULES, *STOPPING, *SAVED,
      *NEVER_SAVED]
 )  # fmt: skip
-# Every ZeRO stage, dtype and kind of case runs on one rank and on two, but most single cases run on only one of them.
+# Every ZeRO stage and dtype runs on one rank and on two, but most cases run on only one of them.
 ONLY_ON_TWO = {
     "zero2-accumulation4", "zero3-accumulation4", "grouped-by-length-zero2", "packed-zero3", "bf16-zero2-accumulation4",
     "bf16-zero3-accumulation4", "lora-zero2", "lora-zero3", "generating-zero3-lora", "zero3-offload",

@@ -55,7 +55,7 @@ def runs(tiny_model, tmp_path_factory):
     measured_between = ["--eval_dataset_path", root / "two.jsonl", "--eval_steps", 1]  # which rounds the weights
     on_one = [sft("fp32", "fp32", *measured_between), sft("unrounded", "fp32", "--export_rounding", "none")]
     on_one += [sft(zero, "bf16", "--deepspeed", f"raft:{zero}") for zero in ZERO]
-    on_one += [sft("padded", "bf16", "--gradient_checkpointing")]  # batches as on a GPU
+    on_one += [sft("checkpointing", "bf16", "--gradient_checkpointing")]
     on_one += [sft("lr0", "bf16", "--learning_rate", 0), sft("next", "bf16", *frozen)]
     on_one += [sft(f"{kind}-bf16", "bf16", *LORA, *flags) for kind, flags in ADAPTERS.items()]
     on_one += [sft(f"{kind}-fp32", "fp32", *LORA, *flags, *measured) for kind, flags in ADAPTERS.items()]
@@ -104,7 +104,7 @@ def expected(runs):
     return pytest.approx(exact, rel=0.1)
 
 
-@pytest.mark.parametrize("name", [*ZERO, "padded", *(f"two-{zero}" for zero in ON_TWO)])
+@pytest.mark.parametrize("name", [*ZERO, "checkpointing", *(f"two-{zero}" for zero in ON_TWO)])
 def test_bf16_learns_as_fp32_does(runs, expected, name):
     assert gain(runs, plain(runs / name / "final")) == expected
     base, first, own = (weights(runs / path) for path in ("base", "zero0/final", f"{name}/final"))

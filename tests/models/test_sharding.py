@@ -94,8 +94,8 @@ distributed.shutdown()
 
 @pytest.mark.parametrize(
     ("width", "depth", "num_tokens", "allowance"),
-    [(512, 5, 500, 20 << 20), pytest.param(1024, 18, 8_000, 64 << 20, marks=pytest.mark.long)],
-    ids=["21M", "310M"],
+    [(512, 7, 500, 20 << 20), pytest.param(1024, 18, 8_000, 64 << 20, marks=pytest.mark.long)],
+    ids=["30M", "310M"],
 )
 def test_no_rank_holds_a_full_model(width, depth, num_tokens, allowance, tmp_path: Path, tiny_model: str) -> None:
     """The allowance above a share and a layer is for buffers, and the share of a head that is tied after loading."""
@@ -119,6 +119,7 @@ def test_no_rank_holds_a_full_model(width, depth, num_tokens, allowance, tmp_pat
     planned = Model("reference policy", module, is_sharded=True).memory(Machine(memory=0, num_processes=2))
     assert planned.weights == 2 * sum(parameter.numel() for parameter in model.parameters()) > 2 * allowance
     assert planned.layer == 4 * sum(parameter.numel() for parameter in model.model.layers[0].parameters())
+    assert planned.weights > planned.layer + 1.5 * allowance, "a full model is far above the bounds"
 
     printed = run_ranks(SCRIPT, 2, tmp_path, ROOT / "scripts/deepspeed/zero3.json", tiny_model)
     for peaks in json.loads(printed.splitlines()[-1]):

@@ -47,17 +47,18 @@ def foreign_adapter(model, folder):
 
 
 def sft(base, run, **flags):
-    """Take one step."""
+    """Train on one short text, which is written to ``run`` with the suffix .txt."""
     texts = run.with_suffix(".txt")
     texts.write_text("the cat sat")
-    raft("sft", model_name_or_path=base, dataset_path=texts, dtype="fp32", skip="checks", output_dir=run, **flags)
+    raft("sft", model_name_or_path=base, dataset_path=texts, dtype="fp32", output_dir=run, **{"skip": "checks"} | flags)
     return run / "final"
 
 
 @pytest.mark.parametrize("family", [*families.FAMILIES, *families.MORE_MIXTURES])
 def test_final_and_merged_have_every_tensor(family, tmp_path):
     base, merged = build(family, tmp_path / "base"), tmp_path / "merged"
-    final = sft(base, tmp_path / "full", learning_rate=0)
+    checked = {"skip": "report", "eval_dataset_path": tmp_path / "full.txt"}  # test_families.py does so for the others
+    final = sft(base, tmp_path / "full", learning_rate=0, **checked if family in families.MORE_MIXTURES else {})
     torch.testing.assert_close(tensors(final), tensors(base), atol=0, rtol=0)
     adapter = sft(base, tmp_path / "lora", use_lora=True, learning_rate=1e-3)
     raft("merge", adapter=adapter, dtype="fp32", output_dir=merged)

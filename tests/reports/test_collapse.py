@@ -121,7 +121,7 @@ def test_fewer_stock_replies_never_give_a_milder_verdict(form, num_hit, settings
         texts = [form.format(i % num_replies) if i < num_hit else prose(i + 100) for i in range(48)]
         grades.append(grade(before, scored(texts, 1), settings))
     assert grades == sorted(grades)
-    assert grades[2] >= (2 if settings is MODEL else 1)
+    assert grades[1 if num_hit == 48 else 2] >= (2 if settings is MODEL else 1)
 
 
 @pytest.mark.parametrize("seed", range(20))

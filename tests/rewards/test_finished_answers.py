@@ -101,7 +101,7 @@ def test_waiting_for_a_busy_processor_changes_no_verdict(monkeypatch):
     rewards("rule:math", "How long is it?", r"\sqrt{8}", [response])  # the first use of the parser is slow
 
     def delayed(*arguments, **options):
-        time.sleep(0.8)
+        time.sleep(1.3)
         delays.append(arguments)
         until = time.thread_time() + 0.25  # the limit is checked only while the process computes
         while time.thread_time() < until:
@@ -109,7 +109,7 @@ def test_waiting_for_a_busy_processor_changes_no_verdict(monkeypatch):
         return compare(*arguments, **options)
 
     compare, delays = math_verify.grader.sympy_expr_eq, []
-    monkeypatch.setattr("raft.rewards.answers.symbolic.TIME_LIMIT", 0.7)
+    monkeypatch.setattr("raft.rewards.answers.symbolic.TIME_LIMIT", 1.2)
     monkeypatch.setattr(math_verify.grader, "sympy_expr_eq", delayed)
     assert rewards("rule:math", "How long is it?", r"\sqrt{8}", [response]) == {response: 0}
     assert delays

@@ -159,7 +159,7 @@ def test_limits_end_a_query():
     responses = [ENDLESS + "SELECT count(*) FROM n", ENDLESS + "SELECT i FROM n"]
     pairs = [(CATS, response) for response in responses]
     assert reasons(pairs, f"{BY_ROW},max_steps=100000,max_rows=50") == ["too many steps", "too many rows"]
-    assert reasons(pairs[:1], f"{BY_ROW},timeout=1,max_steps=1000000000") == ["timeout"]
+    assert reasons([(["Ash"], responses[0])], f"{BY_ROW},timeout=0.3,max_steps=1000000000") == ["timeout"]
     large = "SELECT " + ", ".join(f"length(zeroblob({size}) || 'a')" for size in (50_000_000, 999_000_000))
     assert reasons([(CATS, large)]) == ["out of memory"]
 

@@ -316,10 +316,11 @@ def test_models_without_a_plain_kv_cache(tiny: Loaded, tmp_path: Any) -> None:
     torch.manual_seed(0)
     model, tokenizer = MistralForCausalLM(config).eval(), tiny[1]
     prompts, rows, numbers = encode(tokenizer), [0, 1, 1, 2, 3, 3], uniforms(6, 10)
-    together = draw((model, tokenizer), prompts, rows, numbers, stop=(" the", "ea"))
-    separate = [draw((model, tokenizer), [prompts[p]], [0], numbers[i : i + 1], stop=(" the", "ea"))[0]
+    together = draw((model, tokenizer), prompts, rows, numbers, stop=("e", "o"))
+    separate = [draw((model, tokenizer), [prompts[p]], [0], numbers[i : i + 1], stop=("e", "o"))[0]
                 for i, p in enumerate(rows)]  # fmt: skip
     assert together == separate
+    assert len({len(one.tokens) for one in together}) > 1, "some rows leave the batch early"
 
 
 # ------------------------------------------------------------------------------------------- where responses end

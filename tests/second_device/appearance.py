@@ -60,10 +60,12 @@ def _to(tensor: Tensor, *arguments, copy: bool = False, **options) -> Tensor:
 
 
 def _plain_place(name: str, args, kwargs) -> str | None:
-    """The place of all inputs, if the call has nothing that ``Rules`` could refuse or must record; otherwise None."""
+    """The place of all inputs, if the call has nothing that ``Rules`` could refuse or a graph records; else None."""
     values = (*args, *kwargs.values())
     is_cast = name == "to" and all(isinstance(value, torch.dtype) for value in values[1:])
     if not (name in PLAIN or is_cast) or (name in SAVE_COPIES and torch.is_grad_enabled()):
+        return None
+    if "group" in kwargs:  # torch.distributed has a gather too
         return None
     if state.capture or torch._C._len_torch_dispatch_stack() > 1:  # the toolkit's own modes must see every operator
         return None

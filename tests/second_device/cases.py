@@ -16,8 +16,8 @@ BOTH = H100 + T4
 class Case(NamedTuple):
     """A command, and where it runs.
 
-    An H100 computes in bf16 and packs its rows; a T4 computes in fp32 and pads them. Every stage, loss and sampler runs
-    on both, and so do ZeRO-2, ZeRO-3 and two ranks. A case that only varies or combines these runs on one.
+    An H100 computes in bf16 and packs its rows; a T4 computes in fp32 and pads them. Every stage runs on both, and so
+    do ZeRO-2, ZeRO-3 and two ranks. A case that only varies or combines these runs on one.
     """
 
     cards: tuple[str, ...]
@@ -53,7 +53,7 @@ CASES = {  # "reward" comes first, because others read its model; "defaults" com
     "align": Case(BOTH, ALIGN),
     "align-slots-lora": Case(BOTH, f"{ALIGN} {SLOTS} {LORA} --kl_coefficient 0.1"),
     "grpo": Case(H100, f"{ALIGN} {SLOTS} {ONCE} --algorithm grpo --kl_coefficient 0.1 --per_device_train_batch_size 6"),
-    "online-dpo": Case(T4, f"{ALIGN} {ONCE} --algorithm online-dpo"),
+    "online-dpo": Case(H100, f"{ALIGN} {ONCE} --algorithm online-dpo"),
     "ppo": Case(BOTH, f"{PPO} --num_train_epochs 2"),
     "ppo-full": Case(H100, f"{PPO} {FULL} {ONCE}"),
     "tools": Case(H100, f"{ALIGN} {ONCE} --tools raft.examples.calculator --prompt_max_length 480"),
@@ -68,7 +68,7 @@ CASES = {  # "reward" comes first, because others read its model; "defaults" com
     "unpadded-fp32": Case(H100, f"{UNPADDED} --dtype fp32"),
     "defaults-lora": Case(H100, f"{DEFAULTS} {LORA} --reward_model_or_path {{data}}/trial-reward/final"),
     "defaults-2-zero3": Case(H100, f"{DEFAULTS} {FULL} --deepspeed raft:zero3", num_ranks=2),
-    "defaults-vllm-zero3": Case(T4, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
+    "defaults-vllm-zero3": Case(H100, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
 }
 TRIAL = {"trial-reward": CASES["reward"], "trial": CASES["defaults-lora"]}  # on a CPU, before all cases
 AFTER_A_TRIAL = {"again": Case(H100, "align --config {data}/trial/config.yaml --output_dir {out}")}

@@ -152,7 +152,8 @@ def main(model: str, folder: str, *chosen: str) -> None:
     """Run the cases. The first of a card imports DeepSpeed itself, which has to find the device and stay silent."""
     names = chosen or ALL_CASES
     # A new process is slow until it has filled its caches. But ranks that fail wait, and the doctor's patches last.
-    alone = [name for name in names if ALL_CASES[name].num_ranks > 1 or name in doctor.CASES]
+    # A chat must do without the process group of a training.
+    alone = [name for name in names if ALL_CASES[name].num_ranks > 1 or name in (*doctor.CASES, "chat")]
     with lasting_objects():
         install()
         prepare_first_case()

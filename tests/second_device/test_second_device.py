@@ -56,7 +56,7 @@ def result(folder):
 
 def test_the_device_refuses_planted_mistakes(folder):
     found = record(folder / "planted")
-    assert found["log"].endswith("23 refused, 9 accepted, replay right\n"), found["log"][-3000:]
+    assert found["log"].endswith("24 refused, 9 accepted, replay right\n"), found["log"][-3000:]
 
 
 @on_their_cards(*CASES)

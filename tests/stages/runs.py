@@ -85,6 +85,7 @@ def copied_after(iteration: int, copy: Path | str) -> Iterator[None]:
         save(checkpoints, is_last)
         if checkpoints.progress.iteration == iteration:
             shutil.copytree(checkpoints.directory.path, copy)
+            assert Path(copy, f"checkpoints/{iteration:06d}").is_dir(), "a resumed copy would only start again"
 
     with patch.object(Checkpoints, "after_iteration", save_and_copy):
         yield

@@ -490,11 +490,10 @@ def test_a_skipped_step_is_skipped_again_after_a_resume(
     """Killed after the skipped step and resumed from the checkpoint before it."""
     poisoned(monkeypatch, lambda step: step == 3)
     skipping = {"nonfinite_steps": "skip", "save_steps": 2, "replay_dataset_path": conversations}
-    skipping["num_raft_iteration"] = 1
     assert start(tmp_path / "whole/run", **skipping) == 0
     lines = {row["step"]: row for row in read_jsonl(tmp_path / "whole/run/metrics.jsonl") if "step" in row}
     assert lines[3]["train/loss"] is None
-    assert [lines[step].get("train/skipped_steps") for step in range(1, 5)] == [None, None, 1, 1]
+    assert [lines[step].get("train/skipped_steps") for step in range(1, 9)] == [None, None, *[1] * 6]
     counted(monkeypatch, Engine, "train_step", 4, _die)
     assert start(tmp_path / "run", **skipping) == 130
     assert start(tmp_path / "run", "--resume", **skipping) == 0

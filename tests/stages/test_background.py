@@ -31,10 +31,13 @@ def slow_disk(monkeypatch):
         is_awaited.wait(0.4 * files.defers)
         return finish(files, path)
 
-    def wait_openly(backlog, **options):
-        is_awaited.set()
+    def wait_openly(backlog, *, until_mark=False):
+        job = backlog._marked if until_mark else backlog._last
+        if job and not job.done():  # a wait for nothing must not speed up the disk
+            is_awaited.set()
         try:
-            wait(backlog, **options)
+            wait(backlog, until_mark=until_mark)
+            assert not job or job.done()
         finally:
             is_awaited.clear()
 

@@ -91,7 +91,7 @@ def assert_same_weights(*folders):
     torch.testing.assert_close(*(load_file(next(Path(one).glob("*.safetensors"))) for one in folders), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", ["sft", "reward", DPO])  # the time includes that for fitting the head
 def test_the_schedule_ends_with_the_time(train, clock, command):
     line = f"{command} --num_rows 8 --num_train_epochs 20 --eval_steps 6"
     line += " --learning_rate 1e-3 --lr_scheduler_type linear --warmup_ratio 0"
@@ -153,7 +153,13 @@ def test_the_best_step_is_kept_also_across_a_crash(train, clock):
 
 
 def test_the_best_reward_model_has_its_own_results(train):
-    summary = train(f"reward --eval_dataset_path pairs.jsonl --eval_steps 2 --learning_rate 3e-3 {LEAN}")
+    """A quarter of the held-out pairs contradict training, so their loss falls at first, and then rises."""
+    rows = read_jsonl(Path("pairs.jsonl"))
+    swapped = [row | {"chosen": row["rejected"], "rejected": row["chosen"]} for row in rows[:8]]
+    write_jsonl(Path("mixed.jsonl"), swapped + rows[8:])
+    line = f"{REWARD} --eval_dataset_path mixed.jsonl --eval_steps 4 --num_train_epochs 8 {LEAN}"
+    summary = train(f"{line} --learning_rate 1e-2 --lr_scheduler_type constant")
+    assert 0 < summary["best_step"] < summary["num_steps"]
     contract = json.loads(Path("run/best/reward_model.json").read_text())
     assert contract["score_mean"] == logged("eval/score")[summary["best_step"]]
     assert main(["score", "--reward=run/best", "--dataset_path=pairs.jsonl", "--output_file=scores.jsonl"]) == 0

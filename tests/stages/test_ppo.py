@@ -247,6 +247,8 @@ def test_the_critic_learns_alone_at_first(ppo: Run) -> None:
     steps = [row for row in rows if "step" in row]
     assert [row["train/learning_rate"] for row in steps] == [0.0] * 2 + [1e-2] * 4
     assert steps[1]["critic/loss"] < steps[0]["critic/loss"]
+    is_on_policy = [round(row["train/ratio_max"], 4) == 1 for row in steps[2:]]
+    assert is_on_policy == [True, False] * 2, "a second epoch still compares with the policy that sampled"
     assert [row["kl/log_ratio_mean"] != 0 for row in rows if "step" not in row] == [False, False, True]
 
 

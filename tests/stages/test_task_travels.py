@@ -218,7 +218,8 @@ def test_the_card_loads_an_adapters_base_as_training_did(flags, dtype):
 def test_the_card_loads_a_reward_model_as_training_did_and_scores_in_fp32(flags, dtype):
     write_jsonl(Path("pairs.jsonl"), [{"prompt": f"Late {i}", "chosen": "Yes", "rejected": "No"} for i in range(8)])
     line = "reward --model_name_or_path base --dataset_path pairs.jsonl --learning_rate 0.01 --output_dir run"
-    raft(f"{line} {UNCHECKED} --score_head_init transformers --dtype {flags}")
+    lean = f"{UNCHECKED} --score_head_init transformers"
+    raft(f"{line} {'--skip report' if '8bit' in flags else lean} --dtype {flags}")  # one case fits and checks its head
     names = run_card("run/final")[0]
     assert stored_as(names["model"]) == dtype if dtype else names["model"].dtype == torch.bfloat16
     score = names["score"]("Late", "Yes")
