@@ -9,6 +9,7 @@ import re
 import resource
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -159,22 +160,26 @@ def host_memory() -> int:
 
 def _free_host_memory() -> int:
     """Bytes that the host and the limits of a container or job can still give. The file cache counts as free."""
-    sizes = [host_memory() - resident_memory(), *(limit - used for limit, used in _cgroup_limits())]
+    sizes = [host_memory() - resident_memory(), *(limit - used() for limit, used in _cgroup_limits())]
     if available := _number_in(_ROOT / "proc/meminfo", "MemAvailable:"):  # only Linux reports it
         sizes.append(1024 * available)
     return max(0, min(sizes))
 
 
-def _cgroup_limits() -> Iterator[tuple[int, int]]:
-    """Yield each memory limit that applies to this process, with the bytes that are in use under it."""
+def _cgroup_limits() -> Iterator[tuple[int, Callable[[], int]]]:
+    """Yield each memory limit that applies to this process, with a function for the bytes in use under it."""
     own = _ROOT / "proc/self/cgroup"
     groups = [Path(line.rpartition(":/")[2]) for line in own.read_text().splitlines()] if own.is_file() else []
     paths = {Path(), *groups, *(parent for group in groups for parent in group.parents)}  # SLURM nests its limit
     for path, (controller, limit_file, usage_file, prefix) in product(paths, _CGROUPS):
         folder = _ROOT / "sys/fs/cgroup" / controller / path
         if limit := _number_in(folder / limit_file):
-            cached = sum(_number_in(folder / "memory.stat", f"{prefix}{age}_file") for age in ("active", "inactive"))
-            yield limit, max(0, _number_in(folder / usage_file) - cached)
+            yield limit, partial(_used_in_cgroup, folder, usage_file, prefix)  # the kernel counts them slowly
+
+
+def _used_in_cgroup(folder: Path, usage_file: str, prefix: str) -> int:
+    cached = sum(_number_in(folder / "memory.stat", f"{prefix}{age}_file") for age in ("active", "inactive"))
+    return max(0, _number_in(folder / usage_file) - cached)
 
 
 def _number_in(path: Path, name: str = "") -> int:
