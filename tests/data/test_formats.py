@@ -746,6 +746,11 @@ JSON = st.recursive(
 )
 
 
+def test_a_column_of_tools_that_is_no_list_of_schemas_is_named() -> None:
+    with pytest.raises(UserError, match=r'f\.jsonl:1.*tools.*a list of tools with "name" and "parameters"'):
+        parse_row({"messages": [{"role": "user", "content": "Hi"}], "tools": [1]}, "f.jsonl:1")
+
+
 @settings(max_examples=500, deadline=None, database=None)
 @given(JSON | st.dictionaries(st.sampled_from(KEYS), JSON, max_size=6))
 def test_any_json_gives_rows_or_a_user_error(raw: object) -> None:

@@ -256,6 +256,23 @@ def test_dripping_reply_times_out() -> None:
         thread.join()
 
 
+def test_a_reply_that_ends_before_its_announced_length_is_incomplete() -> None:
+    def break_off(listener: socket.socket) -> None:
+        connection, _ = listener.accept()
+        with connection:
+            connection.sendall(b'HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n{"scores": [1]}')
+            connection.shutdown(socket.SHUT_WR)
+            while connection.recv(1 << 16):  # unread bytes would reset the connection
+                pass
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=break_off, args=(listener,))
+        thread.start()
+        with pytest.raises(UserError, match="the reply is incomplete"):
+            ask(f"http://127.0.0.1:{listener.getsockname()[1]}", CANDIDATES[:1], retries=0)
+        thread.join()
+
+
 def test_token_comes_from_the_environment_and_stays_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFT_REWARD_TOKEN", "s3cret")
     with server(lambda *_: (403, b"no")) as (address, seen), pytest.raises(UserError) as caught:

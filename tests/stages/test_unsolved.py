@@ -8,6 +8,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.onpolicy._unsolved import record_of
+from raft.reports._unsolved import advice_on_unsolved
 from raft.reports.page.page import describe
 from raft.reports.page.records import read_records
 from raft.rollout.prompts import Prompt
@@ -154,3 +155,9 @@ def test_a_resumed_run_keeps_what_the_user_has_written(align):
     Path("run/unsolved.jsonl").write_text(broken := json.dumps(rows["late"])[:-1])
     assert "unsolved.jsonl was edited, and is left as it is" in align("--resume --num_raft_iteration 3")
     assert Path("run/unsolved.jsonl").read_text() == broken
+
+
+@pytest.mark.parametrize("flag", ["tools", "environment", "reply"])
+def test_written_responses_are_not_advised_for_episodes(flag):
+    assert "--candidates" in advice_on_unsolved({"algorithm": "raft", flag: None})
+    assert "--candidates" not in advice_on_unsolved({"algorithm": "raft", flag: "mine.py"})
