@@ -140,7 +140,7 @@ import raft
 raft.probe = lambda call=raft.probe, **flags: call(**flags | {TINY["raft probe"]})
 raft.align = lambda call=raft.align, **flags: call(**flags | {WITH_VERDICT})
 """
-"""Code that gives calls of the Python API the flags of ``TINY``."""
+"""Code that gives calls of the Python API the flags of ``TINY``, with enough held-out prompts for a verdict."""
 
 NO_CURVES = """
 import raft.reports.curves as curves

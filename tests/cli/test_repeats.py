@@ -41,7 +41,7 @@ def _inputs(tmp_path, monkeypatch, no_reports):
 
 @pytest.fixture(autouse=True)
 def _kl_of_short_responses(monkeypatch):
-    """DPO only logs this KL. --output_max_length would change a setting that the tests compare."""
+    """DPO only logs this KL. --output_max_length would change a setting of the stored configs."""
     kl_metrics = dpo.kl_metrics
 
     def shortened(config, *others):

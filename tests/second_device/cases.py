@@ -17,7 +17,7 @@ class Case(NamedTuple):
     """A command, and where it runs.
 
     An H100 computes in bf16 and packs its rows; a T4 computes in fp32 and pads them. Every stage runs on both, and so
-    do ZeRO-2, ZeRO-3 and two ranks. A case that only varies or combines these runs on one.
+    do ZeRO-2, ZeRO-3 and two ranks. Most cases that only vary or combine these run on one.
     """
 
     cards: tuple[str, ...]
@@ -66,7 +66,7 @@ CASES = {  # "reward" comes first, because others read its model; "defaults" com
     "experts": Case(BOTH, f"{ALIGN} {ONCE} --model_name_or_path {{data}}/models/experts"),
     "unpadded": Case(BOTH, UNPADDED),
     "unpadded-fp32": Case(H100, f"{UNPADDED} --dtype fp32"),
-    "defaults-lora": Case(H100, f"{DEFAULTS} {LORA} --reward_model_or_path {{data}}/trial-reward/final"),
+    "defaults-lora": Case(BOTH, f"{DEFAULTS} {LORA} --reward_model_or_path {{data}}/trial-reward/final"),
     "defaults-2-zero3": Case(H100, f"{DEFAULTS} {FULL} --deepspeed raft:zero3", num_ranks=2),
     "defaults-vllm-zero3": Case(H100, f"{DEFAULTS} {FULL} --deepspeed raft:zero3 --rollout_backend vllm"),
 }

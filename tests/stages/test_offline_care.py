@@ -158,7 +158,7 @@ def test_the_best_reward_model_has_its_own_results(train):
     swapped = [row | {"chosen": row["rejected"], "rejected": row["chosen"]} for row in rows[:8]]
     write_jsonl(Path("mixed.jsonl"), swapped + rows[8:])
     line = f"{REWARD} --eval_dataset_path mixed.jsonl --eval_steps 4 --num_train_epochs 8 {LEAN}"
-    summary = train(f"{line} --learning_rate 1e-2 --lr_scheduler_type constant")
+    summary = train(f"{line} --learning_rate 1e-2 --lr_scheduler_type constant --dtype fp32")
     assert 0 < summary["best_step"] < summary["num_steps"]
     contract = json.loads(Path("run/best/reward_model.json").read_text())
     assert contract["score_mean"] == logged("eval/score")[summary["best_step"]]
