@@ -142,7 +142,7 @@ def test_the_normalization_of_held_out_rewards_survives_a_resume(align: Align, t
 
 def test_what_has_no_score_is_left_out_counted_and_told(align: Align, capsys: pytest.CaptureFixture[str]) -> None:
     # With these prompts and this length, each kind of response comes up.
-    run = align("--reward", f"{HERE}:choosy", "--data_rules", "4", output_max_length=12)
+    run = align("--reward", f"{HERE}:choosy", "--data_rules", "4", "--no_discard_unfinished", output_max_length=12)
     out = capsys.readouterr().out
     for iteration in (1, 2):
         rows = samples_of(run, iteration)

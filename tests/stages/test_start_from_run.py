@@ -75,6 +75,7 @@ def test_a_run_from_an_adapter_equals_one_from_a_merge_by_hand(dtype, capsys):
 def test_a_chain_of_lora_runs_in_python():
     flags = dict(use_lora=True, reward="own.py:length", num_raft_iteration=1, raft_batch_size=2, output_max_length=6)
     flags |= dict(num_samples_per_prompt=2, num_train_epochs=1, kl_num_responses=0)
+    flags |= dict(dtype="fp32")  # in bf16, rounding can make `evaluate` draw another token than the run did
     first = raft.align(model_name_or_path=raft.Run("sft"), dataset_path="rows.jsonl", output_dir="first", **flags)
     second = raft.align(model_name_or_path=first.path / "final", dataset_path="new.jsonl", output_dir="second", **flags)
     assert [start_of("second"), start_of("first")] == copies()
