@@ -89,6 +89,14 @@ def choosy(responses: list[str], **columns: Any) -> list[float | None]:
     return [None if "v" in response else float(len(response)) or float("nan") for response in responses]
 
 
+def obedient(responses: list[str], order: list[str]) -> list[float | None]:
+    """Raises, or returns None, NaN or the response's length, as the row's ``order`` says."""
+    if "raise" in order:
+        raise ValueError("as ordered")
+    no_score = {"none": None, "nan": float("nan")}
+    return [no_score.get(one, float(len(response))) for response, one in zip(responses, order, strict=True)]
+
+
 def broken(responses: list[str], **columns: Any) -> list[float]:
     """Always raises."""
     raise KeyError("answer")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import threading
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,6 +22,7 @@ from tests.rewards.sources import by_length, server
 
 HERE = "tests.rewards.sources"
 Align = Callable[..., Path]
+ORDERS = {f"p{i}": order for i, order in enumerate(["raise", "score", "none", "score", "nan", "score"] * 2)}
 
 
 @pytest.fixture(scope="module")
@@ -140,30 +142,31 @@ def test_the_normalization_of_held_out_rewards_survives_a_resume(align: Align, t
     assert [row["reward"] for row in rows] == pytest.approx(expected)
 
 
-def test_what_has_no_score_is_left_out_counted_and_told(align: Align, capsys: pytest.CaptureFixture[str]) -> None:
-    # With these prompts and this length, each kind of response comes up.
-    run = align("--reward", f"{HERE}:choosy", "--data_rules", "4", "--no_discard_unfinished", output_max_length=12)
+def test_what_has_no_score_is_left_out_counted_and_told(
+    align: Align, settings: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rows = [row | {"order": ORDERS[row["prompt_id"]]} for row in read_jsonl(settings["dataset_path"])]
+    data = tmp_path / "orders.jsonl"
+    data.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    run = align("--reward", f"{HERE}:obedient", "--data_rules", "4", "--no_discard_unfinished", dataset_path=data)
     out = capsys.readouterr().out
+    expected = {"raise": "obedient raised ValueError", "none": "obedient returned None", "nan": "obedient returned nan"}
+    found = Counter[str]()
     for iteration in (1, 2):
         rows = samples_of(run, iteration)
         for row in rows:
-            expected = None
-            if "w" in row["response"]:
-                expected = "choosy raised ValueError"
-            elif "v" in row["response"]:
-                expected = "choosy returned None"
-            elif not row["response"]:
-                expected = "choosy returned nan"
-            assert row["discarded"] == expected
-            assert row["scores"]["choosy"] == (None if expected else len(row["response"]))
-            assert not (expected and row["selected"])
-        metrics = metrics_of(run, iteration)
-        reasons = [row["discarded"] for row in rows if row["discarded"]]
-        assert "choosy raised ValueError" in reasons, "this test needs such a response"
-        for reason in set(reasons):
-            assert metrics[f"reward_discarded/{reason}"] == reasons.count(reason)
-        assert f"{len(reasons)} of 12 responses have no reward: " in out
-        assert f"{reasons.count('choosy raised ValueError')} x choosy raised ValueError: there is a w in it" in out
+            reason = expected.get(ORDERS[row["prompt_id"]])
+            assert row["discarded"] == reason
+            assert row["scores"]["obedient"] == (None if reason else len(row["response"]))
+            assert not (reason and row["selected"])
+        reasons = Counter(row["discarded"] for row in rows if row["discarded"])
+        for reason, count in reasons.items():
+            assert metrics_of(run, iteration)[f"reward_discarded/{reason}"] == count
+            assert f"{count} x {reason}" in out
+        assert f"{reasons.total()} of 12 responses have no reward: " in out
+        found += reasons
+    assert found.keys() == {*expected.values()}
+    assert "x obedient raised ValueError: as ordered" in out
 
 
 def test_only_a_resumed_run_waits_for_its_scorer_to_start(
