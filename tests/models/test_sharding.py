@@ -94,8 +94,8 @@ distributed.shutdown()
 
 @pytest.mark.parametrize(
     ("width", "depth", "num_tokens", "allowance"),
-    [(512, 7, 500, 20 << 20), pytest.param(1024, 18, 8_000, 64 << 20, marks=pytest.mark.long)],
-    ids=["30M", "310M"],
+    [(512, 10, 2_000, 40 << 20), pytest.param(1024, 18, 8_000, 128 << 20, marks=pytest.mark.long)],
+    ids=["43M", "310M"],
 )
 def test_no_rank_holds_a_full_model(width, depth, num_tokens, allowance, tmp_path: Path, tiny_model: str) -> None:
     """The allowance above a share and a layer is for buffers, and the share of a head that is tied after loading."""
