@@ -7,6 +7,7 @@ import importlib.metadata
 import json
 import os
 import sys
+import tempfile
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
@@ -36,6 +37,18 @@ hypothesis.settings.register_profile(  # no time limits; the seed is in pyprojec
     "any machine", derandomize=False, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("any machine")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # Not at import: the ranks that tests start import this file too, and need their launcher's variables.
+    for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "COLUMNS"):
+        os.environ.pop(name, None)
+    temporary = str(Path(config.option.basetemp or tempfile.gettempdir()).resolve())
+    if any(character.isspace() for character in temporary):
+        raise pytest.UsageError(
+            f"the temporary directory {temporary!r} has a space in its path, and tests split command lines at spaces. "
+            "Set TMPDIR or --basetemp to a path without one."
+        )
 
 
 @pytest.hookimpl(wrapper=True)
