@@ -40,9 +40,11 @@ hypothesis.settings.load_profile("any machine")
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    os.environ.pop("COLUMNS", None)
     # Not at import: the ranks that tests start import this file too, and need their launcher's variables.
-    for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "COLUMNS"):
-        os.environ.pop(name, None)
+    if "TORCHELASTIC_RUN_ID" not in os.environ:  # so does torchrun -m pytest
+        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
+            os.environ.pop(name, None)
     temporary = str(Path(config.option.basetemp or tempfile.gettempdir()).resolve())
     if any(character.isspace() for character in temporary):
         raise pytest.UsageError(

@@ -22,7 +22,9 @@ from tests.rewards.sources import by_length, server
 
 HERE = "tests.rewards.sources"
 Align = Callable[..., Path]
-ORDERS = {f"p{i}": order for i, order in enumerate(["raise", "score", "none", "score", "nan", "score"] * 2)}
+ORDERS = {f"p{i}": "score" for i in range(12)}
+# Each kind is on two training prompts, since the run draws only eight of its nine.
+ORDERS |= {"p0": "raise", "p6": "raise", "p2": "none", "p8": "none", "p5": "nan", "p10": "nan"}
 
 
 @pytest.fixture(scope="module")
