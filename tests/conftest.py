@@ -42,7 +42,7 @@ hypothesis.settings.load_profile("any machine")
 def pytest_configure(config: pytest.Config) -> None:
     os.environ.pop("COLUMNS", None)
     # Not at import: the ranks that tests start import this file too, and need their launcher's variables.
-    if "TORCHELASTIC_RUN_ID" not in os.environ:  # so does torchrun -m pytest
+    if "TORCHELASTIC_RUN_ID" not in os.environ:  # under `torchrun -m pytest`, this process is such a rank
         for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
             os.environ.pop(name, None)
     temporary = str(Path(config.option.basetemp or tempfile.gettempdir()).resolve())
