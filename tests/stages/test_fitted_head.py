@@ -11,6 +11,7 @@ from safetensors.torch import load_file
 
 from raft.functional._head_fit import Comparisons, fit_head
 from raft.runs.files import read_jsonl, write_jsonl
+from tests.conftest import build_tokenizer
 from tests.published import raft
 
 pytestmark = pytest.mark.usefixtures("no_curves")
@@ -89,6 +90,22 @@ def test_a_few_steps_give_a_confident_model_and_the_export_is_the_measured_one(r
     assert fitted["loss"] < 0.1 < 0.65 < trained["loss"]
     raft(f"score --reward {runs}/fitted/final --dataset_path {runs}/pairs.jsonl --output_file {tmp_path}/scores.jsonl")
     assert min(row["chosen_score"] - row["rejected_score"] for row in read_jsonl(tmp_path / "scores.jsonl")) > 1
+
+
+def test_a_head_that_amplifies_rounding_loads_with_a_warning(tmp_path, capsys):
+    """An untrained encoder gives all texts nearly the same state, so the fit needs large weights that cancel."""
+    from transformers import BertConfig, BertForMaskedLM
+
+    tokenizer = build_tokenizer(tmp_path / "bert")
+    shape = {"hidden_size": 36, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 3}
+    torch.manual_seed(0)
+    BertForMaskedLM(BertConfig(vocab_size=len(tokenizer), **shape)).save_pretrained(tmp_path / "bert")
+    pairs = tmp_path / "pairs.jsonl"
+    write_jsonl(pairs, [{"prompt": f"Film {i}?", "chosen": "Fine.", "rejected": "Dull."} for i in range(8)])
+    flags = f"--dataset_path {pairs} --dtype bf16 --skip report --output_dir {tmp_path}/run"
+    raft(f"reward --model_name_or_path {tmp_path}/bert {flags}")
+    raft(f"score --reward {tmp_path}/run/final --dataset_path {pairs} --output_file {tmp_path}/scores.jsonl")
+    assert "so rounding in bf16 may decide their order" in capsys.readouterr().err
 
 
 def test_evaluations_and_interruptions_change_nothing(runs, tmp_path):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any, Protocol
 
 import numpy as np
@@ -17,6 +18,7 @@ from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.data.dialogues import Message
 from raft.data.tokens.preferences import PreferencePair
+from raft.models.scoring import Float32Head
 from raft.rewards.models.contract import RewardContract, ScoredPair
 from raft.rewards.models.contract_tokenizer import HELLO, ContractTokenizer
 
@@ -39,6 +41,9 @@ STORED_TOLERANCES = {"fp32": 0.05, "bf16": 0.5}
 
 ROUNDING = {"fp32": 1e-5, "bf16": 2**-7}
 """The least of both tolerances, as a fraction of the largest score or of 1: rounding does not shrink with the std."""
+
+TERMS_FACTOR = 8
+"""A score is a sum of terms that may cancel, but their errors do not: it rounds like this multiple of their norm."""
 NUM_CONSIDERED = 24
 PAIRS_PER_BATCH = 4
 
@@ -60,14 +65,15 @@ def self_test(model: Tested, *, name: str, flag: str) -> None:
     """Raise UserError with the first problem and its remedy, if a reward model's scores are invalid."""
     try:
         check_texts(model)
-        check_scores(model)
+        size = check_scores(model)
     except _Failure as failure:
         raise UserError(
             f"{flag}: {name} fails its self-test: {failure} --no_reward_self_test skips the test."
         ) from None
     contract = model.contract
     is_rounded = "bf16" in (contract.body_dtype, _dtype_of(model))
-    if is_rounded and contract.score_std and contract.score_std < _rounding("bf16", [contract.score_mean or 0.0]):
+    rounding = _rounding("bf16", [contract.score_mean or 0.0, size])
+    if is_rounded and contract.score_std and contract.score_std < rounding:
         warn_once(
             f"{flag}: the scores of {name} are nearly equal (std {contract.score_std:.2g}), so rounding in bf16 may "
             "decide their order."
@@ -114,14 +120,18 @@ def check_texts(model: Tested) -> None:
         )
 
 
-def check_scores(model: Tested) -> None:
-    """Check that scores are finite, differ between texts, and depend on EOS but not on the batch."""
+def check_scores(model: Tested) -> float:
+    """Check that scores are finite, differ between texts, and depend on EOS but not on the batch.
+
+    Returns:
+        The size of a number that rounds as much as the sum in the score head does.
+    """
     dtype = _dtype_of(model)
     texts = [
         (pair.messages, text) for pair in model.contract.examples for text in (pair.chosen, pair.rejected)
     ] or PROBES
     rows = [model.reader.encode(messages, response) for messages, response in texts]
-    batched = model.score_rows(rows)
+    batched, size = _scores_and_size(model, rows)
     if not all(map(math.isfinite, batched)):
         raise _Failure("its scores are NaN or infinite; use --reward_dtype fp32, or restore its weights.")
     std = model.contract.score_std or max(float(np.std(batched)), 0.1 * max(map(abs, batched)))
@@ -132,12 +142,28 @@ def check_scores(model: Tested) -> None:
     alone = [model.score_rows([rows[i]])[0] for i in shortest]
     check_score_token(model, [rows[i] for i in shortest], alone, std)
     difference = max(abs(batched[i] - score) for i, score in zip(shortest, alone, strict=True))
-    if difference > max(TOLERANCES[dtype] * std, _rounding(dtype, batched)):
+    if difference > max(TOLERANCES[dtype] * std, _rounding(dtype, [*batched, size])):
         raise _Failure(
             f"a text's score changes by {difference:.3g} in a batch (std of scores: {std:.3g}), so padding is not "
             "masked; set pad_token in its tokenizer and padding_side in reward_model.json."
         )
-    check_examples(model.contract, batched, std, dtype)
+    check_examples(model.contract, batched, std, dtype, size)
+    return size
+
+
+def _scores_and_size(model: Tested, rows: Sequence[Sequence[int]]) -> tuple[list[float], float]:
+    """Score rows, and measure the terms of a head that ``raft reward`` trained: a fitted one can have large ones."""
+    norms = [0.0]
+
+    def measure(head: Any, inputs: tuple[torch.Tensor, ...], _: Any) -> None:
+        terms = inputs[0].float()[..., None, :] * head.weight.float()
+        norms.append(float(terms.norm(dim=-1).nanmedian()))
+
+    with ExitStack() as hooks:
+        for layer in model.model.modules():
+            if isinstance(layer, Float32Head) and model.contract.score_std:
+                hooks.enter_context(layer.register_forward_hook(measure, prepend=True))  # before ZeRO-3 releases it
+        return model.score_rows(rows), TERMS_FACTOR * max(norms)
 
 
 def _dtype_of(model: Tested) -> str:
@@ -165,12 +191,12 @@ def check_score_token(model: Tested, rows: Sequence[list[int]], scores: Sequence
         )
 
 
-def check_examples(contract: RewardContract, scores: Sequence[float], std: float, dtype: str) -> None:
+def check_examples(contract: RewardContract, scores: Sequence[float], std: float, dtype: str, size: float = 0) -> None:
     """Check that stored pairs keep their scores, up to a tolerance, and their ranking."""
     coarsest = "bf16" if "bf16" in (dtype, contract.body_dtype) else "fp32"
     for number, pair in enumerate(contract.examples):
         chosen, rejected = scores[2 * number : 2 * number + 2]
-        rounding = _rounding(coarsest, [pair.chosen_score, pair.rejected_score])
+        rounding = _rounding(coarsest, [pair.chosen_score, pair.rejected_score, size])
         tolerance = max(STORED_TOLERANCES[coarsest] * std, rounding)
         difference = max(abs(chosen - pair.chosen_score), abs(rejected - pair.rejected_score))
         is_reversed = pair.chosen_score - pair.rejected_score > 2 * rounding and not chosen > rejected
