@@ -105,7 +105,7 @@ def test_a_head_that_amplifies_rounding_loads_with_a_warning(tmp_path, capsys):
     flags = f"--dataset_path {pairs} --dtype bf16 --skip report --output_dir {tmp_path}/run"
     raft(f"reward --model_name_or_path {tmp_path}/bert {flags}")
     raft(f"score --reward {tmp_path}/run/final --dataset_path {pairs} --output_file {tmp_path}/scores.jsonl")
-    assert "so rounding in bf16 may decide their order" in capsys.readouterr().err
+    assert "so rounding may decide their order" in capsys.readouterr().err
 
 
 def test_evaluations_and_interruptions_change_nothing(runs, tmp_path):

@@ -44,6 +44,9 @@ ROUNDING = {"fp32": 1e-5, "bf16": 2**-7}
 
 TERMS_FACTOR = 8
 """A score is a sum of terms that may cancel, but their errors do not: it rounds like this multiple of their norm."""
+
+MAX_ROUNDING = 4
+"""Of these terms in bf16, in standard deviations of scores. Without a limit, damaged weights would excuse any score."""
 NUM_CONSIDERED = 24
 PAIRS_PER_BATCH = 4
 
@@ -75,8 +78,8 @@ def self_test(model: Tested, *, name: str, flag: str) -> None:
     rounding = _rounding("bf16", [contract.score_mean or 0.0, size])
     if is_rounded and contract.score_std and contract.score_std < rounding:
         warn_once(
-            f"{flag}: the scores of {name} are nearly equal (std {contract.score_std:.2g}), so rounding in bf16 may "
-            "decide their order."
+            f"{flag}: the scores of {name} vary less (std {contract.score_std:.2g}) than bf16 can round them "
+            f"({rounding:.2g}), so rounding may decide their order."
         )
 
 
@@ -153,6 +156,8 @@ def check_scores(model: Tested) -> float:
 
 def _scores_and_size(model: Tested, rows: Sequence[Sequence[int]]) -> tuple[list[float], float]:
     """Score rows, and measure the terms of a head that ``raft reward`` trained: a fitted one can have large ones."""
+    if not model.contract.score_std:
+        return model.score_rows(rows), 0.0
     norms = [0.0]
 
     def measure(head: Any, inputs: tuple[torch.Tensor, ...], _: Any) -> None:
@@ -161,9 +166,10 @@ def _scores_and_size(model: Tested, rows: Sequence[Sequence[int]]) -> tuple[list
 
     with ExitStack() as hooks:
         for layer in model.model.modules():
-            if isinstance(layer, Float32Head) and model.contract.score_std:
+            if isinstance(layer, Float32Head):
                 hooks.enter_context(layer.register_forward_hook(measure, prepend=True))  # before ZeRO-3 releases it
-        return model.score_rows(rows), TERMS_FACTOR * max(norms)
+        scores = model.score_rows(rows)
+    return scores, min(TERMS_FACTOR * max(norms), MAX_ROUNDING * model.contract.score_std / ROUNDING["bf16"])
 
 
 def _dtype_of(model: Tested) -> str:
