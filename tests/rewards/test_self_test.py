@@ -255,7 +255,7 @@ def test_rounding_does_not_fail_nearly_equal_scores(path: Path, capsys: pytest.C
     rounded = ScoredPair(pair.messages, pair.rejected, pair.chosen, pair.rejected_score + 1e-3, pair.chosen_score)
     replace(contract, examples=(rounded,)).save(path)
     load(path)
-    assert "vary less (std 1e-05) than bf16 can round them (0.0078), so rounding may" in capsys.readouterr().err
+    assert "vary less (std 1e-05) than bf16 can round them, so rounding may" in capsys.readouterr().err
     replace(contract, examples=(replace(rounded, chosen_score=0.02),)).save(path)
     assert "expected 0.02 and " in failure(path)
 
@@ -264,7 +264,7 @@ def test_rounding_does_not_fail_nearly_equal_scores(path: Path, capsys: pytest.C
 def test_a_damaged_head_does_not_widen_its_own_tolerance(path: Path, weight: float) -> None:
     with_examples(path, body_dtype="bf16")
     change_weights(path, lambda weights: weights[HEAD][0, 3].fill_(weight))
-    assert "restore the weights" in failure(path)
+    assert "within 4; restore the weights" in failure(path)
 
 
 def test_replaced_weights(path: Path, tmp_path: Path) -> None:

@@ -78,8 +78,8 @@ def self_test(model: Tested, *, name: str, flag: str) -> None:
     rounding = _rounding("bf16", [contract.score_mean or 0.0, size])
     if is_rounded and contract.score_std and contract.score_std < rounding:
         warn_once(
-            f"{flag}: the scores of {name} vary less (std {contract.score_std:.2g}) than bf16 can round them "
-            f"({rounding:.2g}), so rounding may decide their order."
+            f"{flag}: the scores of {name} vary less (std {contract.score_std:.2g}) than bf16 can round them, "
+            "so rounding may decide their order."
         )
 
 
