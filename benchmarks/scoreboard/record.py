@@ -1,0 +1,102 @@
+"""The measured cells: their names, the file that keeps them, and the code that each has measured."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import platform
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from filelock import FileLock
+
+from benchmarks.tasks.trial import Result
+from raft.runs.files import write_jsonl
+
+UNTRAINED, PROMPT, SFT, GRPO, RAFT = METHODS = "untrained", "prompt", "sft", "grpo", "raft"
+VALIDATION, TEST = "validation", "test"
+SEEDS = (0, 1)
+
+
+@dataclass(frozen=True)
+class Cell:
+    """A method on a task. Its name has the form ``TASK METHOD [@COMMIT] [WORD ...]``, such as ``sql raft --seed=1``.
+
+    Attributes:
+        words: flags of the training command, or the name of a prompt.
+        commit: whose code trains, in place of today's.
+    """
+
+    task: str
+    method: str
+    words: tuple[str, ...] = ()
+    commit: str | None = None
+
+    @classmethod
+    def named(cls, name: str) -> Cell:
+        """Parse a name. Raise ValueError if it has no method."""
+        task, method, *words = [*name.split(), "", ""]
+        if method not in METHODS:
+            raise ValueError(f"got {name!r}, expected a task, one of {', '.join(METHODS)}, and perhaps flags")
+        commit = next((word[1:] for word in words if word.startswith("@")), None)
+        return cls(task, method, tuple(word for word in words if word and not word.startswith("@")), commit)
+
+    @property
+    def name(self) -> str:
+        """The key of the cell in the record."""
+        commit = [f"@{self.commit}"] if self.commit else []
+        return " ".join([self.task, self.method, *commit, *self.words])
+
+
+def cells_of(task: str, method: str) -> list[Cell]:
+    """List the cells that make up one entry of the table."""
+    if method == RAFT:
+        return [Cell(task, method, (f"--seed={seed}",)) for seed in SEEDS]
+    return [Cell(task, method)]
+
+
+@dataclass(frozen=True)
+class Record:
+    """A file with one line for each cell. Several processes can add to it at the same time."""
+
+    path: Path
+
+    def read(self) -> dict[str, Result]:
+        """Return the results by the names of their cells."""
+        if not self.path.is_file():
+            return {}
+        results = map(json.loads, self.path.read_text(encoding="utf-8").splitlines())
+        return {result["cell"]: result for result in results}
+
+    def get(self, cell: Cell) -> Result:
+        """Return the result of a cell, which is empty if it has not been measured."""
+        return self.read().get(cell.name, {})
+
+    def put(self, cell: Cell, result: Result) -> None:
+        """Add or replace the result of a cell."""
+        with FileLock(self.path.with_suffix(".lock")):
+            results = self.read() | {cell.name: {"cell": cell.name} | result}
+            write_jsonl(self.path, [results[name] for name in sorted(results)])
+
+
+def code_digest(tree: Path) -> str:
+    """Digest the package in a source tree, so that a change of the manual or of a test outdates no cell."""
+    digest = hashlib.sha256()
+    for file in sorted(tree.glob("raft/**/*.py")):
+        digest.update(file.relative_to(tree).as_posix().encode() + file.read_bytes())
+    return digest.hexdigest()[:12]
+
+
+def provenance(tree: Path) -> Result:
+    """Describe the code and the processor that measure a cell now."""
+    command = ["git", "describe", "--always", "--abbrev=8", "--exclude=*"]
+    commit = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False).stdout.strip()
+    return {"commit": commit or "unknown", "code": code_digest(tree), "processor": _processor()}
+
+
+def _processor() -> str:
+    file = Path("/proc/cpuinfo")
+    lines = file.read_text(encoding="utf-8").splitlines() if file.is_file() else []
+    names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
+    return next(names, platform.processor() or "unknown")

@@ -1,0 +1,158 @@
+"""The tasks of the scoreboard. To add one, add an entry to ``TASKS``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from benchmarks.tasks.fluency import as_sentence
+from benchmarks.tasks.trial import CONFIGS, GRANITE, SMOL_135M, Rows, rows_of
+
+Row = dict[str, Any]
+NUM_VALIDATION, NUM_TEST = 120, 200
+CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english,label=POSITIVE,function_to_apply=softmax"
+
+
+@dataclass(frozen=True)
+class Pipeline:
+    """The data of the two stages before RAFT, and the judge that scores the result in place of a checker."""
+
+    responses: str
+    pairs: str
+    judge: str
+
+
+@dataclass(frozen=True)
+class Task:
+    """A model, its prompts and its reward.
+
+    Attributes:
+        config: names the prompt, the reward and the longest response, and has no training setting.
+        files: to train, to validate and to test, below ``--data``. If the first two are equal, it is split.
+        columns: those that RAFT sees.
+        num_prompts: that RAFT and SFT train on.
+        reference: gives the message that SFT trains on for a row. A pipeline's SFT trains on its chosen responses.
+        advice: a longer system message to try.
+        grpo_rates: that TRL tries. Without any, the task has no race.
+        natural_text: gives a sentence of the data for a row, if a response must be as fluent as those.
+        sft_flags: that change only the speed.
+    """
+
+    title: str
+    model: str
+    config: str
+    files: tuple[str, str, str]
+    columns: tuple[str, ...]
+    num_prompts: int
+    reference: Callable[[Row], Row] | None
+    advice: str
+    grpo_rates: tuple[float, ...] = ()
+    natural_text: Callable[[Row], str] | None = None
+    pipeline: Pipeline | None = None
+    sft_flags: tuple[str, ...] = ()
+
+    def rows(self, data: Path) -> dict[str, Rows]:
+        """Read the three parts, with all their columns."""
+        train, validation, test = (rows_of(data, name) for name in self.files)
+        if self.files[0] == self.files[1]:
+            train = train[NUM_VALIDATION:]
+        return {"train": train[: self.num_prompts], "validation": validation[:NUM_VALIDATION], "test": test[:NUM_TEST]}
+
+
+def _answer(text: str) -> Row:
+    return {"role": "assistant", "content": text}
+
+
+def _query(row: Row) -> Row:
+    """Look up the query whose results a row of the README's task has."""
+    queries = {one["prompt_id"]: one["answer"] for one in rows_of(Path(), "raft:sql_questions")}
+    return _answer(queries[row["prompt_id"]])
+
+
+def _calls(row: Row) -> Row:
+    if not row["answers"]:
+        return _answer("None of my tools can do that.")
+    functions = [{"name": call["name"], "arguments": json.dumps(call["arguments"])} for call in row["answers"]]
+    return _answer("") | {"tool_calls": [{"type": "function", "function": function} for function in functions]}
+
+
+def _parts(folder: str) -> tuple[str, str, str]:
+    return f"{folder}/train.jsonl", f"{folder}/validation.jsonl", f"{folder}/test.jsonl"
+
+
+_REVIEWS = Task(
+    "film reviews",
+    "HuggingFaceTB/SmolLM2-135M",
+    f"{CONFIGS}/reviews.yaml",
+    ("raft:openings", f"{CONFIGS}/openings.jsonl", "raft:held_out_openings"),
+    columns=("prompt",),
+    num_prompts=192,
+    reference=None,
+    advice="Complete the sentence of an enthusiastic film review.",
+    pipeline=Pipeline("raft:reviews", "raft:review_pairs", CLASSIFIER),
+)
+TASKS = {
+    "sql": Task(
+        "SQL",
+        "HuggingFaceTB/SmolLM2-360M-Instruct",
+        f"{CONFIGS}/shop.yaml",
+        ("raft:sql_rows", "raft:sql_rows", "raft:held_out_sql_rows"),
+        columns=("prompt", "answer"),
+        num_prompts=192,
+        reference=_query,
+        advice="Select only what is asked for: the name for 'which', COUNT(*) for 'how many', SUM for a total. To find "
+        "the row with the highest or lowest value, use ORDER BY and LIMIT 1.",
+        grpo_rates=(1e-4, 3e-4, 1e-3),
+    ),
+    "wikisql": Task(
+        "WikiSQL",
+        GRANITE,
+        f"{CONFIGS}/wikisql.yaml",
+        _parts("wikisql"),
+        columns=("question", "schema", "database", "answer"),
+        num_prompts=256,
+        reference=lambda row: _answer(row["gold_query"]),
+        advice="Select one column of the table t. Copy every value exactly from the question. Use COUNT, SUM, AVG, MIN "
+        "or MAX only if the question asks for it.",
+        grpo_rates=(1e-5, 3e-5, 1e-4),
+    ),
+    "commongen": Task(
+        "CommonGen",
+        SMOL_135M,
+        f"{CONFIGS}/commongen.yaml",
+        _parts("commongen"),
+        columns=("concept_set", "words"),
+        num_prompts=384,
+        reference=lambda row: _answer(as_sentence(row["scene"][0])),
+        advice="Describe an everyday scene in one sentence. Every one of the words must be in it. Write nothing else.",
+        grpo_rates=(1e-4, 3e-4, 1e-3),
+        natural_text=lambda row: str(row["scene"][0]),
+    ),
+    "banking77": Task(
+        "Banking77",
+        GRANITE,
+        f"{CONFIGS}/banking77.yaml",
+        ("banking77/train.csv", "banking77/train.csv", "banking77/test.csv"),
+        columns=("text", "category"),
+        num_prompts=192,
+        reference=lambda row: _answer(row["category"]),
+        advice="Do not answer the customer. Write one of the eight categories exactly as it is spelled.",
+    ),
+    "snips": Task(
+        "Snips",
+        GRANITE,
+        f"{CONFIGS}/snips.yaml",
+        _parts("snips"),
+        columns=("query", "tools", "answers"),
+        num_prompts=128,
+        reference=_calls,
+        advice="Call a tool only if one fits. Copy each argument exactly from the request, and omit all others.",
+        sft_flags=("--micro_batch_tokens=0",),
+    ),
+    "reviews": _REVIEWS,
+    "reviews-distilgpt2": replace(_REVIEWS, model="distilbert/distilgpt2"),
+    "reviews-granite": replace(_REVIEWS, model=GRANITE),
+}
