@@ -80,11 +80,7 @@ class Board:
             return space.supervised(cell)
         if cell.method == RAFT:
             return space.aligned(cell)
-        columns = space.task.columns
-        rows = [
-            {"messages": space.messages(row), "columns": {name: row[name] for name in columns}}
-            for row in space.rows["train"]
-        ]
+        rows = [{"messages": space.messages(row), "columns": space.task.shown(row)} for row in space.rows["train"]]
         minutes = self._minutes_of_raft(cell.task)
         return grpo.train(cell, space.task.model, rows, space.config, minutes, space.folder_of(cell))
 

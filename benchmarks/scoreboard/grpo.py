@@ -61,8 +61,8 @@ def _train_here(
             control.should_training_stop = _minutes_so_far() >= minutes
             print(f"GRPO: step {state.global_step}, {_minutes_so_far():.1f} of {minutes:g} minutes", file=screen)
 
-    num_prompts = NUM_RESPONSES // group_size
-    work = Work(num_prompts=num_prompts, num_samples_per_prompt=group_size, output_max_length=config["output_max_length"])
+    num_prompts, length = NUM_RESPONSES // group_size, config["output_max_length"]
+    work = Work(num_prompts=num_prompts, num_samples_per_prompt=group_size, output_max_length=length)
     arguments = grpo_config(work, "fp32", str(output))
     vars(arguments).update(learning_rate=rate, lr_scheduler_type="constant", max_steps=10**6, shuffle_dataset=True)
     data = Dataset.from_list([{"prompt": row["messages"], "row": number} for number, row in enumerate(rows)])

@@ -10,6 +10,7 @@ from typing import Any
 
 from benchmarks.tasks.fluency import as_sentence
 from benchmarks.tasks.trial import CONFIGS, GRANITE, SMOL_135M, Rows, rows_of
+from raft.core.resources import located
 
 Row = dict[str, Any]
 NUM_VALIDATION, NUM_TEST = 120, 200
@@ -53,6 +54,10 @@ class Task:
     natural_text: Callable[[Row], str] | None = None
     pipeline: Pipeline | None = None
     sft_flags: tuple[str, ...] = ()
+
+    def shown(self, row: Row) -> Row:
+        """Keep only the columns that a method without references may see."""
+        return {name: row[name] for name in self.columns}
 
     def rows(self, data: Path) -> dict[str, Rows]:
         """Read the three parts, with all their columns."""
@@ -98,7 +103,7 @@ TASKS = {
     "sql": Task(
         "SQL",
         "HuggingFaceTB/SmolLM2-360M-Instruct",
-        f"{CONFIGS}/shop.yaml",
+        located("raft:sql_from_rows"),
         ("raft:sql_rows", "raft:sql_rows", "raft:held_out_sql_rows"),
         columns=("prompt", "answer"),
         num_prompts=192,

@@ -17,7 +17,7 @@ from benchmarks.scoreboard.record import Cell
 from benchmarks.scoreboard.tasks import Row, Task
 from benchmarks.tasks.trial import ROOT, Result, Rows, raft, rows_of
 from raft.functional.diversity import diversity_report
-from raft.onpolicy.config import AlignConfig, RaftConfig
+from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
 
 NUM_EXAMPLES = 6
@@ -42,7 +42,7 @@ class Workspace:
         """The rows of each part. Reading them also writes the files that the commands get."""
         parts = self.task.rows(self.data)
         for part, rows in parts.items():
-            write_jsonl(self.folder / f"{part}.jsonl", [{name: row[name] for name in self.task.columns} for row in rows])
+            write_jsonl(self.folder / f"{part}.jsonl", [*map(self.task.shown, rows)])
         references = [*map(self._conversation, self._answered(parts["train"]))]
         write_jsonl(self.folder / "references.jsonl", references)
         examples = [{"messages": row["messages"][-2:]} for row in references[:NUM_EXAMPLES]]
@@ -114,7 +114,7 @@ class Workspace:
     def aligned(self, cell: Cell) -> Result:
         """Take RAFT once through the prompts. A run on a checker skips its evaluations, and so has no verdict."""
         flags = [*self._task_flags(), "--eval_dataset_path=validation.jsonl", *self._reward_flags()]
-        batch_size = AlignConfig.defaults_for({"reward": ["rule:exact"]}).get("raft_batch_size", RaftConfig.raft_batch_size)
+        batch_size = AlignConfig.defaults_for({})["raft_batch_size"]
         flags.append(f"--num_raft_iteration={self.task.num_prompts // batch_size}")
         if not self.task.pipeline:
             flags += _WITHOUT_EVALUATIONS
@@ -125,7 +125,7 @@ class Workspace:
             if any(name in row for row in iterations):
                 result[name] = " ".join(f"{row[name]:.2g}" if name in row else "-" for row in iterations)
         if self.task.pipeline:
-            result["verdict"] = json.loads((run / "summary.json").read_text(encoding="utf-8"))["verdict"]["kind"]
+            result["verdict"] = json.loads((run / "summary.json").read_text(encoding="utf-8"))["verdict"]["outcome"]
         return result
 
     def _train(self, command: str, cell: Cell, *flags: str) -> float:

@@ -1,6 +1,6 @@
 """Fluency: is a sentence about as likely under a language model as those that people wrote?
 
-No run trains on the check with GPT-2. A reward may use the one with the untrained policy.
+No run trains on this check.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 MODEL = "openai-community/gpt2"
 HUMANS_PASSING = 0.95
-POLICY = "HuggingFaceTB/SmolLM2-135M-Instruct"
-MEDIAN_LOSS = 5.5  # under the policy, of the human sentences for the first 100 training rows of CommonGen
 
 
 def as_sentence(text: str) -> str:
@@ -34,11 +32,6 @@ def are_fluent(sentences: Sequence[str], by_humans: Sequence[str]) -> list[bool]
 
     limit = np.quantile([*map(loss, by_humans)], HUMANS_PASSING)
     return [bool(loss(sentence) <= limit) for sentence in sentences]
-
-
-def is_likely(sentence: str) -> bool:
-    """Whether the untrained policy finds a sentence at least as likely as half of the human ones."""
-    return _loss(POLICY, _loaded(POLICY)[0].encode(f"\n{as_sentence(sentence)}")) <= MEDIAN_LOSS
 
 
 @cache

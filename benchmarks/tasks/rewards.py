@@ -32,19 +32,6 @@ def _has_value(text: str, expected: float) -> bool:
         return False
 
 
-def json_object(responses: Sequence[str], **columns: Any) -> list[float]:
-    """Return 1 for a JSON object with at least one field, and no other text."""
-    return [float(_is_object(response)) for response in responses]
-
-
-def _is_object(text: str) -> bool:
-    try:
-        value = json.loads(text)
-    except ValueError:
-        return False
-    return isinstance(value, dict) and bool(value)
-
-
 def same_calls(final_answers: Sequence[str], answers: Sequence[Any], **columns: Any) -> list[float]:
     """Return 1 for the calls of the reference in granite's syntax, or for a plain reply if the reference has none."""
     return [float(_makes_calls(text, calls)) for text, calls in zip(final_answers, answers, strict=True)]
@@ -73,14 +60,6 @@ def sentence(responses: Sequence[str], concept_set: Sequence[str], **columns: An
     """Return 1 for one short sentence that uses every concept. "dog_N#run_V" asks for a noun and a verb."""
     texts = (one.strip().strip('"') for one in responses)
     return [float(_is_sentence(text) and _uses(text, names)) for text, names in zip(texts, concept_set, strict=True)]
-
-
-def likely_sentence(responses: Sequence[str], concept_set: Sequence[str], **columns: Any) -> list[float]:
-    """Return 1 for a response that passes :func:`sentence`, and that a language model finds likely."""
-    from benchmarks.tasks.fluency import is_likely  # imports torch
-
-    scores = sentence(responses, concept_set)
-    return [float(score and is_likely(response)) for score, response in zip(scores, responses, strict=True)]
 
 
 def _is_sentence(text: str) -> bool:

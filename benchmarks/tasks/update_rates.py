@@ -15,24 +15,56 @@ from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
 
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer, pipeline
+
 if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as a script
     sys.path.insert(0, root)
 
 from benchmarks.common import run_raft
-from benchmarks.learning import once
+from benchmarks.learning import conversation, once
 from benchmarks.tasks.named_runs import MODELS, measure_runs
+from benchmarks.tasks.precision import bf16_products
 from benchmarks.tasks.rates import losses
-from benchmarks.tasks.reviews import FLAGS, completed
-from benchmarks.tasks.trial import Result
+from benchmarks.tasks.trial import Result, Rows
 from raft.core.resources import located
 from raft.functional.diversity import distinct_n
+from raft.models.pretrained import silence_libraries
 from raft.runs.files import read_jsonl
 
+JUDGE = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 NUM_OPENINGS = 128
+FLAGS = {
+    "sft": "--model_name_or_path=HuggingFaceTB/SmolLM2-135M "
+    "--dataset_path=raft:reviews --validation_split_percentage=20 --kl_loss_coefficient=0",
+    "reward": "--dataset_path=raft:review_pairs",
+    "align": "--dataset_path=raft:openings --output_max_length=24",
+}
 OF_COMMAND = {
     "dpo": f"{FLAGS['reward']} --validation_split_percentage=20 --kl_num_responses=0",
     "ppo": f"{FLAGS['align']} --num_eval_prompts=8 --eval_every_n_iterations=0",
 }
+
+
+def completed(model: Path, openings: Sequence[str], seed: int) -> Rows:
+    """Sample an ending for each opening in bf16, and let the judge score the sentences."""
+    silence_libraries()
+    tokenizer = AutoTokenizer.from_pretrained(model, padding_side="left")
+    chats = [conversation(None, opening) for opening in openings]
+    inputs = tokenizer.apply_chat_template(chats, add_generation_prompt=True, padding=True, return_tensors="pt")
+    policy = AutoModelForCausalLM.from_pretrained(model, dtype=torch.bfloat16)
+    torch.manual_seed(seed)
+    with bf16_products():
+        tokens = policy.generate(**inputs, do_sample=True, temperature=0.8, top_k=40, max_new_tokens=24)
+    endings = tokenizer.batch_decode(tokens[:, inputs["input_ids"].shape[1] :], skip_special_tokens=True)
+    judge = pipeline("text-classification", JUDGE, device="cpu", top_k=None)
+    sentences = [f"{opening} {ending.strip()}" for opening, ending in zip(openings, endings, strict=True)]
+    verdicts = judge(sentences, batch_size=32)
+    scores = [next(one["score"] for one in labels if one["label"] == "POSITIVE") for labels in verdicts]
+    return [
+        {"prompt_id": i, "prompt": chat, "response": ending.strip(), "judge": score}
+        for i, (chat, ending, score) in enumerate(zip(chats, endings, scores, strict=True))
+    ]
 
 
 def judged(model: Path, data: Path) -> Result:

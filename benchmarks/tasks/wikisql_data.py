@@ -3,7 +3,7 @@
     python benchmarks/tasks/wikisql_data.py data.tar.bz2 --data DIRECTORY
 
 Each line of wikisql_rows.txt stands for one measured row. It has the row's part, a digest that finds the question, and
-a digest that checks the converted row. benchmarks/published.md says how the rows were chosen.
+a digest that checks the converted row. benchmarks/scoreboard.md says how the rows were chosen.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ from raft.environments.sessions import _is_text_blocks
 from raft.functional import diversity
 from raft.internals.patching import patched
 from raft.models.kv_cache import cache_bytes
-from raft.onpolicy import _defaults, scoring, setup
+from raft.onpolicy import _defaults, _trial, scoring, setup
 from raft.onpolicy._defaults import derive
 from raft.onpolicy._task import Task
 from raft.reports import probe_text
@@ -51,7 +51,7 @@ from raft.rewards.arithmetic import correct
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.candidate import Candidate
 from raft.rewards.columns import sources_name
-from raft.rewards.references import _sources_with_columns
+from raft.rewards.references import _sources_with_columns, has_only_checkers
 from raft.rollout.decoding import rollout
 from raft.rollout.decoding.capacity import MAX_SLOTS
 from raft.rollout.samplers import model_sampler
@@ -409,9 +409,15 @@ def describe(
     return probe_text.describe(found, trials, config, [Proposal(verdict, advice, command)], directory)
 
 
+def with_response_limit(config: Any, least: int, engine: Any, template: Any, prompts: Sequence[Any], guide: Any) -> Any:
+    """Sample a few responses, and lower the config's limit to what they need, but not below ``least``."""
+    return _trial.with_limit(config, _trial.trial_responses(config, engine, template, prompts, guide), least, template)
+
+
 def checker_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults that checkers change; {} with other rewards, and for other algorithms."""
-    return _defaults.with_checkers(given)
+    """Return RAFT's own defaults for a run on checkers; {} with other rewards, and for other algorithms."""
+    flags = _defaults.derive(_defaults.ON_POLICY, given) | dict(given)
+    return _defaults.of_raft(given) if has_only_checkers(flags) else {}
 
 
 def defaults_of(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -55,7 +55,7 @@ class Repeat:
         values = Given(fresh)
         values.add(kept, "inherited")
         values.rewrite({name: self.stored[name] for name in fresh if self._is_of_both_default_runs(name, fresh)})
-        if self._searched_where_today_has_a_rule(values):
+        if self._searched_where_1_4_had_a_rule(values):
             values.add({"learning_rate": values["learning_rate"]}, "searched")
 
         causes = sorted(name for name in changed if self._outdated(fresh, {name}) & outdated & stated.keys())
@@ -74,8 +74,8 @@ class Repeat:
 
     @property
     def _measured(self) -> set[str]:
-        """The flags that a run may work out when it starts, unless they are given."""
-        return {row.flag for row in self.table if row.is_measured}
+        """The flags that a run may work out when it starts, unless they are given. Each run explains its rate."""
+        return {row.flag for row in self.table if row.is_measured or row.flag == "learning_rate"}
 
     def _could_differ(self, name: str, value: Any, fresh: Given) -> bool:
         return name in self._measured or value != fresh.get(name, self.schema.flags[name].default)
@@ -122,8 +122,8 @@ class Repeat:
         declared = {name: flag.default for name, flag in self.schema.flags.items()}
         return of_the_data | dependent_on(changed, rows, ChainMap(given, fresh, declared))
 
-    def _searched_where_today_has_a_rule(self, values: Given) -> bool:
-        """Whether the run keeps a default rate from which RAFT with LoRA searched, as it did up to 1.3.0."""
+    def _searched_where_1_4_had_a_rule(self, values: Given) -> bool:
+        """Whether the run keeps a default rate from which RAFT with LoRA and checkers searched."""
         if not values.is_inherited("learning_rate"):
             return False
         if is_searched(self.stored):

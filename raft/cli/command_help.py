@@ -10,13 +10,13 @@ from typing import Any
 from raft.cli.flag import Flag, convert
 from raft.cli.help_page import Entry, Section, glued, help_page
 from raft.cli.schema import schema_of
-from raft.onpolicy._defaults import CHECKERS, Default, Derived, default_in
+from raft.onpolicy._defaults import Default, Derived, default_in
 
 METAVARS = {int: "N", float: "X", str: "TEXT"}
 _USUAL = "usual default"
 _LEGEND = {
     _USUAL: "A usual default applies to runs like the first example. For other runs, see docs/defaults.md.",
-    CHECKERS.text: f'"{CHECKERS.text}" means --algorithm raft with only rewards that check answers, such as rule:math.',
+    "a checker": "A checker is a reward that knows whether a response is correct, such as rule:math.",
 }
 
 

@@ -82,9 +82,9 @@ def still_derived(settings: Mapping[str, Any]) -> set[str]:
 
 
 def was_derived(settings: Mapping[str, Any], name: str) -> bool:
-    """Whether a run is known not to have been given a setting. The first rate of a search does not count."""
+    """Whether a run is known not to have been given a setting."""
     record = _read(settings)
-    return bool(record) and record.get(name, ("derived",))[0] == "derived"
+    return bool(record) and record.get(name, ("derived",))[0] in ("derived", "searched")
 
 
 def _read(settings: Mapping[str, Any]) -> _Record:

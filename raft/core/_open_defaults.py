@@ -31,5 +31,5 @@ def is_open(config: Any, flag: str) -> bool:
 
 
 def is_searched(given: Given, flag: str = "learning_rate") -> bool:
-    """Whether a default rate is only the start of a search, as in 1.3.0, and so is not fitted to the model."""
+    """Whether a default rate is only the start of a search, and was not fitted to the model as in 1.4.0."""
     return given._source(flag) == "searched"

@@ -11,11 +11,20 @@ from raft.rewards._learned import RATER, learned_in, specs_in
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
 SFT_COEFFICIENT = 1.0
 BUDGET_TOKENS = 100
+_LEAST_BUDGET = 1.0  # lets the selection decide a few tokens of even the shortest response
 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
     """Whether a part of the reward is learned, and is not a checker."""
     return RATER in learned_in(flags, "reward").values()
+
+
+def budget_for_length(length: float) -> float:
+    """Return the default ``--kl_budget`` of a learned reward, for responses with this mean number of tokens.
+
+    Variety is lost token by token, so short responses get the same nats per token as long ones.
+    """
+    return round(min(KL_BUDGET, max(_LEAST_BUDGET, KL_BUDGET * length / BUDGET_TOKENS)), 1)
 
 
 def scaled_budget(budget: float, initial_length: float) -> float:

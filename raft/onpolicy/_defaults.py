@@ -2,8 +2,8 @@
 
 A row is ``Default(flag, when, value, why)``, and later rows override earlier ones. ``--help`` and docs/defaults.md are
 made from these rows: run scripts/write_defaults.py after a change. A value without a function is only described here.
-``task_defaults.py`` measures the limits, ``raft.stages._learning_rate`` the rates, and ``raft.stages._sft`` the steps
-and the anchor of SFT.
+``task_defaults.py`` and ``_trial.py`` measure the limits and the KL budget, ``raft.stages._learning_rate`` the rates,
+and ``raft.stages._sft`` the steps and the anchor of SFT.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS
 from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, SFT_COEFFICIENT, has_learned_reward, objection
 from raft.onpolicy._teachers import TEACHERS
 from raft.onpolicy.needs import ONLINE_DPO, needs_of
-from raft.rewards.references import has_only_checkers
+from raft.rewards._learned import has_checker
 
 TARGET_STEP = 4.0
 FIRST_RATE = {"lora": 1e-4, "full": 2e-6}  # of RAFT, for weights of the usual size
@@ -180,21 +180,17 @@ OWN_DATA = Derived("--dataset_path", "dataset_path environment", lambda flags: f
 GENERATED = Derived("tasks of reasoning_gym", _FILES, _has_generated_tasks)
 NO_MODEL = Derived("no reward model", "reward_model_or_path", lambda flags: not flags.get("reward_model_or_path"))
 NO_THRESHOLD = Derived("--discard_below none", "discard_below", lambda flags: flags.get("discard_below", 0) is None)
-CHECKERS = Derived(
-    "RAFT on checkers",
-    "algorithm reward",
-    lambda flags: _algorithms(flags) == ["raft"] and has_only_checkers(flags),
-)
+RAFT = Derived("RAFT", "algorithm", lambda flags: _algorithms(flags) == ["raft"])
+CHECKER = Derived("a checker", "reward", has_checker)
+NO_CHECKER = Derived("no checker", "reward", lambda flags: not has_checker(flags))
 LEARNED = Derived(
     "RAFT on a learned reward, such as a reward model or an LLM judge",
     " ".join(["algorithm use_lora kl_num_responses kl_coefficient", *OF_A_TASK, *TEACHERS]),
     _is_anchored,
 )
 FREE_TEXT = Derived("RAFT on checkers of conditions", " ".join(["algorithm reward tools", _FILES, *TEACHERS]))
-ANCHOR = Derived("the anchor", "kl_loss_coefficient", lambda flags: flags.get("kl_loss_coefficient"))
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
-FIXED = Derived("--target_step 0", "", lambda flags: True)  # in all other runs, the row of ADAPTING overrides it
 DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: _algorithms(flags)[0] == ONLINE_DPO)
 SWITCH = Derived("two algorithms", "algorithm", lambda flags: len(_algorithms(flags)) > 1)
 SMALL_ADAPTER = Derived(
@@ -232,8 +228,8 @@ def rate_scale(flags: Mapping[str, Any]) -> float:
     return scale / math.sqrt(rank) if flags.get("use_rslora") else scale
 
 
-def usual_raft_rate(flags: Mapping[str, Any]) -> float:
-    """Return RAFT's first rate for weights of the usual size."""
+def first_raft_rate(flags: Mapping[str, Any]) -> float:
+    """Return the rate from which RAFT searches."""
     rate = FIRST_RATE["lora" if flags.get("use_lora") else "full"]
     return float(flags["target_step"] / TARGET_STEP * rate_scale(flags) * rate)
 
@@ -248,7 +244,7 @@ def _evaluated_file(flags: Flags) -> Any:
 
 
 _HELD_OUT = Derived("the matching held-out prompts, or none", "", lambda flags: held_out_of(flags["dataset_path"]))
-_FIRST = Derived("2e-6 at first, or 1e-4 with LoRA", "", usual_raft_rate)
+_FIRST = Derived("2e-6 at first, or 1e-4 with LoRA", "", first_raft_rate)
 _OF_SECOND = Derived("the second algorithm's default", "use_lora", _second_rate)
 _OF_SFT = Derived(
     "2e-4, or down to 2e-5 if --lora_alpha or --use_rslora enlarge the steps",
@@ -266,6 +262,7 @@ _RESPONSE_LIMIT = Derived(
     "measured on 16 trial responses",
     f"{_PROMPTS} stop sampling_system sampling_examples output_min_length output_max_length_from",
 )
+_BY_LENGTH = Derived(f"{KL_BUDGET:g} per 100 tokens of 16 trial responses, and at least 1", _RESPONSE_LIMIT.reads)
 _ALL_PROMPTS = Derived("enough for all prompts", _SIZE)
 _RARELY = Derived(
     "3 or more, so that evaluations sample a quarter as much as training",
@@ -286,9 +283,8 @@ _SAME = Derived("the value of --temperature", "", lambda flags: flags["temperatu
 
 # ------------------------------------------------------------------ the table
 
-_MEASURED = "The same time then covers more prompts and more steps"
-_ANCHORED = "benchmarks/anchor.md"
-_PUBLISHED = "benchmarks/published.md"
+_MORE_PROMPTS = "The same time then covers more prompts and more steps"
+_DECISIONS = "benchmarks/decisions.md"
 _RATES = "benchmarks/rates.md"
 _LORA_NEEDS_MORE = "Adapters need higher rates"
 _ENOUGH_ROWS = "Few rows show only large gains. Files of at least 100 rows hold out up to 20%, aiming at 200 rows"
@@ -317,34 +313,30 @@ ON_POLICY = (*_DATA, *_LIMITS, *_TIME)
 ALIGN = (
     *_DATA,
     *_LIMITS,
-    Default("raft_batch_size", (CHECKERS,), 32, "One correct response is as good as another"),
+    Default("raft_batch_size", (RAFT,), 32, _DECISIONS),
     Default("num_samples_per_prompt", (), _EIGHT, "The smallest k of the paper"),
-    Default("num_samples_per_prompt", (CHECKERS, _without("top_reward_percentage")), 4, _MEASURED),
-    Default("temperature", (CHECKERS,), 0.85, "No higher one did measurably better: benchmarks/exploration.md"),
-    Default("loss_distribution", (CHECKERS,), "model", "The paper's loss: benchmarks/exploration.md"),
+    Default("num_samples_per_prompt", (RAFT, _without("top_reward_percentage")), 4, _MORE_PROMPTS),
+    Default("temperature", (RAFT,), 0.85, _DECISIONS),
     Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
-    Default("num_train_epochs", (CHECKERS,), 1, _MEASURED),
-    Default("per_device_train_batch_size", (CHECKERS, _without("gradient_accumulation_steps")), 4, _MEASURED),
-    Default("kl_num_responses", (CHECKERS,), 4, "Measuring takes less of a short iteration"),
-    Default("eval_every_n_iterations", (CHECKERS,), 3, "The training samples show the accuracy, too"),
-    Default("eval_every_n_iterations", (CHECKERS, MANY), _RARELY, "Early stopping and limits for best/ disable this"),
+    Default("num_train_epochs", (RAFT,), 1, _MORE_PROMPTS),
+    Default("per_device_train_batch_size", (RAFT, _without("gradient_accumulation_steps")), 4, _MORE_PROMPTS),
+    Default("kl_num_responses", (RAFT, CHECKER), 4, "Measuring takes less of a short iteration"),
+    Default("eval_every_n_iterations", (RAFT, CHECKER), 3, "The training samples show the accuracy, too"),
+    Default("eval_every_n_iterations", (RAFT, CHECKER, MANY), _RARELY, "Unless an evaluation can stop the run"),
     Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
     Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
-    Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _ANCHORED),
+    Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _DECISIONS),
+    Default("kl_budget", (LEARNED, NO_CHECKER, _without("kl_loss_coefficient")), _BY_LENGTH, _DECISIONS),
     Default("kl_loss_coefficient", (FREE_TEXT,), Derived(f"{KL_COEFFICIENT:g}", ""), "The checker may accept nonsense"),
-    Default("kl_budget", (FREE_TEXT, _without("kl_loss_coefficient")), Derived(f"{KL_BUDGET:g}", ""), _PUBLISHED),
-    Default("num_train_epochs", (LEARNED, ANCHOR), 1, _ANCHORED),
-    Default("per_device_train_batch_size", (LEARNED, ANCHOR, _without("gradient_accumulation_steps")), 4, _ANCHORED),
+    Default("kl_budget", (FREE_TEXT, _without("kl_loss_coefficient")), Derived(f"{KL_BUDGET:g}", ""), _DECISIONS),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),
-    Default("target_step", (ADAPTING,), TARGET_STEP, "No fixed rate suits every model: benchmarks/step_size.md"),
+    Default("target_step", (ADAPTING,), TARGET_STEP, f"No fixed rate suits every model: {_DECISIONS}"),
     Default("learning_rate", (), 1e-5, "A fixed rate for full fine-tuning"),
     Default("learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
     Default("learning_rate", (DPO_FIRST,), 5e-7, "The rate of RLHFlow's recipe (arXiv 2405.07863)"),
     Default("learning_rate", (DPO_FIRST, LORA), 5e-6, _LORA_NEEDS_MORE),
-    Default("learning_rate", (CHECKERS, FIXED), 2e-5, "A fixed rate for full fine-tuning"),
-    Default("learning_rate", (CHECKERS, FIXED, LORA), 1e-4, "At 5e-4, some models got worse"),
+    Default("learning_rate", (RAFT, LORA), 1e-4, "At 5e-4, some models got worse"),
     Default("learning_rate", (ADAPTING,), _FIRST, "Scaled by --target_step / 4, and by LoRA's effective scale"),
-    Default("learning_rate", (CHECKERS, ADAPTING, LORA, LARGE_WEIGHTS), _SCALED, "benchmarks/step_size.md"),
     Default("switch_learning_rate", (SWITCH, _without("learning_rate")), _OF_SECOND, "Each algorithm has its own"),
     *_TIME,
 )
@@ -357,7 +349,7 @@ PPO_RATES = (
 )
 SFT = (
     Default("learning_rate", (), TrainingConfig.learning_rate, _UNTUNED),
-    Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, "benchmarks/step_size.md"),
+    Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, _RATES),
     Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _RATES),
     Default("learning_rate", (LORA, SHORT_RUN, LARGE_WEIGHTS), _SCALED_FOR_SFT, _RATES),
     Default("per_device_train_batch_size", (FEW_LABELS,), Derived("4", ""), _RATES),
@@ -405,6 +397,7 @@ def of_align(given: Mapping[str, Any]) -> dict[str, Any]:
     return defaults
 
 
-def with_checkers(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Derive only the defaults that checkers change, also if the data implies the checker."""
-    return derive((row for row in ALIGN if CHECKERS in row.when), derive(ON_POLICY, given) | dict(given))
+def of_raft(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Derive only the defaults in which RAFT differs from the other algorithms, apart from its rate and its anchor."""
+    rows = (row for row in ALIGN if RAFT in row.when and row.flag != "learning_rate")
+    return derive(rows, derive(ON_POLICY, given) | dict(given))

@@ -1,8 +1,6 @@
 """The search for a learning rate, which can also raise it.
 
-A rule for the size of the weights takes its place only with LoRA and checkers. Elsewhere that rule was too cautious:
-see benchmarks/step_size.md. Runs of formats 7 to 9 search too, as do those that are given a first rate together with
-``--target_step``.
+Every run of RAFT searches, unless its rate is fixed. benchmarks/decisions.md has the evidence.
 
     above --target_step times the justified KL    the rate falls
     below a quarter of that                       the rate rises
@@ -37,17 +35,17 @@ _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding dif
 
 
 def searches_its_rate(config: AlignConfig) -> bool:
-    """Whether a new run's settings ask for a search from the first rate, and not for a rate that fits the weights.
-
-    A run also searches if it cannot read the size of the weights: see ``raft.onpolicy.assembly``.
-    """
+    """Whether a run's rate is neither fixed, nor one that a run of 1.4.0 has fitted to the size of the weights."""
     if config.step.target_step <= 0:
         return False
     given = given_settings(config)
-    if given.is_choice("learning_rate") or is_searched(given):
-        return True
-    fitting_was_as_good = config.lora.use_lora and has_only_checkers(vars(config.reward))
-    return not fitting_was_as_good
+    is_stored_default = given.is_inherited("learning_rate") and not is_searched(given)
+    return not (is_stored_default and had_rule(config))
+
+
+def had_rule(config: AlignConfig) -> bool:
+    """Whether 1.4.0 would have fitted the rate of such a run to the weights, and then only lowered it."""
+    return config.step.target_step > 0 and config.lora.use_lora and has_only_checkers(vars(config.reward))
 
 
 class RateSearch(StepSize):

@@ -38,8 +38,7 @@ from raft.onpolicy._solutions import (
 )
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.progress import Progress
-from raft.rewards._learned import specs_in
-from raft.rewards.kinds import kind_of
+from raft.rewards._learned import has_checker
 from raft.rewards.rewards import Rewards
 from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import POLICY, Sample
@@ -57,7 +56,7 @@ def may_have_second_try(config: OnPolicyConfig) -> bool:
     """Whether the flags allow a second try, before the rewards are loaded."""
     if not isinstance(config, AlignConfig) or config.pool.second_try == "false" or _objection_of_flags(config):
         return False
-    return any(kind_of(spec).correct_score is not None for spec in specs_in(vars(config.reward), "reward"))
+    return has_checker(vars(config.reward))
 
 
 def has_second_try(config: AlignConfig, rewards: Rewards) -> bool:

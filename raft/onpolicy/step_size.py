@@ -1,11 +1,10 @@
 """Measure how far an iteration of RAFT moves the policy, and lower a learning rate that is too high.
 
-With LoRA and checkers, a run starts at the rate that suits the model's weights: see ``raft.stages._learning_rate``.
-It records the policy's predictions on a few rows before an iteration's training, and compares them afterwards. If the
-KL between them exceeds ``--target_step`` times what the selection justifies, the rate falls.
+A run records the policy's predictions on a few rows before an iteration's training, and compares them afterwards. If
+the KL between them exceeds ``--target_step`` times what the selection justifies, the rate falls.
 
-The rate never rises. The measurement is noisy, and the KL hardly depends on the rate until the rate does harm, so a
-small step does not show that the rate is too low. Other runs use the subclass in ``raft.onpolicy._rate_search``.
+The subclass in ``raft.onpolicy._rate_search`` also raises the rate, and new runs use it. This class alone serves runs
+of 1.4.0 that began at a rate for the size of their weights.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from raft.core.resources import held_out_of, located
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import load_yaml
-from raft.onpolicy._defaults import with_checkers
+from raft.onpolicy._defaults import of_raft
 from raft.onpolicy.config import AlignConfig, RaftConfig, SamplingConfig
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.rewards.references import answer_column, checks_results, reference_columns, texts_of
@@ -140,7 +140,7 @@ def _sampling_of_a_run(values: Mapping[str, Any], own: Mapping[str, Any]) -> dic
     derived: dict[str, Any] = {}
     unset = {"num_samples_per_prompt", "temperature"} - values.keys()
     if unset and own.get("temperature") != 0:
-        derived = {name: value for name, value in with_checkers(values).items() if name in unset}
+        derived = {name: value for name, value in of_raft(values).items() if name in unset}
     if "num_samples_per_prompt" not in own and (share := values.get("top_reward_percentage")):
         derived["num_samples_per_prompt"] = _samples_for(share)
     return derived

@@ -22,6 +22,13 @@ def specs_in(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
     return []
 
 
+def has_checker(flags: Mapping[str, Any]) -> bool:
+    """Whether a source of the reward says which score is correct. This imports the functions among them."""
+    with suppress(UserError):
+        return any(kind_of(spec).correct_score is not None for spec in specs_in(flags, "reward"))
+    return False
+
+
 def learned_in(flags: Mapping[str, Any], flag: str) -> dict[str, str]:
     """Map the name of each learned source of a flag to ``RATER`` or ``CHECKER``. This imports its functions."""
     if flag == "reward" and not texts_of(flags.get(flag)):

@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 from raft.core import distributed, json_file
 from raft.core._open_defaults import is_open
 from raft.core.config import StageConfig
-from raft.core.origins import Given, given_settings, is_given, with_derived, with_origins
+from raft.core.origins import Given, given_settings, with_derived, with_origins
 from raft.models._weight_size import weight_size
-from raft.onpolicy._defaults import derive, usual, usual_raft_rate
-from raft.onpolicy._rate_search import searches_its_rate
+from raft.onpolicy._defaults import derive, usual
+from raft.onpolicy._rate_search import had_rule, searches_its_rate
 from raft.onpolicy.config import AlignConfig
 from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory
@@ -25,6 +25,7 @@ C = TypeVar("C", bound=StageConfig)
 USUAL_SIZE, LARGEST_USUAL_SIZE = 0.02, 0.06
 MANY_PAIRS, MANY_STEPS = 1000, 150
 HIGHEST_FACTOR = 6.0
+_REPEATED = "as in the run that this one repeats"
 
 
 def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_steps: int = 0) -> C:
@@ -36,47 +37,27 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_
 
 
 def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
-    """Fit RAFT's rate to the model, unless it is fixed or searched for. A resumed run does as at its start."""
-    rate, target = config.training.learning_rate, config.step.target_step
-    if not run.resumes and _is_first_rate_of_object(config):
-        _say(f"learning rate: starts at {rate:g}, as in the config object, and then follows the measured steps")
-        return _as_searched(config)
-    if distributed.broadcast(_follows_weights(config, run)):
-        config = with_learning_rate(config, run)
-        if target:
-            _say(f"--target_step {target:g}: the rate falls if an iteration moves the model too far")
-    elif _wants_fitted_rate(config):  # but it began with a search, or the model's files do not show its weights
-        _say(f"learning rate: starts at {rate:g}, and then follows the measured steps")
-        return _as_searched(config)
-    return config
-
-
-def _as_searched(config: AlignConfig) -> AlignConfig:
-    """Record the search in config.yaml, so that a repeat of the run searches too."""
+    """Keep the fitted rate of a run of 1.4.0 that is resumed or repeated. Record that a run like it searches."""
+    if reason := distributed.broadcast(_reason_of_fitted_rate(config, run)):
+        run.learning_rate_reason = reason
+        _say(f"learning rate: {config.training.learning_rate:g}, {reason}")
+        _say(f"--target_step {config.step.target_step:g}: the rate falls if an iteration moves the model too far")
+        return config
+    if not had_rule(config) or given_settings(config).is_choice("learning_rate"):
+        return config
     rate = Given({"learning_rate": config.training.learning_rate}, "searched")
     return replace(config, training=with_origins(config.training, rate))
+
+
+def _reason_of_fitted_rate(config: AlignConfig, run: RunDirectory) -> str:
+    if run.resumes:
+        return _stored_reason(run)
+    return _REPEATED if had_rule(config) and not searches_its_rate(config) else ""
 
 
 def _say(line: str) -> None:
     if distributed.is_main():
         print(line)
-
-
-def _wants_fitted_rate(config: AlignConfig) -> bool:
-    """Whether the rate is neither fixed nor searched for."""
-    return config.step.target_step > 0 and not searches_its_rate(config)
-
-
-def _is_first_rate_of_object(config: AlignConfig) -> bool:
-    """Whether a program has passed a config object, whose default rate the rule would replace."""
-    is_default_of_object = not is_open(config, "learning_rate") and not is_given(config, "learning_rate")
-    return is_default_of_object and _wants_fitted_rate(config)
-
-
-def _follows_weights(config: AlignConfig, run: RunDirectory) -> bool:
-    if run.resumes:
-        return bool(_stored_reason(run))
-    return _wants_fitted_rate(config) and weight_size(config.model.model_name_or_path) is not None
 
 
 def _stored_reason(run: RunDirectory) -> str:
@@ -88,8 +69,6 @@ def _stored_reason(run: RunDirectory) -> str:
 
 def usual_rate(config: Any) -> float:
     """Return the rate of a stage for weights of the usual size."""
-    if isinstance(config, AlignConfig):
-        return usual_raft_rate(vars(config.lora) | vars(config.step))
     rows = [row for row in config.defaults if row.flag == "learning_rate"]
     return float((usual(rows) | derive(rows, vars(config.lora)))["learning_rate"])
 
@@ -114,7 +93,7 @@ def _choose(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> t
     if rate is None or is_open(config, "learning_rate"):
         return _by_rule(config, run, num_pairs, num_steps)
     if given.is_inherited("learning_rate"):
-        reason = "as in the run that this one repeats"
+        reason = _REPEATED
     elif "learning_rate" in given:
         return rate, "as given"
     else:

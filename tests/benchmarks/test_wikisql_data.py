@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.tasks import trial, wikisql_data
+from benchmarks.scoreboard.tasks import TASKS
+from benchmarks.tasks import wikisql_data
 from benchmarks.tasks.wikisql_data import MEASURED_ROWS, content_digest, convert, question_digest
 from raft.runs.files import read_jsonl, write_jsonl
 
@@ -49,8 +50,7 @@ def test_the_benchmark_reads_the_measured_rows(source, capsys):
     output = capsys.readouterr()
     assert (output.out.count("of which 1 equal"), output.err) == (3, "")
     assert read_jsonl(Path("tasks/wikisql/test.jsonl")) == [EXPECTED]
-    prepared = trial.Trial.prepared(trial.TASKS["wikisql"], Path("tasks"), Path("runs"))
-    assert read_jsonl(prepared.folder / "test.jsonl")[0]["answer"] == "[[1200]]"
+    assert TASKS["wikisql"].rows(Path("tasks"))["test"][0]["answer"] == "[[1200]]"
 
 
 def test_a_changed_table_is_reported(capsys):

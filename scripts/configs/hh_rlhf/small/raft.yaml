@@ -1,6 +1,9 @@
 num_raft_iteration: 4
 raft_batch_size: 16
 num_samples_per_prompt: 4
+temperature: 1.0
+num_train_epochs: 2
+per_device_train_batch_size: 8
 prompt_max_length: 128
 output_max_length: 64
 discard_regex: ["#"]
