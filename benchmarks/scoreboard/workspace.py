@@ -114,7 +114,7 @@ class Workspace:
     def aligned(self, cell: Cell) -> Result:
         """Take RAFT once through the prompts. A run on a checker skips its evaluations, and so has no verdict."""
         flags = [*self._task_flags(), "--eval_dataset_path=validation.jsonl", *self._reward_flags()]
-        batch_size = AlignConfig.defaults_for({})["raft_batch_size"]
+        batch_size = AlignConfig.defaults_for({"dataset_path": "train.jsonl"})["raft_batch_size"]
         flags.append(f"--num_raft_iteration={self.task.num_prompts // batch_size}")
         if not self.task.pipeline:
             flags += _WITHOUT_EVALUATIONS

@@ -159,11 +159,14 @@ def _finds_its_rate(flags: Flags) -> bool:
     return bool(0 < given.get("target_step", TARGET_STEP) < math.inf)
 
 
+def _has_raft_recipe(flags: Flags) -> bool:
+    is_default_run = flags.maps[0].keys().isdisjoint(OF_A_TASK)  # raft:default has settings of its own
+    return _algorithms(flags) == ["raft"] and not is_default_run
+
+
 def _is_anchored(flags: Flags) -> bool:
     given = flags.maps[0]
-    if _algorithms(flags) != ["raft"]:
-        return False
-    if given.keys().isdisjoint(OF_A_TASK):  # raft:default has a function as its reward
+    if not _has_raft_recipe(flags):
         return False
     is_asked = given.get("kl_budget") or given.get("kl_loss_coefficient")
     if not is_asked and objection(flags):
@@ -180,7 +183,7 @@ OWN_DATA = Derived("--dataset_path", "dataset_path environment", lambda flags: f
 GENERATED = Derived("tasks of reasoning_gym", _FILES, _has_generated_tasks)
 NO_MODEL = Derived("no reward model", "reward_model_or_path", lambda flags: not flags.get("reward_model_or_path"))
 NO_THRESHOLD = Derived("--discard_below none", "discard_below", lambda flags: flags.get("discard_below", 0) is None)
-RAFT = Derived("RAFT", "algorithm", lambda flags: _algorithms(flags) == ["raft"])
+RAFT = Derived("RAFT", "algorithm reward reward_model_or_path", _has_raft_recipe)
 CHECKER = Derived("a checker", "reward", has_checker)
 NO_CHECKER = Derived("no checker", "reward", lambda flags: not has_checker(flags))
 LEARNED = Derived(
@@ -317,6 +320,7 @@ ALIGN = (
     Default("num_samples_per_prompt", (), _EIGHT, "The smallest k of the paper"),
     Default("num_samples_per_prompt", (RAFT, _without("top_reward_percentage")), 4, _MORE_PROMPTS),
     Default("temperature", (RAFT,), 0.85, _DECISIONS),
+    Default("loss_distribution", (RAFT,), "sampling", _DECISIONS),
     Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
     Default("num_train_epochs", (RAFT,), 1, _MORE_PROMPTS),
     Default("per_device_train_batch_size", (RAFT, _without("gradient_accumulation_steps")), 4, _MORE_PROMPTS),
