@@ -88,19 +88,16 @@ nav:
       - CHANGELOG.md
   - Benchmarks:
       - benchmarks/README.md
-      - benchmarks/published.md
+      - benchmarks/scoreboard.md
+      - benchmarks/decisions.md
       - benchmarks/examples.md
       - benchmarks/algorithms.md
       - benchmarks/rates.md
-      - benchmarks/second_try.md
-      - benchmarks/step_size.md
       - benchmarks/paper.md
       - benchmarks/anchor.md
       - benchmarks/reward_models.md
       - benchmarks/variety.md
       - benchmarks/verdicts.md
-      - benchmarks/exploration.md
-      - benchmarks/equal_time.md
       - benchmarks/methods.md
       - benchmarks/speed.md
       - benchmarks/memory.md

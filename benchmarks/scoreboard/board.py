@@ -66,7 +66,8 @@ class Board:
         else:
             model = space.folder_of(cell) / "final"
             if not (result and model.is_dir()):
-                result = self._today | self._train(cell, space)
+                of_commit = {"commit": cell.commit, "code": None} if cell.commit else {}
+                result = self._today | of_commit | self._train(cell, space)
                 self.record.put(cell, result)
             figures = space.evaluated(cell, str(model), part)
         self.record.put(cell, self._today | result | {part: figures})

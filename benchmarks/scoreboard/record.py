@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import platform
+import shutil
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,9 +91,16 @@ def code_digest(tree: Path) -> str:
 
 def provenance(tree: Path) -> Result:
     """Describe the code and the processor that measure a cell now."""
-    command = ["git", "describe", "--always", "--abbrev=8", "--exclude=*"]
-    commit = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False).stdout.strip()
-    return {"commit": commit or "unknown", "code": code_digest(tree), "processor": _processor()}
+    commit = _git(tree, "rev-parse", "--short=8", "HEAD") or "an unknown commit"
+    if _git(tree, "status", "--porcelain", "raft"):
+        commit += " with changes"
+    return {"commit": commit, "code": code_digest(tree), "processor": _processor()}
+
+
+def _git(tree: Path, *words: str) -> str:
+    if not shutil.which("git"):
+        return ""
+    return subprocess.run(["git", *words], cwd=tree, capture_output=True, text=True, check=False).stdout.strip()
 
 
 def _processor() -> str:

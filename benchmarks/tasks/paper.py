@@ -29,7 +29,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.learning import MODEL, bits, difference, print_table
-from benchmarks.tasks.trial import raft
+from benchmarks.tasks.trial import EIGHT_RESPONSES, raft
 from raft.core.errors import UserError
 from raft.data.dialogues import parse_markup
 from raft.data.files.values import iter_values
@@ -146,6 +146,8 @@ class Experiment:
         flags += [f"--prompt_max_length={MAX_PROMPT}", f"--output_max_length={MAX_RESPONSE}"]
         flags += [f"--max_minutes={self.options.minutes}", "--num_eval_prompts=16"]  # the table has the evaluation
         script, *own = RUNS[row]
+        if script == "run_raft_align":
+            flags += [*EIGHT_RESPONSES, "--kl_budget=6"]
         adapter, merged = self.trained(row, script, *flags, *own), self.folder / "merged" / row
         if not merged.is_dir():
             self.script("run_merge_lora", f"--adapter={adapter}", "--dtype=bf16", f"--output_dir={merged}")

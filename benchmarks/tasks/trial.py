@@ -21,6 +21,8 @@ LABELS = (
     *("card_arrival", "lost_or_stolen_card", "exchange_rate", "top_up_failed", "change_pin", "request_refund"),
     *("terminate_account", "atm_support"),
 )
+EIGHT_RESPONSES = ("--raft_batch_size=16", "--num_samples_per_prompt=8", "--temperature=1")
+"""How the recorded runs against a reward model sampled. Later flags override these."""
 Rows = list[dict[str, Any]]
 Result = dict[str, Any]
 

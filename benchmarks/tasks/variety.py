@@ -19,7 +19,7 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
     sys.path.insert(0, root)
 
 from benchmarks.learning import difference, print_table
-from benchmarks.tasks.trial import raft
+from benchmarks.tasks.trial import EIGHT_RESPONSES, raft
 from raft.data.files.values import iter_values
 from raft.functional.diversity import diversity_report
 from raft.reports._verdict.measures import repeats_itself
@@ -59,7 +59,8 @@ def train(folder: Path, setting: str, flags: Sequence[str]) -> None:
     """Run ``raft align`` with a setting, on one thread."""
     length = [f"--num_raft_iteration={NUM_ITERATIONS}", "--eval_every_n_iterations=0", "--kl_loss_coefficient=0"]
     places = ["--dataset_path=train.jsonl", f"--output_dir={setting}", "--resume=auto"]
-    raft(folder, "align", *flags, *SETTINGS[setting].split(), *length, *places)
+    steps = ["--num_train_epochs=2", "--per_device_train_batch_size=8"]
+    raft(folder, "align", *EIGHT_RESPONSES, *steps, *flags, *SETTINGS[setting].split(), *length, *places)
 
 
 def final_responses(folder: Path, setting: str, flags: Sequence[str]) -> list[dict[str, Any]]:
