@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.tasks.fluency import as_sentence
-from benchmarks.tasks.trial import CONFIGS, GRANITE, SMOL_135M, Rows, rows_of
-from raft.core.resources import located
+from benchmarks.tasks.trial import CONFIGS, GRANITE, ROOT, SMOL_135M, Rows, rows_of
 
 Row = dict[str, Any]
 NUM_VALIDATION, NUM_TEST = 120, 200
@@ -103,7 +102,7 @@ TASKS = {
     "sql": Task(
         "SQL",
         "HuggingFaceTB/SmolLM2-360M-Instruct",
-        located("raft:sql_from_rows"),
+        f"{ROOT}/scripts/configs/sql_from_rows.yaml",
         ("raft:sql_rows", "raft:sql_rows", "raft:held_out_sql_rows"),
         columns=("prompt", "answer"),
         num_prompts=192,

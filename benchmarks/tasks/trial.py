@@ -29,7 +29,8 @@ Result = dict[str, Any]
 
 def rows_of(data: Path, name: str) -> Rows:
     """Read a file, which may be compressed, in a fixed random order; of Banking77, only the eight labels."""
-    path = located(name) if name.startswith("raft:") else str(next(data.glob(f"{name}*"), data / name))
+    file = data / name
+    path = located(name) if name.startswith("raft:") else str(next(file.parent.glob(f"{file.name}*"), file))
     rows: list[Any] = [row for _, row in iter_values(path)]
     Random(0).shuffle(rows)
     return [row for row in rows if row.get("category", LABELS[0]) in LABELS]

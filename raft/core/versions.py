@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
 
-FORMAT = 10
+FORMAT = 11
 """Recorded in environment.json. Formats 1 (raft 0.1.0) and 2 (0.2.0) are recognised by their settings."""
 
 _FORMAT = ContextVar("format", default=FORMAT)
@@ -83,7 +83,7 @@ class Since(Enum):
     OWN_SAMPLES = 9, "raft sft knows a model's own samples after it has been moved or merged"
     STUCK_RESPONSES = 9, "responses that are stuck on one symbol or word keep a model out of best/"
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
-    RATE_BY_RULE = 10, "RAFT with LoRA and checkers starts at the rate that suits the weights, and only lowers it"
+    PATIENT_SEARCH = 11, "the search for a rate ends only with the measurement of a whole iteration"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""

@@ -71,7 +71,7 @@ class RateSearch(StepSize):
             self._accept_rate()
         elif self._is_too_small(moved):
             self._raise_peak(moved)
-        elif self._is_large_enough(moved):  # otherwise the bounds do not tell yet
+        elif self._may_end_search and self._is_large_enough(moved):  # otherwise the bounds do not tell yet
             self._accept_rate()
 
     def _raise_peak(self, moved: float) -> None:
@@ -113,6 +113,11 @@ class RateSearch(StepSize):
     @property
     def _is_searching(self) -> bool:
         return self._state.ceiling is None
+
+    @property
+    def _may_end_search(self) -> bool:
+        """Whether the whole iteration is measured. Adam's first steps go furthest, so they overstate the others."""
+        return len(self._state.rates) >= self._num_steps
 
     def _is_too_small(self, moved: float) -> bool:
         if self._is_hidden(moved):  # it cannot show that it is large enough, so it grows as far as its bound allows

@@ -16,7 +16,6 @@ from raft.environments.episodes import acting
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy import earlier
-from raft.onpolicy._rate_search import RateSearch
 from raft.onpolicy._second_try import SecondTry, has_second_try
 from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.algorithm import Configured
@@ -132,9 +131,8 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
 
 
 def _step_control(of_format: type[StepSize], directory: RunDirectory) -> type[StepSize]:
-    """A rate that the run has not fitted to the model may be far too low, so it gets the search."""
-    is_fitted = bool(directory.learning_rate_reason)
-    return RateSearch if of_format is StepSize and not is_fitted else of_format
+    """A rate that a run of 1.4.0 has fitted to the model is only lowered."""
+    return StepSize if directory.learning_rate_reason else of_format
 
 
 def _policy(loaded: Loaded, template: ConversationTemplate, *, may_stream: bool) -> ModelSampler:

@@ -47,7 +47,7 @@ class Parts:
     check_first_rewards: Callable[..., None] = check_first_rewards
     may_stream: bool = True
     max_characters: float = MAX_CHARACTERS
-    step_size: type[StepSize] = StepSize
+    step_size: type[StepSize] = RateSearch
     compares_best: bool = True
     records_learned: bool = True
 
@@ -57,9 +57,9 @@ def _spaces_evaluations() -> bool:
 
 
 def _step_control() -> type[StepSize]:
-    if Since.RATE_BY_RULE.applies():
-        return StepSize
-    return RateSearch if Since.BOUNDED_STEPS.applies() else _Format6StepSize
+    if Since.PATIENT_SEARCH.applies():
+        return RateSearch
+    return _Format10Search if Since.BOUNDED_STEPS.applies() else _Format6StepSize
 
 
 def parts() -> Parts:
@@ -108,6 +108,14 @@ class _Format6Collector(Collector):
 
     def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         pass
+
+
+class _Format10Search(RateSearch):
+    """Can end after the first step, if the whole iteration would be large enough at that pace."""
+
+    @property
+    def _may_end_search(self) -> bool:
+        return True
 
 
 class _Format6StepSize(RateSearch):

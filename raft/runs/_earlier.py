@@ -9,10 +9,11 @@ from typing import Any
 
 from raft.core.versions import Since, rules
 
-_RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.1.0", "1.2.0", "1.3.0")  # by format
+_RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.1.0", "1.2.0", "1.3.0", "1.4.0")
+"""By format."""
 _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
-    ("the rate of RAFT with LoRA and checkers", "align", "RATE_BY_RULE"),
+    ("the search for a learning rate", "align", "PATIENT_SEARCH"),
     ("named experts and merged vision-language models", _ALL, "NAMED_WEIGHTS WHOLE_MERGE"),
     ("new tokens under ZeRO-3", "sft dpo", "ROWS_APART"),
     ("typed end tokens and votes in the data", _ALL, "PAIRS_AS_MEANT"),
