@@ -49,6 +49,7 @@ EXCLUDED = {
     "tensorboard --logdir": "a server that runs until it is stopped",
     "bash benchmarks/tasks/dpo.sh": "three full runs of commands that docs/dpo.md has",
     "benchmarks/tasks/teacher.py": "a teacher that solves questions; tests/commands/test_endpoints.py has its steps",
+    "-m benchmarks.scoreboard": "it trains real models for hours; tests/benchmarks/test_scoreboard.py",
     "benchmarks/tasks/rates.py": "its tasks name real models and public data",
     "benchmarks/tasks/reward_head.py": "its tasks name real models and public data",
     "benchmarks/tasks/update_rates.py": "its tasks name real models and public data",

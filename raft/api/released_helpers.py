@@ -69,6 +69,7 @@ class Since(Enum):
     CLASSIFIERS_BY_BODY = UNIQUE_TRACKER_NAMES = (3,)
     SCHEMAS_AS_TEXT = WHOLE_THREADS = ARROW_AS_DATASETS = CELLS_AS_SHOWN = PROMPT_SETTINGS = QUERY_AS_ANSWER = (4,)
     FITTED_SCHEDULE = OWN_PHASES = REWARDS_WITHOUT_SIGNAL = SIGNS_WITH_ENVIRONMENTS = REFUSALS_WITHOUT_SIGNAL = (4,)
+    RATE_BY_RULE = (10,)
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""
@@ -409,7 +410,7 @@ def describe(
     return probe_text.describe(found, trials, config, [Proposal(verdict, advice, command)], directory)
 
 
-def with_response_limit(config: Any, least: int, engine: Any, template: Any, prompts: Sequence[Any], guide: Any) -> Any:
+def _with_response_limit(config: Any, least: int, engine: Any, template: Any, prompts: Any, guide: Any) -> Any:
     """Sample a few responses, and lower the config's limit to what they need, but not below ``least``."""
     return _trial.with_limit(config, _trial.trial_responses(config, engine, template, prompts, guide), least, template)
 

@@ -58,7 +58,7 @@ MOVES = {
     **_names("onpolicy.algorithm_config", _HELPERS, "checker_defaults defaults_of WITH_A_CHECKER"),
     **_names("onpolicy.algorithm_config", _HELPERS, "LEARNING_RATE LORA_RATE_WITH_A_CHECKER"),
     **_names("onpolicy.step_size_config", _HELPERS, "step_size_defaults"),
-    **_names("onpolicy.task_defaults", _HELPERS, "with_response_limit"),
+    "onpolicy.task_defaults:with_response_limit": f"{_HELPERS}:_with_response_limit",
     **_names("onpolicy.config", "environments.config", "ENVIRONMENT_REWARD"),
     # From 13bec043
     **_names("onpolicy.until_correct", "api.released", "may_choose saves_time"),
@@ -303,6 +303,7 @@ _RULES_OF_839E3D97 = """
 """
 MEMBERS = {
     **{f"core.versions:Since.{name}": f"Since.{name}" for name in _RULES_OF_839E3D97.split()},
+    "core.versions:Since.RATE_BY_RULE": "Since.RATE_BY_RULE",
     "data.chat.templates:ConversationTemplate.render_chat": "render_chat",
     "endpoints.chat_endpoint:ChatEndpoint.complete": "complete",
     "onpolicy.candidates:Candidates.keeps_thoughts": "keeps_thoughts",

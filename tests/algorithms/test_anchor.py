@@ -6,6 +6,7 @@ from statistics import fmean
 
 import pytest
 import torch
+import yaml
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.algorithms.ppo_config import PpoRunConfig
@@ -34,7 +35,8 @@ def command(talkative_model, tmp_path, monkeypatch):
         f"--dataset_path {tmp_path}/rows.jsonl --reward {tmp_path}/rewards.py:letters "
         "--output_max_length 8 --eval_every_n_iterations 0 --report_to none "
         "--num_train_epochs 1 --raft_batch_size 8 --num_samples_per_prompt 4 --num_raft_iteration 2 "
-        "--learning_rate 3e-3 --lr_scheduler_type constant --no_discard_unfinished"
+        "--learning_rate 3e-3 --lr_scheduler_type constant --no_discard_unfinished "
+        "--per_device_train_batch_size 8 --temperature 1"
     )
     return lambda run, flags: f"{usual} {LEAN} --output_dir {tmp_path / run} {flags}".split()
 
@@ -108,6 +110,43 @@ def test_a_long_run_gains_and_stays_at_its_budget(command, capsys):
     assert fmean(rewards[-8:]) > 1.3 * rewards[0]
 
 
+def stored_budget(run):
+    return yaml.safe_load(Path(run, "config.yaml").read_text())["algorithm"]["kl_budget"]
+
+
+@pytest.mark.parametrize(
+    ("length", "flags", "budget"),
+    [
+        (4, "", 1),
+        (40, "", 2.4),  # 6 * 40 / 100
+        (110, "", 6),  # the run then scales it, as it does a given one
+        (4, "--kl_budget 6", 6),
+        (4, "--reward rewards.py:letters,learned=true checker=rewards.py:letters,correct=0", 6),
+    ],
+)
+def test_the_budget_of_a_learned_reward_follows_the_length_of_the_responses(command, length, flags, budget, capsys):
+    sizes = f"--output_min_length {length} --output_max_length {length} --raft_batch_size 2 --num_raft_iteration 1"
+    line = command("run", f"{sizes} {flags}")
+    if "--reward" in flags:
+        del line[line.index("--reward") : line.index("--reward") + 2]
+    else:
+        line[line.index("--reward") + 1] += ",learned=true"
+    assert cli.main(line) == 0
+    assert stored_budget("run") == budget
+    is_printed = f"--kl_budget {budget}: the first responses average {length} tokens" in capsys.readouterr().out
+    assert is_printed == (not flags)
+
+
+def test_a_resumed_or_repeated_run_keeps_its_measured_budget(command, monkeypatch):
+    line = command("run", "--output_min_length 20 --output_max_length 20 --save_every_n_iterations 1")
+    line[line.index("--reward") + 1] += ",learned=true"
+    assert cli.main([*line, "--num_raft_iteration=1", "--raft_batch_size=2"]) == 0
+    monkeypatch.setattr("raft.onpolicy._anchoring.BUDGET_TOKENS", 40)  # a new measurement would give 3
+    assert cli.main(["align", "--config", "run/config.yaml", "--output_dir", "again"]) == 0
+    assert cli.main(["align", "--output_dir", "run", "--resume", "--num_raft_iteration", "2"]) == 0
+    assert stored_budget("run") == stored_budget("again") == 1.2
+
+
 def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, tmp_path):
     kinds = {"full": "", "lora": "--use_lora"}
     halves = "--per_device_train_batch_size 3 --gradient_accumulation_steps 2"
@@ -142,26 +181,26 @@ def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, tmp_path)
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--reward raft:helpful", (0.1, 6, 8, 1)),
-        ("--dataset_path raft:prompts", (0.1, 6, 8, 1)),
-        ("--reward llm:http://127.0.0.1:1/v1,model=m --reward rule:math", (0.1, 6, 8, 1)),
-        ("--reward raft:helpful --kl_loss_coefficient 0.5", (0.5, 0, 8, 1)),
+        ("--reward raft:helpful", (0.1, 6, 4, 1)),
+        ("--dataset_path raft:prompts", (0.1, 6, 4, 1)),
+        ("--reward llm:http://127.0.0.1:1/v1,model=m --reward rule:math", (0.1, 6, 4, 1)),
+        ("--reward raft:helpful --kl_loss_coefficient 0.5", (0.5, 0, 4, 1)),
         ("--reward raft:helpful --kl_budget 0 --top_reward_percentage 0.5", (0.1, 0, 2, 1)),
-        ("--reward raft:helpful --kl_loss_coefficient 0", (0, 0, 8, 2)),
-        ("--reward raft:helpful --candidates column:gold", (0, 0, 8, 2)),
-        ("--reward raft:helpful --kl_num_responses 0", (0, 0, 8, 2)),
-        ("--reward raft:helpful --kl_num_responses 0 --use_lora", (0.1, 6, 8, 1)),
+        ("--reward raft:helpful --kl_loss_coefficient 0", (0, 0, 4, 1)),
+        ("--reward raft:helpful --candidates column:gold", (0, 0, 4, 1)),
+        ("--reward raft:helpful --kl_num_responses 0", (0, 0, 4, 1)),
+        ("--reward raft:helpful --kl_num_responses 0 --use_lora", (0.1, 6, 4, 1)),
         ("--reward raft:helpful --algorithm raft,grpo --switch_when 2", (0, 0, 8, 2)),
         ("--reward rewards.py:letters,correct=1", (0, 0, 4, 1)),
         ("--reward rule:math", (0, 0, 4, 1)),
         ("--reward rule:math --kl_budget 3", (0.1, 3, 4, 1)),
-        ("--reward rewards.py:letters,learned=true", (0.1, 6, 8, 1)),
+        ("--reward rewards.py:letters,learned=true", (0.1, 6, 4, 1)),
         ("--reward rewards.py:letters,learned=true,correct=1", (0, 0, 4, 1)),
-        ("--reward http://127.0.0.1:1,learned=True", (0.1, 6, 8, 1)),
-        ("--reward http://127.0.0.1:1,protocol=llama-factory,tokenizer=t", (0.1, 6, 8, 1)),
-        ("--reward http://127.0.0.1:1", (0, 0, 8, 2)),
-        ("--reward rewards.py:letters", (0, 0, 8, 2)),
-        ("--reward raft:helpful --kl_num_responses 0 --kl_budget 3", (0.1, 3, 8, 1)),
+        ("--reward http://127.0.0.1:1,learned=True", (0.1, 6, 4, 1)),
+        ("--reward http://127.0.0.1:1,protocol=llama-factory,tokenizer=t", (0.1, 6, 4, 1)),
+        ("--reward http://127.0.0.1:1", (0, 0, 4, 1)),
+        ("--reward rewards.py:letters", (0, 0, 4, 1)),
+        ("--reward raft:helpful --kl_num_responses 0 --kl_budget 3", (0.1, 3, 4, 1)),
         ("", (0, 0, 4, 2)),
         ("--config {}/paper_hh_llama7b.yaml", (0, 0, 32, 2)),
         ("--config {}/hh_rlhf/raft.yaml --reward raft:helpful", (0, 0, 8, 4)),

@@ -37,7 +37,7 @@ def raft(talkative_model, tmp_path, monkeypatch):
             usual += " --dataset_path rows.jsonl --reward rewards.py:length --num_eval_prompts 2 --output_max_length 8"
             usual += " --eval_every_n_iterations 0 --report_to none --output_dir run --num_train_epochs 1"
             usual += " --raft_batch_size 8 --num_raft_iteration 1 --learning_rate 0 --num_samples_per_prompt 2"
-            usual += f" --kl_num_responses 0 {LEAN}"
+            usual += f" --kl_num_responses 0 --per_device_train_batch_size 8 --temperature 1 {LEAN}"
         if command == "sft":
             usual += " --skip best checks report"
         assert cli.main([command, *usual.split(), *flags]) == code

@@ -150,7 +150,7 @@ def test_defaults_are_those_of_the_published_recipe() -> None:
     assert defaults("--use_lora") == (1.0, 5e-6, 2, loss)
     assert defaults("--learning_rate", "1e-4", "--temperature", "0.7") == (0.7, 1e-4, 2, loss)
     raft = config("--dataset_path", "prompts.jsonl", "--reward_model_or_path", "reward")
-    assert (raft.sampling.temperature, raft.training.learning_rate) == (1.0, 2e-6)
+    assert (raft.sampling.temperature, raft.training.learning_rate) == (0.85, 2e-6)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from raft.core.argument import to_yaml
 from raft.core.errors import UserError
 from raft.data.tokens.encoding import TokenRow
 from raft.models.movement import kl_since
+from raft.onpolicy import earlier
 from raft.onpolicy._rate_search import RateSearch
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.progress import Progress
@@ -55,8 +56,8 @@ def command(talkative_model, prompts, tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def by_rule(command):
-    """Make the reward a checker that passes all responses, and return the other flag that the rule needs."""
+def checked(command):
+    """Make the reward a checker that passes all responses. With LoRA, such runs of 1.4.0 followed a rule."""
     Path("rewards.py").write_text(REWARDS + "noise.correct_score = 0\n")
     return "--use_lora"
 
@@ -161,11 +162,13 @@ def test_a_fixed_rate_that_is_far_too_high_gets_one_warning(control):
     assert [WARNING in warning for warning in warnings] == [False, True, False, False, False, False]
 
 
-def test_a_run_by_the_rule_keeps_a_lowered_rate(command, by_rule, monkeypatch, capsys):
-    measuring(monkeypatch, [4, 1e-6, 1e-6])
-    assert cli.main(command("run", f"{SMALL} {by_rule}")) == 0
-    assert rates("run") == pytest.approx([6e-4, 3e-4, 3e-4, 3e-4])
-    assert "0.0006, 6 times the usual rate with LoRA, because the model's weights are large" in capsys.readouterr().out
+@pytest.mark.parametrize(
+    ("kind", "expected"), [(RateSearch, [1, 4, 4, 4, 4, 4]), (earlier._Format10Search, [1] * 6)], ids=["new", "stored"]
+)
+def test_a_large_first_step_does_not_end_the_search(kind, expected, control):
+    """Eight steps like the first would reach half of the limit, but the iteration reaches a sixteenth."""
+    means, _ = control(kind, [1 / 16, 1 / 16, 1 / 2, 1 / 2])
+    assert means == pytest.approx([2e-6 * factor for factor in expected])
 
 
 def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):
@@ -174,26 +177,27 @@ def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):
     assert rates("run") == pytest.approx([2e-6, 1e-6, 2e-6, 2e-6])
 
 
-def test_with_lora_a_reward_that_is_no_checker_keeps_the_search(command, monkeypatch):
-    measuring(monkeypatch, [1e-6] * 3)
-    assert cli.main(command("run", f"{SMALL} --use_lora")) == 0
+def test_a_checker_with_lora_searches_too_also_when_it_is_repeated_or_resumed(command, checked, monkeypatch):
+    measuring(monkeypatch, [1e-6] * 5)
+    assert cli.main(command("run", f"{SMALL} {checked} --num_raft_iteration 1 --save_every_n_iterations 1")) == 0
+    assert cli.main(["align", "--config", "run/run/config.yaml", "--output_dir", "again/run"]) == 0
+    assert cli.main(["align", "--output_dir", "run/run", "--resume", "--num_raft_iteration", "2"]) == 0
     assert rates("run") == pytest.approx([1e-4, 1e-3, 1e-3, 1e-3])
+    assert rates("again") == rates("run")[:2]
 
 
-def test_a_falling_schedule_does_not_magnify_a_step(command, by_rule, monkeypatch):
+def test_a_falling_schedule_does_not_magnify_a_step_of_the_rule(command, monkeypatch):
+    monkeypatch.setattr("raft.stages._learning_rate._reason_of_fitted_rate", lambda config, run: "as in 1.4.0")
     measuring(monkeypatch, [0.9] * 3)
-    assert cli.main(command("run", f"{SMALL} {by_rule} --lr_scheduler_type linear")) == 0
-    assert rates("run") == pytest.approx([6e-4 * (1 - step / 4) for step in range(4)])
+    assert cli.main(command("run", f"{SMALL} --lr_scheduler_type linear")) == 0
+    assert rates("run") == pytest.approx([2e-6 * (1 - step / 4) for step in range(4)])
 
 
-def test_a_resumed_run_keeps_its_control(command, by_rule, monkeypatch):
+def test_a_resumed_run_keeps_searching_from_a_given_rate(command, checked, monkeypatch):
     monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *arguments: 1e-9)
-    once = f"{SMALL} {by_rule} --num_raft_iteration 1 --save_every_n_iterations 1"
-    assert cli.main(command("rule", once)) == 0
+    once = f"{SMALL} {checked} --num_raft_iteration 1 --save_every_n_iterations 1"
     assert cli.main(command("given", f"{once} --learning_rate 1e-6 --target_step 4")) == 0
-    for name, flags in {"rule": "--learning_rate 6e-4 --target_step 4", "given": ""}.items():
-        assert cli.main(f"align --output_dir {name}/run --resume --num_raft_iteration 2 {flags}".split()) == 0
-    assert rates("rule") == pytest.approx([6e-4] * 4)
+    assert cli.main(["align", "--output_dir", "given/run", "--resume", "--num_raft_iteration", "2"]) == 0
     assert rates("given")[0] < rates("given")[1] < rates("given")[-1]
 
 
@@ -327,11 +331,11 @@ def test_other_algorithms_refuse_the_flag():
         settings("--algorithm grpo --target_step 1")
 
 
-def test_the_steps_of_lora_do_not_depend_on_its_scale(command, by_rule):
+def test_the_steps_of_lora_do_not_depend_on_its_scale(command):
     scales = {"usual": "", "small": "--lora_alpha 1", "large": "--use_rslora"}  # 1/32 and 4 times the usual one
     for name, flags in scales.items():
-        assert cli.main(command(name, f"{SMALL} {by_rule} --num_raft_iteration 1 --output_max_length 3 {flags}")) == 0
-    assert [rates(name)[0] for name in scales] == pytest.approx([6e-4, 32 * 6e-4, 6e-4 / 4], rel=0.02)
+        assert cli.main(command(name, f"{SMALL} --use_lora --num_raft_iteration 1 --output_max_length 3 {flags}")) == 0
+    assert [rates(name)[0] for name in scales] == pytest.approx([1e-4, 32 * 1e-4, 1e-4 / 4], rel=0.02)
     moved = [logged(name, "step_size/kl")[0] for name in scales]
     assert max(moved) < 10 * min(moved)  # the KL grows with the square of the scale
 

@@ -160,6 +160,7 @@ def test_the_bound_of_sampling_by_hand() -> None:
 RUN_ELSEWHERE = {
     "kill_test.py": "../runs/test_kill.py",
     "compare_commits.py": "test_compare_commits.py",
+    "__main__.py": "test_scoreboard.py",
     "wikisql_data.py": "test_wikisql_data.py",
     "families.py": "test_families_speed.py",
     "false_gains.py": "../reports/test_offline_verdict.py",

@@ -1,4 +1,4 @@
-"""RAFT has other defaults if all its rewards are checkers."""
+"""RAFT has one recipe for every reward."""
 
 from pathlib import Path
 
@@ -10,10 +10,12 @@ from raft.cli.arguments import parse
 from raft.commands.steps.steps_config import SampleConfig
 from raft.commands.task.probe import write_settings
 from raft.commands.task.probe_config import ProbeConfig
+from raft.core.argument import to_dict
+from raft.core.shared_files import flattened
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.rewards.config import RewardConfig
 
-CHECKED, OTHER = (32, 4, 1, 4), (16, 8, 2, 8)
+RECIPE, OTHER = (32, 4, 1, 4), (16, 8, 2, 8)
 REWARDS = """
 print("imported")
 
@@ -36,21 +38,43 @@ def _files(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--reward rule:math", CHECKED),
-        ("--reward checked.py:right rule:json", CHECKED),
-        ("--reward checked.py:graded,correct=1", CHECKED),
-        ("--reward checked.py:graded", OTHER),
-        ("--reward raft:helpful rule:json", (16, 8, 1, 4)),
+        ("--reward rule:math", RECIPE),
+        ("--reward checked.py:right rule:json", RECIPE),
+        ("--reward checked.py:graded,correct=1", RECIPE),
+        ("--reward checked.py:graded", RECIPE),
+        ("--reward raft:helpful rule:json", RECIPE),
         ("--reward rule:math --algorithm grpo", OTHER),
         ("--reward rule:math --top_reward_percentage 0.5 --gradient_accumulation_steps 2", (32, 2, 1, 8)),
         ("--reward rule:math --raft_batch_size 5", (5, 4, 1, 4)),
     ],
 )
-def test_defaults_follow_the_rewards(flags, expected):
+def test_the_recipe_follows_the_algorithm_and_the_flags(flags, expected):
     config = parse(AlignConfig, ["--use_lora", *flags.split()], prog="raft align")
     raft, training = config.raft, config.training
     batches = (training.num_train_epochs, training.per_device_train_batch_size)
     assert (raft.raft_batch_size, raft.k, *batches) == expected
+
+
+def changed_settings(reward, other, flags):
+    before, after = (
+        flattened(to_dict(parse(AlignConfig, ["--reward", *one.split(), *flags.split()], prog="")))
+        for one in (reward, other)
+    )
+    return {name for name in before if before[name] != after[name]} - {"reward", "reference_columns"}
+
+
+@pytest.mark.parametrize("flags", ["", "--use_lora", "--target_step 0", "--use_lora --target_step 0"])
+def test_the_kind_of_reward_decides_only_the_anchor_and_how_much_is_measured(flags):
+    for reward in ("checked.py:right", "checked.py:graded", "raft:helpful"):
+        assert not changed_settings(reward, f"{reward} rule:repetition", flags)
+    assert changed_settings("checked.py:graded", "raft:helpful", flags) == {"kl_loss_coefficient", "kl_budget"}
+    of_measuring = {"kl_num_responses", "eval_every_n_iterations"}
+    assert changed_settings("checked.py:graded", "checked.py:right", flags) == of_measuring
+
+
+def test_the_demo_keeps_its_own_settings():
+    config = parse(AlignConfig, [], prog="")
+    assert (config.sampling.temperature, config.training.num_train_epochs) == (1.0, 2)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +83,7 @@ def test_defaults_follow_the_rewards(flags, expected):
         ("reward: [rule:math]", (4, 0.85)),
         ("reward: [rule:math]\nnum_samples_per_prompt: 2", (2, 0.85)),
         ("reward: [rule:math]\ntemperature: 1.2", (4, 1.2)),
-        ("reward: [checked.py:graded]", (8, 1.0)),
+        ("reward: [checked.py:graded]", (4, 0.85)),
     ],
 )
 def test_raft_sample_takes_the_k_and_the_temperature_of_the_run(task, expected):

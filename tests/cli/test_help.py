@@ -77,5 +77,5 @@ def test_no_flag_of_the_full_help_states_its_default_twice(command):
 
 def test_the_full_help_defines_its_conditions():
     page = " ".join(help_text(class_of("align"), prog="align").split())
-    assert '"RAFT on checkers" means' in page
-    assert "with RAFT on checkers, and --target_step 0: 2e-5" in page
+    assert "A checker is a reward that knows" in page
+    assert "with RAFT, and a checker: 4" in page

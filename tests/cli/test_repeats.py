@@ -12,6 +12,7 @@ import yaml
 import raft
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
+from raft.core._choices import _checksum
 from raft.core.argument import to_dict
 from raft.core.config import LoraConfig
 from raft.core.origins import origin_of
@@ -21,7 +22,7 @@ from raft.stages import dpo
 from raft.stages.sft_config import SFTConfig
 from tests.repeats.make import HERE, STAGES, steps_of, write_inputs
 
-RELEASES = sorted(path.parent.name for path in HERE.parent.glob("releases/*/flags.txt"))
+RELEASES = sorted(path.parent.name for path in HERE.glob("*/steps.json"))
 STORED = [
     (commit, stage) for commit in RELEASES for stage in STAGES if commit != "e3029c6" or stage not in ("dpo", "ppo")
 ]
@@ -101,6 +102,23 @@ def test_a_run_of_1_3_0_still_searches_if_it_is_repeated_after_a_resume():
     shutil.copytree(HERE.parent / "releases/7c48bc65", ".", dirs_exist_ok=True)
     assert main(["align", "--resume", "--output_dir", "align_checker_stopped", "--skip", "report"]) == 0
     assert searches_its_rate(parsed("align", "align_checker_stopped/config.yaml", ""))
+
+
+@pytest.mark.parametrize("rate", [6e-4, 1e-4], ids=["large weights", "usual weights"])
+def test_a_rate_that_1_4_0_fitted_to_the_weights_never_rises(rate):
+    stored = (HERE / "d378c353/align.yaml").read_text().replace("learning_rate: 0.0006", f"learning_rate: {rate}")
+    Path("old.yaml").write_text(stored.replace(_checksum(6e-4), _checksum(rate)))
+    repeat("align", "old.yaml", "--lr_scheduler_type=constant", "--save_every_n_iterations=1", run="first")
+    repeat("align", "first/config.yaml")
+    assert main(["align", "--output_dir", "first", "--resume", "--num_raft_iteration", "3"]) == 0
+    assert steps_of("first")["learning_rate"] == pytest.approx([rate] * 3)
+    assert steps_of("again")["learning_rate"] == pytest.approx([rate] * 2)
+
+
+def test_another_reward_gets_todays_recipe():
+    config = parsed("align", HERE / "d378c353/align.yaml", "--reward raft:helpful")
+    assert (config.raft.loss_distribution, config.training.learning_rate) == ("sampling", 1e-4)
+    assert searches_its_rate(config)
 
 
 @pytest.mark.parametrize("flags", ["--eval_dataset_path pairs.jsonl", "--lora_r 4", "--model_name_or_path ./tiny"])

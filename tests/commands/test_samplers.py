@@ -126,7 +126,7 @@ def test_chat_takes_an_endpoint_with_tools(kinds, monkeypatch, capsys):
 
 
 def test_sample_with_an_environment_gives_the_episodes_and_rewards_of_a_run():
-    flags = "--environment own.py:Won --output_max_length 8"
+    flags = "--environment own.py:Won --output_max_length 8 --temperature 1"
     raft(f"{ALIGN} {flags}")
     alone = sample(
         "model", f"{flags} --dtype fp32 --raft_batch_size 2 --num_samples_per_prompt 2 --eval_dataset_path x"

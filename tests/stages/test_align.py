@@ -42,7 +42,7 @@ PLOTS = ("reward", "ranking", "kl", "diversity", "length", "entropy", "loss", "s
 MEASURED = ("time", "seconds/", "memory/")  # differ between equal runs
 ROW_KEYS = [
     "prompt_id", "sample_id", "prompt", "response", "response_tokens", "finish_reason", "columns", "scores",
-    "judges", "reward", "low_reward", "discarded", "selected",
+    "judges", "reward", "low_reward", "discarded", "selected", "sampled_with",
 ]  # fmt: skip
 # No reference policy, no evaluations between the iterations, and one batch of responses.
 LEAN = {"kl_num_responses": 0, "eval_every_n_iterations": 0, "inference_batch_size_per_device": 32}

@@ -21,6 +21,7 @@ from tests.conftest import run_raft, run_ranks
 from tests.other_programs.test_services import said, server  # noqa: F401
 
 SAMPLING = "--dataset_path prompts.jsonl --raft_batch_size 4 --num_samples_per_prompt 4 --output_max_length 8"
+SAMPLING += " --temperature 1"
 MODEL = "--model_name_or_path tiny --dtype fp32"
 TRAINING = "--learning_rate 0.01 --num_train_epochs 2 --per_device_train_batch_size 4 --lr_scheduler_type constant"
 ALIGN = f"align {MODEL} {SAMPLING} {TRAINING} --reward r.py:vowels --eval_dataset_path prompts.jsonl"
