@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from statistics import fmean
 
@@ -14,17 +13,19 @@ from benchmarks.scoreboard.record import (
     PROMPT,
     RAFT,
     SFT,
-    TEST,
     UNTRAINED,
     VALIDATION,
     Cell,
     Record,
     cells_of,
+    code_digest,
     provenance,
 )
 from benchmarks.scoreboard.tasks import TASKS
 from benchmarks.scoreboard.workspace import Workspace
 from benchmarks.tasks.trial import ROOT, Result
+
+_SAME_TIME = 0.2  # two times that differ by less than this fraction count as equal
 
 
 @dataclass
@@ -41,15 +42,16 @@ class Board:
     renews: bool = False
     _workspaces: dict[str, Workspace] = field(default_factory=dict)
 
-    @cached_property
-    def _today(self) -> Result:
-        return provenance(Path(ROOT))
-
     def is_outdated(self, cell: Cell) -> bool:
-        """Whether the package has changed since it trained a cell. The other methods do not depend on it."""
-        if cell.method not in (SFT, RAFT) or cell.commit:
+        """Whether the code has changed since it trained a cell's model, or GRPO no longer has the time of RAFT."""
+        result = self.record.get(cell)
+        if not result or cell.commit:
             return False
-        return bool(self.record.get(cell).get("code", self._today["code"]) != self._today["code"])
+        if cell.method == GRPO:
+            of_raft = self._recorded_minutes(cell.task)
+            return bool(of_raft) and abs(result.get("minutes", of_raft) / of_raft - 1) > _SAME_TIME
+        is_trained = cell.method in (SFT, RAFT) or TASKS[cell.task].pipeline is not None
+        return is_trained and result.get("code") != code_digest(Path(ROOT))
 
     def measure(self, cell: Cell, part: str) -> Result:
         """Return a cell's figures on the rows of a part. Train and evaluate only what the record lacks."""
@@ -59,7 +61,7 @@ class Board:
         if cell.method in (PROMPT, GRPO) and not cell.words:
             return self._measure_best(cell, part)
         print(f"\nscoreboard: measuring {cell.name} on the {part} rows", flush=True)
-        space = self._workspace(cell.task)
+        space, today = self._workspace(cell.task), provenance(Path(ROOT))
         if cell.method in (UNTRAINED, PROMPT):
             flags = [flag for word in cell.words for flag in space.prompts[word]]
             figures = space.evaluated(cell, space.first_model(), part, *flags)
@@ -67,10 +69,10 @@ class Board:
             model = space.folder_of(cell) / "final"
             if not (result and model.is_dir()):
                 of_commit = {"commit": cell.commit, "code": None} if cell.commit else {}
-                result = self._today | of_commit | self._train(cell, space)
+                result = today | of_commit | self._train(cell, space)
                 self.record.put(cell, result)
             figures = space.evaluated(cell, str(model), part)
-        self.record.put(cell, self._today | result | {part: figures})
+        self.record.put(cell, today | result | {part: figures})
         return figures
 
     def _workspace(self, task: str) -> Workspace:
@@ -86,10 +88,13 @@ class Board:
         return grpo.train(cell, space.task.model, rows, space.config, minutes, space.folder_of(cell))
 
     def _minutes_of_raft(self, task: str) -> float:
-        cells = cells_of(task, RAFT)
-        if not any(map(self.record.get, cells)):
-            self.measure(cells[0], TEST)
-        return fmean(result["minutes"] for result in map(self.record.get, cells) if result)
+        if not self._recorded_minutes(task):
+            self.measure(cells_of(task, RAFT)[0], VALIDATION)
+        return self._recorded_minutes(task)
+
+    def _recorded_minutes(self, task: str) -> float:
+        """Return the mean time of RAFT's seeds; 0 without any."""
+        return fmean([result["minutes"] for result in map(self.record.get, cells_of(task, RAFT)) if result] or [0])
 
     def _measure_best(self, cell: Cell, part: str) -> Result:
         """Measure the prompt, or the settings of TRL, that did best on the validation rows."""

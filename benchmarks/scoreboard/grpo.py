@@ -28,8 +28,7 @@ def cell_with(task: str, rate: float, group_size: int) -> Cell:
 
 def train(cell: Cell, model: str, rows: Rows, config: dict[str, Any], minutes: float, output: Path) -> Result:
     """Train on one thread in a new process, whose imports count as RAFT's do. Each row has its ``messages``."""
-    settings = dict(word.removeprefix("--").split("=") for word in cell.words)
-    rate, group_size = float(settings["learning_rate"]), int(settings["num_generations"])
+    rate, group_size = float(cell.settings["learning_rate"]), int(cell.settings["num_generations"])
     one_thread = patch.dict(os.environ, OMP_NUM_THREADS="1", THP_MEM_ALLOC_ENABLE="1")
     with one_thread, ProcessPoolExecutor(1, get_context("spawn")) as pool:
         return pool.submit(_train_here, model, rows, config, rate, group_size, minutes, output).result()

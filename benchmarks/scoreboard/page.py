@@ -12,6 +12,7 @@ from benchmarks.scoreboard.record import GRPO, PROMPT, RAFT, SFT, TEST, UNTRAINE
 from benchmarks.scoreboard.tasks import TASKS
 from benchmarks.tasks.trial import Result
 from raft.reports import canvas
+from raft.runs.files import write_text
 
 START, END = "<!-- python -m benchmarks.scoreboard writes this part. -->", "<!-- End of the written part. -->"
 TITLES = {UNTRAINED: "untrained", PROMPT: "best prompt", SFT: "SFT", GRPO: "TRL's GRPO", RAFT: "RAFT"}
@@ -29,7 +30,11 @@ Entries = dict[str, dict[str, list[Result]]]
 
 def write(record: Record, path: Path) -> str:
     """Rewrite the page and its picture, and the table of a README one folder above. Return the table."""
-    entries = _entries(record)
+    with record.lock:
+        return _write(_entries(record), path)
+
+
+def _write(entries: Entries, path: Path) -> str:
     table = _table(entries)
     picture = path.parent / "results/scoreboard.png"
     _draw(entries, picture)
@@ -150,4 +155,4 @@ def _replace(path: Path, text: str) -> None:
     """Replace the written part of a page, and keep the text around it."""
     before, _, rest = (path.read_text(encoding="utf-8") if path.is_file() else "").partition(START)
     after = rest.partition(END)[2] or "\n"
-    path.write_text(f"{before}{START}\n\n{text}\n\n{END}{after}", encoding="utf-8")
+    write_text(path, f"{before}{START}\n\n{text}\n\n{END}{after}")

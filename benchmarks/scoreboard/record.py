@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import platform
 import shutil
 import subprocess
@@ -13,11 +12,17 @@ from pathlib import Path
 from filelock import FileLock
 
 from benchmarks.tasks.trial import Result
-from raft.runs.files import write_jsonl
+from raft.runs.files import read_jsonl, write_jsonl
 
 UNTRAINED, PROMPT, SFT, GRPO, RAFT = METHODS = "untrained", "prompt", "sft", "grpo", "raft"
 VALIDATION, TEST = "validation", "test"
 SEEDS = (0, 1)
+_MEASURED_FILES = (
+    "raft/**/*.py",
+    "scripts/configs/sql_from_rows.yaml",
+    "benchmarks/tasks/*.yaml",
+    "benchmarks/tasks/rewards.py",
+)
 
 
 @dataclass(frozen=True)
@@ -44,6 +49,11 @@ class Cell:
         return cls(task, method, tuple(word for word in words if word and not word.startswith("@")), commit)
 
     @property
+    def settings(self) -> dict[str, str]:
+        """The values of the flags that have the form ``--name=value``."""
+        return dict(word.removeprefix("--").split("=", 1) for word in self.words if "=" in word)
+
+    @property
     def name(self) -> str:
         """The key of the cell in the record."""
         commit = [f"@{self.commit}"] if self.commit else []
@@ -63,12 +73,16 @@ class Record:
 
     path: Path
 
+    @property
+    def lock(self) -> FileLock:
+        """The lock for writing the record or a page of it."""
+        return FileLock(self.path.with_suffix(".lock"))
+
     def read(self) -> dict[str, Result]:
         """Return the results by the names of their cells."""
         if not self.path.is_file():
             return {}
-        results = map(json.loads, self.path.read_text(encoding="utf-8").splitlines())
-        return {result["cell"]: result for result in results}
+        return {result["cell"]: result for result in read_jsonl(self.path)}
 
     def get(self, cell: Cell) -> Result:
         """Return the result of a cell, which is empty if it has not been measured."""
@@ -76,15 +90,15 @@ class Record:
 
     def put(self, cell: Cell, result: Result) -> None:
         """Add or replace the result of a cell."""
-        with FileLock(self.path.with_suffix(".lock")):
+        with self.lock:
             results = self.read() | {cell.name: {"cell": cell.name} | result}
             write_jsonl(self.path, [results[name] for name in sorted(results)])
 
 
 def code_digest(tree: Path) -> str:
-    """Digest the package in a source tree, so that a change of the manual or of a test outdates no cell."""
+    """Digest the package and the tasks' configs, so that a change of the manual or of a test outdates no cell."""
     digest = hashlib.sha256()
-    for file in sorted(tree.glob("raft/**/*.py")):
+    for file in sorted(file for pattern in _MEASURED_FILES for file in tree.glob(pattern)):
         digest.update(file.relative_to(tree).as_posix().encode() + file.read_bytes())
     return digest.hexdigest()[:12]
 

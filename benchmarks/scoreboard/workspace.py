@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from benchmarks.scoreboard.record import Cell
+from benchmarks.scoreboard.record import Cell, code_digest
 from benchmarks.scoreboard.tasks import Row, Task
 from benchmarks.tasks.trial import ROOT, Result, Rows, raft, rows_of
 from raft.functional.diversity import diversity_report
@@ -100,8 +100,8 @@ class Workspace:
         return [f"--reward={self._stage('reward', *flags)}"]
 
     def _stage(self, command: str, *flags: str) -> str:
-        """Run a stage that the cells of a pipeline share, unless it has finished before."""
-        run = self.folder / f"stage-{command}"
+        """Run a stage that the cells of a pipeline share, unless today's code has finished it before."""
+        run = self.folder / f"stage-{command}-{code_digest(Path(ROOT))}"
         if not (run / "summary.json").is_file():
             self._run(command, *flags, _FP32, f"--output_dir={run}", "--overwrite_output_dir")
         return str(run / "final")
@@ -115,6 +115,8 @@ class Workspace:
         """Take RAFT once through the prompts. A run on a checker skips its evaluations, and so has no verdict."""
         flags = [*self._task_flags(), "--eval_dataset_path=validation.jsonl", *self._reward_flags()]
         batch_size = AlignConfig.defaults_for({"dataset_path": "train.jsonl"})["raft_batch_size"]
+        batch_size = int(cell.settings.get("raft_batch_size", batch_size))
+        flags += [f"--raft_batch_size={batch_size}"] if cell.commit else []  # its default may have been another
         flags.append(f"--num_raft_iteration={self.task.num_prompts // batch_size}")
         if not self.task.pipeline:
             flags += _WITHOUT_EVALUATIONS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -44,7 +45,9 @@ def raft(folder: Path, *words: str, version: str = ROOT) -> float:
     """
     with TemporaryDirectory() as checkout:
         source = find_tree(version, Path(checkout, "tree"))
-        environment, before = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}, os.times()
+        shutil.rmtree(Path(checkout, "tree/benchmarks"), ignore_errors=True)  # every commit gets today's checkers
+        paths = os.pathsep.join([str(source), ROOT])
+        environment, before = os.environ | {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}, os.times()
         subprocess.run([sys.executable, "-m", "raft", *words], cwd=folder, check=True, env=environment)
     after = os.times()
     return (after.children_user + after.children_system - before.children_user - before.children_system) / 60

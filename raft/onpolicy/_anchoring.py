@@ -45,11 +45,13 @@ def objection(flags: Mapping[str, Any]) -> str | None:
     return None
 
 
-def describe_anchor(flags: Mapping[str, Any], *, is_default: bool) -> str | None:
+def describe_anchor(flags: Mapping[str, Any], *, is_default: bool, has_open_budget: bool = False) -> str | None:
     """Describe the anchor of a run of RAFT, or say why a run that may need one has none."""
     coefficient, budget = flags["kl_loss_coefficient"], flags["kl_budget"]
     if coefficient:
         held = f"anchor: the loss holds the model near its start (--kl_loss_coefficient {coefficient:g}"
+        if has_open_budget:  # a later line has its value
+            return f"{held}, rising beyond --kl_budget)"
         unit = f"nats per response, or per {BUDGET_TOKENS} tokens if it starts with longer ones"
         return held + (f", rising beyond --kl_budget {budget:g} {unit})" if budget else ", no --kl_budget)")
     if not is_default:

@@ -185,6 +185,9 @@ NO_MODEL = Derived("no reward model", "reward_model_or_path", lambda flags: not 
 NO_THRESHOLD = Derived("--discard_below none", "discard_below", lambda flags: flags.get("discard_below", 0) is None)
 RAFT = Derived("RAFT", "algorithm reward reward_model_or_path", _has_raft_recipe)
 CHECKER = Derived("a checker", "reward", has_checker)
+KEEPS_ONE = Derived(  # the best four of four would be no selection
+    "--keep_per_prompt 1 or all", "keep_per_prompt", lambda flags: str(flags.get("keep_per_prompt", 1)) in ("1", "all")
+)
 NO_CHECKER = Derived("no checker", "reward", lambda flags: not has_checker(flags))
 LEARNED = Derived(
     "RAFT on a learned reward, such as a reward model or an LLM judge",
@@ -265,7 +268,9 @@ _RESPONSE_LIMIT = Derived(
     "measured on 16 trial responses",
     f"{_PROMPTS} stop sampling_system sampling_examples output_min_length output_max_length_from",
 )
-_BY_LENGTH = Derived(f"{KL_BUDGET:g} per 100 tokens of 16 trial responses, and at least 1", _RESPONSE_LIMIT.reads)
+_BY_LENGTH = Derived(
+    f"{KL_BUDGET:g} per 100 tokens of 16 trial responses, and at least 1", f"{_RESPONSE_LIMIT.reads} output_max_length"
+)
 _ALL_PROMPTS = Derived("enough for all prompts", _SIZE)
 _RARELY = Derived(
     "3 or more, so that evaluations sample a quarter as much as training",
@@ -318,7 +323,7 @@ ALIGN = (
     *_LIMITS,
     Default("raft_batch_size", (RAFT,), 32, _DECISIONS),
     Default("num_samples_per_prompt", (), _EIGHT, "The smallest k of the paper"),
-    Default("num_samples_per_prompt", (RAFT, _without("top_reward_percentage")), 4, _MORE_PROMPTS),
+    Default("num_samples_per_prompt", (RAFT, _without("top_reward_percentage"), KEEPS_ONE), 4, _MORE_PROMPTS),
     Default("temperature", (RAFT,), 0.85, _DECISIONS),
     Default("loss_distribution", (RAFT,), "sampling", _DECISIONS),
     Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),

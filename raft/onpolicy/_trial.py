@@ -13,7 +13,7 @@ from raft.core.origins import with_derived
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.split import spread
 from raft.engine.engine import Engine
-from raft.onpolicy._anchoring import budget_for_length
+from raft.onpolicy._anchoring import KL_BUDGET, budget_for_length
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.sampler_setup import _samples_by_layer_now
 from raft.rewards._learned import has_checker
@@ -27,6 +27,8 @@ from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
 C = TypeVar("C", bound=OnPolicyConfig)
 SET_HIGHER = ". If this model needs longer responses, set a higher limit"
 _NUM_RESPONSES = 16
+_ENOUGH_FOR_BUDGET = 400  # tokens
+_TOO_LARGE = "the model is too large to sample before vLLM starts"
 
 
 def trial_responses(
@@ -72,7 +74,7 @@ def limit_for(
 def with_limit(config: C, responses: Sequence[GeneratedResponse], least: int, template: ConversationTemplate) -> C:
     """Lower the highest limit that the run may choose to what its responses need, but not below ``least``."""
     limit = config.sampling.output_max_length  # vLLM reserves no KV cache for it
-    reason = "the longest default, because the model is too large to sample before vLLM starts"
+    reason = f"the longest default, because {_TOO_LARGE}"
     if responses:
         limit, reason = limit_for(responses, least, limit, template)
     if distributed.is_main():
@@ -92,13 +94,20 @@ def chooses_budget(config: OnPolicyConfig) -> bool:
     return has_default_budget and not has_checker(vars(config.reward))
 
 
+def for_budget(config: C) -> C:
+    """Shorten the responses of a trial that only the budget needs. That budget stops growing at 100 tokens."""
+    sampling = config.sampling
+    enough = max(_ENOUGH_FOR_BUDGET, sampling.output_min_length, sampling.output_max_length_from or 0)
+    return with_derived(config, output_max_length=min(sampling.output_max_length, enough))
+
+
 def with_budget(config: C, responses: Sequence[GeneratedResponse]) -> C:
-    """Fit ``--kl_budget`` to the responses. Without any, it stays."""
-    if not responses:
-        return config
-    length = fmean(len(response.tokens) for response in responses)
-    budget = budget_for_length(length)
-    if distributed.is_main():
+    """Fit ``--kl_budget`` to the responses."""
+    budget, reason = KL_BUDGET, f"the highest default, because {_TOO_LARGE}"
+    if responses:
+        length = fmean(len(response.tokens) for response in responses)
+        budget = budget_for_length(length)
         reason = f"the first responses average {length:.0f} tokens. A higher budget gains reward, and costs variety"
+    if distributed.is_main():
         print(f"--kl_budget {budget:g}: {reason}")
     return with_derived(config, kl_budget=budget)

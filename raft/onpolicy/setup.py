@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
@@ -94,11 +94,7 @@ def load_run(
             algorithm = algorithm.with_config(config)
         policy = load_policy(config, algorithm)
         check_policy_supported(config, policy, tokenizer, task.all_prompts)
-        trial = cache(partial(_trial.trial_responses, config, policy, template, task.prompts, task.guide))
-        if chooses_response_limit(config):
-            config = _trial.with_limit(config, trial(), least_limit, template)
-        if _trial.chooses_budget(config) and not directory.resumes:
-            config = _trial.with_budget(config, trial())
+        config = _with_trial_defaults(config, least_limit, policy, template, task, resumes=directory.resumes)
         task = replace(task, replayed=load_replayed_rows(config, template))
         models = _load_models(config, algorithm, policy, template, task)
         check_until_correct(config, models.rewards)
@@ -139,6 +135,20 @@ def load_run(
         seen=seen and _seen_so_far(seen, task, directory, made_from),
     )
     return OnPolicyRun(**assemble(loaded))
+
+
+def _with_trial_defaults(
+    config: C, least_limit: int, policy: Engine, template: ConversationTemplate, task: _Inputs, *, resumes: bool
+) -> C:
+    """Settle the limit on responses and the anchor's budget, with one trial for both."""
+    sample = partial(_trial.trial_responses, engine=policy, template=template, prompts=task.prompts, guide=task.guide)
+    responses = None
+    if chooses_response_limit(config):
+        responses = sample(config)
+        config = _trial.with_limit(config, responses, least_limit, template)
+    if resumes or not _trial.chooses_budget(config):
+        return config
+    return _trial.with_budget(config, sample(_trial.for_budget(config)) if responses is None else responses)
 
 
 @dataclass(frozen=True)

@@ -131,15 +131,16 @@ def implied_settings(
     if "eval_dataset_path" in ours - values.keys():
         implied["eval_dataset_path"] = held_out_of(",".join(texts_of(values.get("dataset_path"))))
     if "num_samples_per_prompt" in ours:
-        implied |= _sampling_of_a_run(values, own)
+        is_of_align = all(task.keys() <= {name for _, name in flags_of(AlignConfig)} for task in tasks)
+        implied |= _sampling_of_a_run(values, own, is_of_align=is_of_align)
     return implied
 
 
-def _sampling_of_a_run(values: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the number of responses and the temperature that ``raft align`` would derive from the task."""
+def _sampling_of_a_run(values: Mapping[str, Any], own: Mapping[str, Any], *, is_of_align: bool) -> dict[str, Any]:
+    """Return the number of responses and the temperature of the task's run. That of ``raft ppo`` derives neither."""
     derived: dict[str, Any] = {}
     unset = {"num_samples_per_prompt", "temperature"} - values.keys()
-    if unset and own.get("temperature") != 0:
+    if is_of_align and unset and own.get("temperature") != 0:
         derived = {name: value for name, value in of_raft(values).items() if name in unset}
     if "num_samples_per_prompt" not in own and (share := values.get("top_reward_percentage")):
         derived["num_samples_per_prompt"] = _samples_for(share)

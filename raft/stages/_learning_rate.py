@@ -41,7 +41,8 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     if reason := distributed.broadcast(_reason_of_fitted_rate(config, run)):
         run.learning_rate_reason = reason
         _say(f"learning rate: {config.training.learning_rate:g}, {reason}")
-        _say(f"--target_step {config.step.target_step:g}: the rate falls if an iteration moves the model too far")
+        if target := config.step.target_step:
+            _say(f"--target_step {target:g}: the rate falls if an iteration moves the model too far")
         return config
     if not had_rule(config) or given_settings(config).is_choice("learning_rate"):
         return config

@@ -133,8 +133,9 @@ def test_the_budget_of_a_learned_reward_follows_the_length_of_the_responses(comm
         line[line.index("--reward") + 1] += ",learned=true"
     assert cli.main(line) == 0
     assert stored_budget("run") == budget
-    is_printed = f"--kl_budget {budget}: the first responses average {length} tokens" in capsys.readouterr().out
-    assert is_printed == (not flags)
+    printed = capsys.readouterr().out
+    assert (f"--kl_budget {budget}: the first responses average {length} tokens" in printed) == (not flags)
+    assert ("--kl_budget 6 nats" in printed) == bool(flags)
 
 
 def test_a_resumed_or_repeated_run_keeps_its_measured_budget(command, monkeypatch):
@@ -145,6 +146,8 @@ def test_a_resumed_or_repeated_run_keeps_its_measured_budget(command, monkeypatc
     assert cli.main(["align", "--config", "run/config.yaml", "--output_dir", "again"]) == 0
     assert cli.main(["align", "--output_dir", "run", "--resume", "--num_raft_iteration", "2"]) == 0
     assert stored_budget("run") == stored_budget("again") == 1.2
+    assert cli.main(["align", "--config", "run/config.yaml", "--output_max_length=21", "--output_dir", "longer"]) == 0
+    assert stored_budget("longer") >= 3
 
 
 def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, tmp_path):

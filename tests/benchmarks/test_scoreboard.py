@@ -86,9 +86,9 @@ def test_it_measures_each_cell_once_and_names_those_older_than_the_code(wikisql,
     assert "Older" not in capsys.readouterr().out
 
     commands.clear()
-    main([*FOLDERS, "--trials", "wikisql raft --seed=0", "wikisql raft --temperature=0.5"])
+    main([*FOLDERS, "--trials", "wikisql raft --seed=0", "wikisql raft --raft_batch_size=16"])
     assert [words[0] for words in commands] == ["merge", "evaluate", "align", "merge", "evaluate"]
-    assert "--temperature=0.5" in commands[2]
+    assert {"--raft_batch_size=16", "--num_raft_iteration=2"} <= {*commands[2]}
     assert not any("test.jsonl" in word for words in commands for word in words)
 
 
@@ -122,6 +122,27 @@ def test_the_validation_rows_choose_the_prompt_and_the_settings_of_trl(wikisql, 
     assert "| not yet run | 33% | not yet run | 33% | 100%, 67% |" in text
     assert "RAFT minus TRL's GRPO: +50.0" in text
     assert "TRL 9.9 had `--learning_rate=3e-05 --num_generations=4`" in text
+
+
+def test_any_response_can_be_recorded(record):
+    result = {"responses": ["one\u2028two\x85three"]}
+    for name in ("sql sft", "sql raft"):
+        record.put(Cell.named(name), result)
+    assert record.get(Cell.named("sql sft")) == {"cell": "sql sft"} | result
+
+
+def test_the_references_of_snips_are_calls(commands, record, talkative_model, monkeypatch):
+    monkeypatch.setitem(tasks.TASKS, "snips", replace(tasks.TASKS["snips"], model=str(talkative_model)))
+    tool = {"type": "function", "function": {"name": "f", "parameters": {"type": "object", "properties": {}}}}
+    answers = [[{"name": "f", "arguments": {"a": 1}}], []]
+    for part in ("train", "validation", "test"):
+        rows = [{"query": f"{part} {i}", "tools": [tool], "answers": calls} for i, calls in enumerate(answers)]
+        write_jsonl(Path(f"data/snips/{part}.jsonl"), rows)
+    main([*FOLDERS, "--trials", "snips sft"])
+    chats = [row["messages"] for row in read_jsonl(Path("runs/snips/references.jsonl"))]
+    targets = {user["content"]: answer for user, answer in chats}
+    assert targets["train 0"]["tool_calls"][0]["function"] == {"name": "f", "arguments": '{"a": 1}'}
+    assert targets["train 1"] == {"role": "assistant", "content": "None of my tools can do that."}
 
 
 def test_a_pipeline_runs_its_first_stages_once(commands, record, talkative_model, tiny_reward_model, monkeypatch):

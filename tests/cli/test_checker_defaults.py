@@ -45,6 +45,8 @@ def _files(tmp_path, monkeypatch):
         ("--reward raft:helpful rule:json", RECIPE),
         ("--reward rule:math --algorithm grpo", OTHER),
         ("--reward rule:math --top_reward_percentage 0.5 --gradient_accumulation_steps 2", (32, 2, 1, 8)),
+        ("--reward raft:helpful --keep_per_prompt 4", (32, 8, 1, 4)),
+        ("--reward rule:math --keep_per_prompt all", RECIPE),
         ("--reward rule:math --raft_batch_size 5", (5, 4, 1, 4)),
     ],
 )
@@ -92,6 +94,12 @@ def test_raft_sample_takes_the_k_and_the_temperature_of_the_run(task, expected):
     run = parse(AlignConfig, ["--config", "task.yaml"], prog="raft align")
     assert (config.step.num_samples_per_prompt, config.sampling.temperature) == expected
     assert (run.raft.k, run.sampling.temperature) == expected
+
+
+def test_raft_sample_does_not_give_the_recipe_to_a_task_of_ppo():
+    Path("ppo.yaml").write_text("dataset_path: raft:sums\nreward: [raft:helpful]\ncritic_learning_rate: 1.0e-5\n")
+    config = parse(SampleConfig, ["--config", "ppo.yaml", "--output_file", "out.jsonl"], prog="raft sample")
+    assert config.sampling.temperature == 1.0
 
 
 def test_a_config_object_gets_them_for_the_flags_that_it_was_not_given():
