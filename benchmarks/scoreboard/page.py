@@ -137,7 +137,8 @@ def _draw(entries: Entries, path: Path) -> None:
             for result in methods[method]
         ]
         if points:
-            axes.scatter(*zip(*points, strict=True), c=colour, marker=marker, label=TITLES[method], zorder=3)
+            scores, places = zip(*points, strict=True)
+            axes.scatter(scores, places, c=colour, marker=marker, label=TITLES[method], zorder=3)
     canvas.dress(axes, "Score on the test rows, % (RAFT has a point for each seed)")
     axes.set_yticks(range(len(entries)), map(_label, entries))
     axes.set(xlim=(0, 103), ylim=(max(1, len(entries)) - 0.5, -0.5))

@@ -74,8 +74,8 @@ class Repeat:
 
     @property
     def _measured(self) -> set[str]:
-        """The flags that a run may work out when it starts, unless they are given. Each run explains its rate."""
-        return {row.flag for row in self.table if row.is_measured or row.flag == "learning_rate"}
+        """The flags that a run may work out when it starts, unless they are given."""
+        return {row.flag for row in self.table if row.is_measured}
 
     def _could_differ(self, name: str, value: Any, fresh: Given) -> bool:
         return name in self._measured or value != fresh.get(name, self.schema.flags[name].default)

@@ -235,7 +235,7 @@ def rate_scale(flags: Mapping[str, Any]) -> float:
 
 
 def first_raft_rate(flags: Mapping[str, Any]) -> float:
-    """Return the rate from which RAFT searches."""
+    """Return the rate from which RAFT searches, for weights of the usual size."""
     rate = FIRST_RATE["lora" if flags.get("use_lora") else "full"]
     return float(flags["target_step"] / TARGET_STEP * rate_scale(flags) * rate)
 
@@ -281,6 +281,7 @@ _ENOUGH_STEPS = Derived("enough for 150 steps, up to 5", "")
 _WITHIN_CONTEXT = Derived("1,024, or more for long rows, within the model's context", f"{_PROMPTS} overlong")
 _OF_REWARD_MODEL = Derived("512, or more for long pairs", f"{_PROMPTS} overlong")
 _SCALED = Derived("up to 6 times the usual rate", "")
+_SCALED_AT_FIRST = Derived("up to 6 times the usual rate at first", "")
 _SCALED_FOR_SFT = Derived("up to 15 times the usual rate", "")
 _MORE = Derived("up to 20", "")
 _REFERENCES = Derived("those that the rewards read", "reward judge")
@@ -346,6 +347,7 @@ ALIGN = (
     Default("learning_rate", (DPO_FIRST, LORA), 5e-6, _LORA_NEEDS_MORE),
     Default("learning_rate", (RAFT, LORA), 1e-4, "At 5e-4, some models got worse"),
     Default("learning_rate", (ADAPTING,), _FIRST, "Scaled by --target_step / 4, and by LoRA's effective scale"),
+    Default("learning_rate", (ADAPTING, LORA, LARGE_WEIGHTS), _SCALED_AT_FIRST, _DECISIONS),
     Default("switch_learning_rate", (SWITCH, _without("learning_rate")), _OF_SECOND, "Each algorithm has its own"),
     *_TIME,
 )

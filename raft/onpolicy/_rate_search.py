@@ -1,6 +1,7 @@
 """The search for a learning rate, which can also raise it.
 
-Every run of RAFT searches, unless its rate is fixed. benchmarks/decisions.md has the evidence.
+Every run of RAFT searches, unless its rate is fixed. ``raft.stages._learning_rate`` chooses the first rate, and
+benchmarks/decisions.md has the evidence.
 
     above --target_step times the justified KL    the rate falls
     below a quarter of that                       the rate rises

@@ -15,7 +15,7 @@ from raft.core._open_defaults import is_open
 from raft.core.config import StageConfig
 from raft.core.origins import Given, given_settings, with_derived, with_origins
 from raft.models._weight_size import weight_size
-from raft.onpolicy._defaults import derive, usual
+from raft.onpolicy._defaults import derive, first_raft_rate, usual
 from raft.onpolicy._rate_search import had_rule, searches_its_rate
 from raft.onpolicy.config import AlignConfig
 from raft.runs.formats import ENVIRONMENT
@@ -37,13 +37,28 @@ def with_learning_rate(config: C, run: RunDirectory, *, num_pairs: int = 0, num_
 
 
 def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
-    """Keep the fitted rate of a run of 1.4.0 that is resumed or repeated. Record that a run like it searches."""
+    """Settle the rate from which RAFT searches. A run of 1.4.0 that only lowered its rate continues to do so."""
     if reason := distributed.broadcast(_reason_of_fitted_rate(config, run)):
         run.learning_rate_reason = reason
         _say(f"learning rate: {config.training.learning_rate:g}, {reason}")
         if target := config.step.target_step:
             _say(f"--target_step {target:g}: the rate falls if an iteration moves the model too far")
         return config
+    if scales_first_rate(config) and not run.resumes:
+        first_rate, reason = distributed.broadcast(_by_rule(config, run, 0, 0))
+        config = with_derived(config, learning_rate=first_rate)
+        _say(f"learning rate: starts at {first_rate:g}, {reason}")
+        _say(f"--target_step {config.step.target_step:g}: the rate then follows the measured steps")
+    return _marked_as_searched(config)
+
+
+def scales_first_rate(config: AlignConfig) -> bool:
+    """Whether the search starts at the rate that suits the weights. Without LoRA, it starts far below any such rate."""
+    return config.step.target_step > 0 and config.lora.use_lora and is_open(config, "learning_rate")
+
+
+def _marked_as_searched(config: AlignConfig) -> AlignConfig:
+    """Record the search in config.yaml, where a repeat would otherwise take the run for one of 1.4.0."""
     if not had_rule(config) or given_settings(config).is_choice("learning_rate"):
         return config
     rate = Given({"learning_rate": config.training.learning_rate}, "searched")
@@ -70,6 +85,8 @@ def _stored_reason(run: RunDirectory) -> str:
 
 def usual_rate(config: Any) -> float:
     """Return the rate of a stage for weights of the usual size."""
+    if isinstance(config, AlignConfig):
+        return first_raft_rate(vars(config.lora) | vars(config.step))
     rows = [row for row in config.defaults if row.flag == "learning_rate"]
     return float((usual(rows) | derive(rows, vars(config.lora)))["learning_rate"])
 

@@ -46,6 +46,7 @@ from raft.runs._stored_run import as_written
 from raft.runs.nodes import other_input, refuse_difference
 from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
 from raft.runs.trackers import check_trackers_installed, open_trackers
+from raft.stages._learning_rate import scales_first_rate
 from raft.stages._reporting import write_reports
 
 C = TypeVar("C", bound=StageConfig)
@@ -225,7 +226,7 @@ def unused_flags(config: Any) -> Iterator[str]:
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
-        if searches_its_rate(config):
+        if searches_its_rate(config) and not scales_first_rate(config):
             origins = origin_of(config, "learning_rate"), origin_of(config, "target_step")
             scale = rate_scale(vars(config.lora))
             yield describe_step_size(config.step.target_step, training.learning_rate, *origins, scale)

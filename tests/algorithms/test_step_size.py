@@ -177,13 +177,16 @@ def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):
     assert rates("run") == pytest.approx([2e-6, 1e-6, 2e-6, 2e-6])
 
 
-def test_a_checker_with_lora_searches_too_also_when_it_is_repeated_or_resumed(command, checked, monkeypatch):
+def test_a_checker_with_lora_searches_too_also_when_it_is_repeated_or_resumed(command, checked, monkeypatch, capsys):
     measuring(monkeypatch, [1e-6] * 5)
     assert cli.main(command("run", f"{SMALL} {checked} --num_raft_iteration 1 --save_every_n_iterations 1")) == 0
     assert cli.main(["align", "--config", "run/run/config.yaml", "--output_dir", "again/run"]) == 0
     assert cli.main(["align", "--output_dir", "run/run", "--resume", "--num_raft_iteration", "2"]) == 0
-    assert rates("run") == pytest.approx([1e-4, 1e-3, 1e-3, 1e-3])
+    assert rates("run") == pytest.approx([6e-4, 1e-3, 1e-3, 1e-3])
     assert rates("again") == rates("run")[:2]
+    printed = capsys.readouterr().out
+    assert "starts at 0.0006, 6 times the usual rate with LoRA, because the model's weights are large" in printed
+    assert "starts at 0.0001" not in printed
 
 
 def test_a_falling_schedule_does_not_magnify_a_step_of_the_rule(command, monkeypatch):
@@ -335,7 +338,7 @@ def test_the_steps_of_lora_do_not_depend_on_its_scale(command):
     scales = {"usual": "", "small": "--lora_alpha 1", "large": "--use_rslora"}  # 1/32 and 4 times the usual one
     for name, flags in scales.items():
         assert cli.main(command(name, f"{SMALL} --use_lora --num_raft_iteration 1 --output_max_length 3 {flags}")) == 0
-    assert [rates(name)[0] for name in scales] == pytest.approx([1e-4, 32 * 1e-4, 1e-4 / 4], rel=0.02)
+    assert [rates(name)[0] for name in scales] == pytest.approx([6e-4, 32 * 6e-4, 6e-4 / 4], rel=0.02)
     moved = [logged(name, "step_size/kl")[0] for name in scales]
     assert max(moved) < 10 * min(moved)  # the KL grows with the square of the scale
 
