@@ -11,7 +11,7 @@ from raft.rewards._learned import RATER, learned_in, specs_in
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
 SFT_COEFFICIENT = 1.0
 BUDGET_TOKENS = 100
-_LEAST_BUDGET = 1.0  # lets the selection decide a few tokens of even the shortest response
+LEAST_BUDGET = 1.5  # with less, the anchor keeps alive the very responses that the reward rejects
 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
@@ -24,7 +24,7 @@ def budget_for_length(length: float) -> float:
 
     Variety is lost token by token, so short responses get the same nats per token as long ones.
     """
-    return round(min(KL_BUDGET, max(_LEAST_BUDGET, KL_BUDGET * length / BUDGET_TOKENS)), 1)
+    return round(min(KL_BUDGET, max(LEAST_BUDGET, KL_BUDGET * length / BUDGET_TOKENS)), 1)
 
 
 def scaled_budget(budget: float, initial_length: float) -> float:

@@ -18,7 +18,14 @@ from typing import Any
 from raft.core.config import LoraConfig, TrainingConfig
 from raft.core.resources import GYM, held_out_of
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS
-from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, SFT_COEFFICIENT, has_learned_reward, objection
+from raft.onpolicy._anchoring import (
+    KL_BUDGET,
+    KL_COEFFICIENT,
+    LEAST_BUDGET,
+    SFT_COEFFICIENT,
+    has_learned_reward,
+    objection,
+)
 from raft.onpolicy._teachers import TEACHERS
 from raft.onpolicy.needs import ONLINE_DPO, needs_of
 from raft.rewards._learned import has_checker
@@ -269,7 +276,8 @@ _RESPONSE_LIMIT = Derived(
     f"{_PROMPTS} stop sampling_system sampling_examples output_min_length output_max_length_from",
 )
 _BY_LENGTH = Derived(
-    f"{KL_BUDGET:g} per 100 tokens of 16 trial responses, and at least 1", f"{_RESPONSE_LIMIT.reads} output_max_length"
+    f"{KL_BUDGET:g} per 100 tokens of 16 trial responses, and at least {LEAST_BUDGET:g}",
+    f"{_RESPONSE_LIMIT.reads} output_max_length",
 )
 _ALL_PROMPTS = Derived("enough for all prompts", _SIZE)
 _RARELY = Derived(
