@@ -11,7 +11,7 @@ from raft.rewards._learned import RATER, learned_in, specs_in
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
 SFT_COEFFICIENT = 1.0
 BUDGET_TOKENS = 100
-LEAST_BUDGET = 1.5  # with less, the anchor keeps alive the very responses that the reward rejects
+LEAST_BUDGET = 3.0  # with less, the anchor keeps alive the very responses that the reward rejects
 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:

@@ -117,8 +117,8 @@ def stored_budget(run):
 @pytest.mark.parametrize(
     ("length", "flags", "budget"),
     [
-        (4, "", 1.5),
-        (40, "", 2.4),  # 6 * 40 / 100
+        (4, "", 3),
+        (70, "", 4.2),  # 6 * 70 / 100
         (110, "", 6),  # the run then scales it, as it does a given one
         (4, "--kl_budget 6", 6),
         (4, "--reward rewards.py:letters,learned=true checker=rewards.py:letters,correct=0", 6),
@@ -139,15 +139,15 @@ def test_the_budget_of_a_learned_reward_follows_the_length_of_the_responses(comm
 
 
 def test_a_resumed_or_repeated_run_keeps_its_measured_budget(command, monkeypatch):
-    line = command("run", "--output_min_length 30 --output_max_length 30 --save_every_n_iterations 1")
+    line = command("run", "--output_min_length 4 --output_max_length 4 --save_every_n_iterations 1")
     line[line.index("--reward") + 1] += ",learned=true"
     assert cli.main([*line, "--num_raft_iteration=1", "--raft_batch_size=2"]) == 0
-    monkeypatch.setattr("raft.onpolicy._anchoring.BUDGET_TOKENS", 40)  # a new measurement would give 4.5
+    monkeypatch.setattr("raft.onpolicy._anchoring.BUDGET_TOKENS", 5)  # a new measurement would give 4.8
     assert cli.main(["align", "--config", "run/config.yaml", "--output_dir", "again"]) == 0
     assert cli.main(["align", "--output_dir", "run", "--resume", "--num_raft_iteration", "2"]) == 0
-    assert stored_budget("run") == stored_budget("again") == 1.8
-    assert cli.main(["align", "--config", "run/config.yaml", "--output_max_length=31", "--output_dir", "longer"]) == 0
-    assert stored_budget("longer") >= 4.5
+    assert stored_budget("run") == stored_budget("again") == 3
+    assert cli.main(["align", "--config", "run/config.yaml", "--output_max_length=5", "--output_dir", "longer"]) == 0
+    assert stored_budget("longer") >= 4.8
 
 
 def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, tmp_path):
