@@ -34,7 +34,7 @@ CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english,label=P
 UNTRAINED, NUM_TEXTS = "untrained:0:0", 64
 SETTINGS = {
     "default": "",
-    "no-anchor": "--kl_loss_coefficient 0 --kl_budget 0 --num_train_epochs 2 --per_device_train_batch_size 8",
+    "no-anchor": "--kl_loss_coefficient 0 --num_train_epochs 2 --per_device_train_batch_size 8",
     "k4": "--num_samples_per_prompt 4",
     "k4-two-epochs": "--num_samples_per_prompt 4 --num_train_epochs 2",
     "k4-top": "--num_samples_per_prompt 4 --collection_strategy top",
@@ -77,7 +77,7 @@ def perplexity(model: Any, tokenizer: Any, rows: Sequence[dict[str, str]]) -> fl
 def trained(task: str, run: Path, flags: Sequence[str]) -> Result:
     """Train an adapter on one thread."""
     setting, num_iterations, seed = run.name.rsplit("-", 2)
-    own = [*EIGHT_RESPONSES, "--kl_budget=6", *SETTINGS[setting].split()]
+    own = [*EIGHT_RESPONSES, *SETTINGS[setting].split()]
     own += [f"--num_raft_iteration={num_iterations}", f"--seed={seed}", "--use_lora"]
     own += [f"--model_name_or_path={MODELS[task]}", "--dataset_path=train.jsonl", "--no_discard_unfinished"]
     own += [f"--num_eval_prompts={VALIDATION[task][2]}", "--eval_every_n_iterations=0"]

@@ -147,7 +147,7 @@ class Experiment:
         flags += [f"--max_minutes={self.options.minutes}", "--num_eval_prompts=16"]  # the table has the evaluation
         script, *own = RUNS[row]
         if script == "run_raft_align":
-            flags += [*EIGHT_RESPONSES, "--kl_budget=6"]
+            flags += EIGHT_RESPONSES
         adapter, merged = self.trained(row, script, *flags, *own), self.folder / "merged" / row
         if not merged.is_dir():
             self.script("run_merge_lora", f"--adapter={adapter}", "--dtype=bf16", f"--output_dir={merged}")

@@ -36,7 +36,7 @@ from raft.environments.sessions import _is_text_blocks
 from raft.functional import diversity
 from raft.internals.patching import patched
 from raft.models.kv_cache import cache_bytes
-from raft.onpolicy import _defaults, _trial, scoring, setup
+from raft.onpolicy import _defaults, scoring, setup
 from raft.onpolicy._defaults import derive
 from raft.onpolicy._task import Task
 from raft.reports import probe_text
@@ -408,11 +408,6 @@ def describe(
 ) -> str:
     """Return the output of ``raft probe`` for one verdict."""
     return probe_text.describe(found, trials, config, [Proposal(verdict, advice, command)], directory)
-
-
-def _with_response_limit(config: Any, least: int, engine: Any, template: Any, prompts: Any, guide: Any) -> Any:
-    """Sample a few responses, and lower the config's limit to what they need, but not below ``least``."""
-    return _trial.with_limit(config, _trial.trial_responses(config, engine, template, prompts, guide), least, template)
 
 
 def checker_defaults(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -58,7 +58,6 @@ MOVES = {
     **_names("onpolicy.algorithm_config", _HELPERS, "checker_defaults defaults_of WITH_A_CHECKER"),
     **_names("onpolicy.algorithm_config", _HELPERS, "LEARNING_RATE LORA_RATE_WITH_A_CHECKER"),
     **_names("onpolicy.step_size_config", _HELPERS, "step_size_defaults"),
-    "onpolicy.task_defaults:with_response_limit": f"{_HELPERS}:_with_response_limit",
     **_names("onpolicy.config", "environments.config", "ENVIRONMENT_REWARD"),
     # From 13bec043
     **_names("onpolicy.until_correct", "api.released", "may_choose saves_time"),

@@ -11,20 +11,11 @@ from raft.rewards._learned import RATER, learned_in, specs_in
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
 SFT_COEFFICIENT = 1.0
 BUDGET_TOKENS = 100
-LEAST_BUDGET = 3.0  # with less, the anchor keeps alive the very responses that the reward rejects
 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
     """Whether a part of the reward is learned, and is not a checker."""
     return RATER in learned_in(flags, "reward").values()
-
-
-def budget_for_length(length: float) -> float:
-    """Return the default ``--kl_budget`` of a learned reward, for responses with this mean number of tokens.
-
-    Variety is lost token by token, so short responses get the same nats per token as long ones.
-    """
-    return round(min(KL_BUDGET, max(LEAST_BUDGET, KL_BUDGET * length / BUDGET_TOKENS)), 1)
 
 
 def scaled_budget(budget: float, initial_length: float) -> float:
@@ -45,13 +36,11 @@ def objection(flags: Mapping[str, Any]) -> str | None:
     return None
 
 
-def describe_anchor(flags: Mapping[str, Any], *, is_default: bool, has_open_budget: bool = False) -> str | None:
+def describe_anchor(flags: Mapping[str, Any], *, is_default: bool) -> str | None:
     """Describe the anchor of a run of RAFT, or say why a run that may need one has none."""
     coefficient, budget = flags["kl_loss_coefficient"], flags["kl_budget"]
     if coefficient:
         held = f"anchor: the loss holds the model near its start (--kl_loss_coefficient {coefficient:g}"
-        if has_open_budget:  # a later line has its value
-            return f"{held}, rising beyond --kl_budget)"
         unit = f"nats per response, or per {BUDGET_TOKENS} tokens if it starts with longer ones"
         return held + (f", rising beyond --kl_budget {budget:g} {unit})" if budget else ", no --kl_budget)")
     if not is_default:

@@ -2,8 +2,8 @@
 
 A row is ``Default(flag, when, value, why)``, and later rows override earlier ones. ``--help`` and docs/defaults.md are
 made from these rows: run scripts/write_defaults.py after a change. A value without a function is only described here.
-``task_defaults.py`` and ``_trial.py`` measure the limits and the KL budget, ``raft.stages._learning_rate`` the rates,
-and ``raft.stages._sft`` the steps and the anchor of SFT.
+``task_defaults.py`` measures the limits, ``raft.stages._learning_rate`` the rates, and ``raft.stages._sft`` the steps
+and the anchor of SFT.
 """
 
 from __future__ import annotations
@@ -18,14 +18,7 @@ from typing import Any
 from raft.core.config import LoraConfig, TrainingConfig
 from raft.core.resources import GYM, held_out_of
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS
-from raft.onpolicy._anchoring import (
-    KL_BUDGET,
-    KL_COEFFICIENT,
-    LEAST_BUDGET,
-    SFT_COEFFICIENT,
-    has_learned_reward,
-    objection,
-)
+from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, SFT_COEFFICIENT, has_learned_reward, objection
 from raft.onpolicy._teachers import TEACHERS
 from raft.onpolicy.needs import ONLINE_DPO, needs_of
 from raft.rewards._learned import has_checker
@@ -195,7 +188,6 @@ CHECKER = Derived("a checker", "reward", has_checker)
 KEEPS_ONE = Derived(  # the best four of four would be no selection
     "--keep_per_prompt 1 or all", "keep_per_prompt", lambda flags: str(flags.get("keep_per_prompt", 1)) in ("1", "all")
 )
-NO_CHECKER = Derived("no checker", "reward", lambda flags: not has_checker(flags))
 LEARNED = Derived(
     "RAFT on a learned reward, such as a reward model or an LLM judge",
     " ".join(["algorithm use_lora kl_num_responses kl_coefficient", *OF_A_TASK, *TEACHERS]),
@@ -275,10 +267,6 @@ _RESPONSE_LIMIT = Derived(
     "measured on 16 trial responses",
     f"{_PROMPTS} stop sampling_system sampling_examples output_min_length output_max_length_from",
 )
-_BY_LENGTH = Derived(
-    f"{KL_BUDGET:g} per 100 tokens of 16 trial responses, and at least {LEAST_BUDGET:g}",
-    f"{_RESPONSE_LIMIT.reads} output_max_length",
-)
 _ALL_PROMPTS = Derived("enough for all prompts", _SIZE)
 _RARELY = Derived(
     "3 or more, so that evaluations sample a quarter as much as training",
@@ -344,7 +332,6 @@ ALIGN = (
     Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
     Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
     Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _DECISIONS),
-    Default("kl_budget", (LEARNED, NO_CHECKER, _without("kl_loss_coefficient")), _BY_LENGTH, _DECISIONS),
     Default("kl_loss_coefficient", (FREE_TEXT,), Derived(f"{KL_COEFFICIENT:g}", ""), "The checker may accept nonsense"),
     Default("kl_budget", (FREE_TEXT, _without("kl_loss_coefficient")), Derived(f"{KL_BUDGET:g}", ""), _DECISIONS),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
@@ -33,7 +32,7 @@ from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase
-from raft.onpolicy import _trial, earlier
+from raft.onpolicy import earlier
 from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.assembly import Loaded, assemble
@@ -50,7 +49,7 @@ from raft.onpolicy.progress import Progress
 from raft.onpolicy.reporter import Reporter
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.sampler_setup import check_policy_supported, load_sampler
-from raft.onpolicy.task_defaults import chooses_response_limit, fitted_to_longest_responses
+from raft.onpolicy.task_defaults import chooses_response_limit, fitted_to_longest_responses, with_response_limit
 from raft.onpolicy.task_setup import _Inputs, settle_task
 from raft.onpolicy.task_setup import load_run_agent as load_run_agent
 from raft.onpolicy.until_correct import check_until_correct
@@ -94,7 +93,8 @@ def load_run(
             algorithm = algorithm.with_config(config)
         policy = load_policy(config, algorithm)
         check_policy_supported(config, policy, tokenizer, task.all_prompts)
-        config = _with_trial_defaults(config, least_limit, policy, template, task, resumes=directory.resumes)
+        if chooses_response_limit(config):
+            config = with_response_limit(config, least_limit, policy, template, task.prompts, task.guide)
         task = replace(task, replayed=load_replayed_rows(config, template))
         models = _load_models(config, algorithm, policy, template, task)
         check_until_correct(config, models.rewards)
@@ -135,20 +135,6 @@ def load_run(
         seen=seen and _seen_so_far(seen, task, directory, made_from),
     )
     return OnPolicyRun(**assemble(loaded))
-
-
-def _with_trial_defaults(
-    config: C, least_limit: int, policy: Engine, template: ConversationTemplate, task: _Inputs, *, resumes: bool
-) -> C:
-    """Settle the limit on responses and the anchor's budget, with one trial for both."""
-    sample = partial(_trial.trial_responses, engine=policy, template=template, prompts=task.prompts, guide=task.guide)
-    responses = None
-    if chooses_response_limit(config):
-        responses = sample(config)
-        config = _trial.with_limit(config, responses, least_limit, template)
-    if resumes or not _trial.chooses_budget(config):
-        return config
-    return _trial.with_budget(config, sample(_trial.for_budget(config)) if responses is None else responses)
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
 from transformers import AutoModelForCausalLM
@@ -19,19 +20,26 @@ from raft.core.origins import is_given, with_derived
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
+from raft.data.split import spread
+from raft.engine.engine import Engine
 from raft.models.loading import max_context_length
 from raft.models.lora import load_merged_config
 from raft.onpolicy._task import Task
-from raft.onpolicy._trial import SET_HIGHER, first_responses, limit_for
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.earlier import _spaces_evaluations
+from raft.onpolicy.sampler_setup import _samples_by_layer_now
 from raft.rewards._learned import has_checker
-from raft.rollout.length_limits import _is_chosen
-from raft.rollout.prompts import Prompt
-from raft.rollout.samplers.interface import Sampler
+from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.length_limits import _is_chosen, response_limit
+from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.prompts import Guide, Prompt
+from raft.rollout.samplers.interface import UNLIMITED, Draw, Sampler
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
 
 C = TypeVar("C", bound=OnPolicyConfig)
+_NUM_FIRST_RESPONSES = 16
 _LONGEST_ON_CPU, _LONGEST_ON_GPU = 256, 1024  # tokens; longer responses could turn a run of minutes into one of hours
+_SET_HIGHER = ". If this model needs longer responses, set a higher limit"
 _TRAINING_PER_HELD_OUT = 8  # responses that a run with --max_minutes samples for each held-out one
 _CHECKED_PER_HELD_OUT = 4  # the same for any run with checkers, whose training samples show its accuracy too
 
@@ -65,7 +73,7 @@ def with_budget_defaults(config: C, num_prompts: int, num_held_out: int) -> C:
 
 
 def _may_evaluate_rarely(config: OnPolicyConfig) -> bool:
-    """Whether this is a new run of RAFT with a checker, in which no evaluation decides when to stop or what stays."""
+    """Whether this is a new run of RAFT with a checker, where no evaluation decides when to stop or what to keep."""
     if not isinstance(config, AlignConfig) or not _spaces_evaluations():
         return False
     stopping = config.stopping
@@ -116,6 +124,35 @@ def with_longest_responses(config: C, longest_prompt: int, *, on_gpu: bool) -> C
     return with_derived(config, output_max_length=max(config.sampling.output_max_length, longest))
 
 
+def with_response_limit(
+    config: C, least: int, engine: Engine, template: ConversationTemplate, prompts: Sequence[Prompt], guide: Guide
+) -> C:
+    """Sample a few responses, and lower the limit of :func:`with_longest_responses` to what they need.
+
+    The built-in sampler generates them, because vLLM needs the limit to start. If it would have to gather each layer
+    for each token, a run with vLLM keeps the highest limit, for which vLLM reserves no KV cache.
+
+    Args:
+        least: the lowest limit to choose.
+        prompts: to train on.
+    """
+    sampling, by_layer = config.sampling, _samples_by_layer_now(config, engine)
+    if by_layer and config.backend.rollout_backend == "vllm":
+        if distributed.is_main():
+            reason = "the longest default, because the model is too large to sample before vLLM starts"
+            print(f"--output_max_length {sampling.output_max_length}: {reason}")
+        return config
+    size = sampling.inference_batch_size_per_device or _NUM_FIRST_RESPONSES
+    running = Running(NativeBackend(template.tokenizer), size, may_stream=False)
+    weights = partial(engine.generating, by_layer=by_layer)
+    sampler = ModelSampler(template, LiveModel(running, weights, UNLIMITED))
+    guided = [guide.applied(prompt, template) for prompt in spread(prompts, _NUM_FIRST_RESPONSES)]
+    limit, reason = _needed_by(sampler, guided, sampling.for_training(), least=least, seed=config.run.seed)
+    if distributed.is_main():
+        print(f"--output_max_length {limit}: {reason}")
+    return with_derived(config, output_max_length=limit)
+
+
 def _with_common_limit(config: C, asked: Mapping[str, tuple[Sampler, Sequence[Prompt]]], room: int) -> C:
     """Choose one limit on responses for an evaluation: the highest that a run would choose for any of its samplers.
 
@@ -138,18 +175,34 @@ def _with_common_limit(config: C, asked: Mapping[str, tuple[Sampler, Sequence[Pr
     params = replace(config.sampling.at(config.held_out.eval_temperature), max_tokens=most)
     for name, (sampler, prompts) in asked.items():
         if limit < most:
-            assert sampler.template is not None
-            responses = first_responses(sampler, prompts, params, config.run.seed)
-            needed, why = limit_for(responses, least, most, sampler.template)
+            needed, why = _needed_by(sampler, prompts, params, least=least, seed=config.run.seed)
             if needed > limit:
                 limit, reason = needed, f"with {name}, {why}" if len(asked) > 1 else why
     if limit == room:
         reason = (
-            f"{reason.removesuffix(SET_HIGHER)}. The longest prompt leaves only {room} tokens of the context. For "
+            f"{reason.removesuffix(_SET_HIGHER)}. The longest prompt leaves only {room} tokens of the context. For "
             "longer responses, drop long prompts with --prompt_max_length"
         )
     note(f"--output_max_length {limit}: {reason}")
     return with_derived(config, output_max_length=limit)
+
+
+def _needed_by(
+    sampler: Sampler, prompts: Sequence[Prompt], params: SamplingParams, *, least: int, seed: int
+) -> tuple[int, str]:
+    """Sample a few responses of a model. Return the limit that they need, up to that of ``params``, and the reason."""
+    assert sampler.template is not None
+    prompts = spread(prompts, _NUM_FIRST_RESPONSES)
+    samples = sampler.sample(prompts, _NUM_FIRST_RESPONSES // len(prompts), params, Draw(seed, "first_responses"))
+    responses = [GeneratedResponse.from_json([one.response_tokens, one.finish_reason]) for one in samples]
+    limit = response_limit(responses, least=least, most=params.max_tokens, template=sampler.template.template)
+
+    num_ended = sum(response.finish_reason != "length" for response in responses)
+    longest = max(len(response.tokens) for response in responses)
+    reason = f"{num_ended} of {len(responses)} first responses ended within {longest} tokens"
+    if num_ended < len(responses) / 2:
+        reason += _SET_HIGHER
+    return limit, reason
 
 
 def _context_length(config: StageConfig) -> int:

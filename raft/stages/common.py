@@ -35,7 +35,6 @@ from raft.onpolicy._defaults import rate_scale
 from raft.onpolicy._more_time import with_more_iterations
 from raft.onpolicy._processes import check_processes
 from raft.onpolicy._rate_search import searches_its_rate
-from raft.onpolicy._trial import chooses_budget
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
 from raft.planning._unquantised import warn_of_unquantised_experts
@@ -232,8 +231,7 @@ def unused_flags(config: Any) -> Iterator[str]:
             yield describe_step_size(config.step.target_step, training.learning_rate, *origins, scale)
         if config.algorithm.algorithm == "raft":
             flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
-            is_default = origin_of(config, "kl_loss_coefficient") == "default"
-            if anchor := describe_anchor(flags, is_default=is_default, has_open_budget=chooses_budget(config)):
+            if anchor := describe_anchor(flags, is_default=origin_of(config, "kl_loss_coefficient") == "default"):
                 yield anchor
             elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
                 yield (

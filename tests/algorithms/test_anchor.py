@@ -6,7 +6,6 @@ from statistics import fmean
 
 import pytest
 import torch
-import yaml
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.algorithms.ppo_config import PpoRunConfig
@@ -108,46 +107,6 @@ def test_a_long_run_gains_and_stays_at_its_budget(command, capsys):
     assert held < 2.5 < free / 2
     rewards = logged("budget", "reward/all_mean")
     assert fmean(rewards[-8:]) > 1.3 * rewards[0]
-
-
-def stored_budget(run):
-    return yaml.safe_load(Path(run, "config.yaml").read_text())["algorithm"]["kl_budget"]
-
-
-@pytest.mark.parametrize(
-    ("length", "flags", "budget"),
-    [
-        (4, "", 3),
-        (70, "", 4.2),  # 6 * 70 / 100
-        (110, "", 6),  # the run then scales it, as it does a given one
-        (4, "--kl_budget 6", 6),
-        (4, "--reward rewards.py:letters,learned=true checker=rewards.py:letters,correct=0", 6),
-    ],
-)
-def test_the_budget_of_a_learned_reward_follows_the_length_of_the_responses(command, length, flags, budget, capsys):
-    sizes = f"--output_min_length {length} --output_max_length {length} --raft_batch_size 2 --num_raft_iteration 1"
-    line = command("run", f"{sizes} {flags}")
-    if "--reward" in flags:
-        del line[line.index("--reward") : line.index("--reward") + 2]
-    else:
-        line[line.index("--reward") + 1] += ",learned=true"
-    assert cli.main(line) == 0
-    assert stored_budget("run") == budget
-    printed = capsys.readouterr().out
-    assert (f"--kl_budget {budget}: the first responses average {length} tokens" in printed) == (not flags)
-    assert ("--kl_budget 6 nats" in printed) == bool(flags)
-
-
-def test_a_resumed_or_repeated_run_keeps_its_measured_budget(command, monkeypatch):
-    line = command("run", "--output_min_length 4 --output_max_length 4 --save_every_n_iterations 1")
-    line[line.index("--reward") + 1] += ",learned=true"
-    assert cli.main([*line, "--num_raft_iteration=1", "--raft_batch_size=2"]) == 0
-    monkeypatch.setattr("raft.onpolicy._anchoring.BUDGET_TOKENS", 5)  # a new measurement would give 4.8
-    assert cli.main(["align", "--config", "run/config.yaml", "--output_dir", "again"]) == 0
-    assert cli.main(["align", "--output_dir", "run", "--resume", "--num_raft_iteration", "2"]) == 0
-    assert stored_budget("run") == stored_budget("again") == 3
-    assert cli.main(["align", "--config", "run/config.yaml", "--output_max_length=5", "--output_dir", "longer"]) == 0
-    assert stored_budget("longer") >= 4.8
 
 
 def test_accumulation_ranks_zero3_and_resuming_change_nothing(command, tmp_path):

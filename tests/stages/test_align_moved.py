@@ -69,7 +69,6 @@ def moved(
             "inference_batch_size_per_device": 5, "per_device_train_batch_size": 1, "learning_rate": 1e-3,
             "gradient_accumulation_steps": accumulation, "eval_every_n_iterations": 0, "dtype": "fp32",
             "reward_dtype": "fp32", "resume": "auto", "num_train_epochs": 1, "output_dir": runs[name],
-            "kl_budget": 6,  # so that no trial responses are sampled
         }  # fmt: skip
         return ["align", *(str(text) for flag, value in (flags | more).items() for text in (f"--{flag}", value))]
 

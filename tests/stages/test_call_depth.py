@@ -38,7 +38,7 @@ def test_at_most_10_calls_lead_to_the_first_sampled_token(
 
     monkeypatch.setattr(sampler, "draw_tokens", draw_tokens)
     flags = ["--model_name_or_path", tiny_model, "--reward_model_or_path", tiny_reward_model, "--dataset_path", prompts]
-    flags += ["--output_max_length", "8", "--kl_budget", "6"]  # so that the first token is one of the loop
+    flags += ["--output_max_length", "8"]  # so that the first token is one of the loop
     with pytest.raises(FirstToken):
         main(["align", *flags, "--eval_dataset_path", prompts, "--output_dir", str(tmp_path / "run")])
     assert calls[-1] == "main"
