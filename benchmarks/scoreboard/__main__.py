@@ -15,7 +15,7 @@ from pathlib import Path
 
 from benchmarks.scoreboard import page
 from benchmarks.scoreboard.board import Board
-from benchmarks.scoreboard.record import GRPO, METHODS, TEST, VALIDATION, Cell, Record, cells_of
+from benchmarks.scoreboard.record import GRPO, METHODS, RAFT, SFT, TEST, VALIDATION, Cell, Record, cells_of
 from benchmarks.scoreboard.tasks import TASKS
 from benchmarks.tasks.trial import ROOT
 from raft.core.errors import UserError
@@ -38,6 +38,10 @@ def _trial(name: str) -> Cell:
     cell = Cell.named(name)
     if cell.task not in TASKS:
         raise ValueError(f"got the task {cell.task}, expected one of {', '.join(TASKS)}")
+    if cell.method in (SFT, RAFT) and (values := [word for word in cell.words if not word.startswith("--")]):
+        raise ValueError(f"got {values[0]} in {name!r}, expected flags of the form --name=value")
+    if cell.method == GRPO and cell.words and cell.settings.keys() != {"learning_rate", "num_generations"}:
+        raise ValueError(f"got {name!r}, expected no flags, or --learning_rate=X and --num_generations=N")
     return cell
 
 

@@ -43,10 +43,12 @@ class Board:
     _workspaces: dict[str, Workspace] = field(default_factory=dict)
 
     def is_outdated(self, cell: Cell) -> bool:
-        """Whether the code has changed since it trained a cell's model, or GRPO no longer has the time of RAFT."""
+        """Whether a cell's task or the code that trained it has changed, or GRPO no longer has the time of RAFT."""
         result = self.record.get(cell)
         if not result or cell.commit:
             return False
+        if result.get("task") != TASKS[cell.task].digest:
+            return True
         if cell.method == GRPO:
             of_raft = self._recorded_minutes(cell.task)
             return bool(of_raft) and abs(result.get("minutes", of_raft) / of_raft - 1) > _SAME_TIME
@@ -61,7 +63,7 @@ class Board:
         if cell.method in (PROMPT, GRPO) and not cell.words:
             return self._measure_best(cell, part)
         print(f"\nscoreboard: measuring {cell.name} on the {part} rows", flush=True)
-        space, today = self._workspace(cell.task), provenance(Path(ROOT))
+        space, today = self._workspace(cell.task), provenance(Path(ROOT)) | {"task": TASKS[cell.task].digest}
         if cell.method in (UNTRAINED, PROMPT):
             flags = [flag for word in cell.words for flag in space.prompts[word]]
             figures = space.evaluated(cell, space.first_model(), part, *flags)

@@ -14,15 +14,9 @@ from filelock import FileLock
 from benchmarks.tasks.trial import Result
 from raft.runs.files import read_jsonl, write_jsonl
 
-UNTRAINED, PROMPT, SFT, GRPO, RAFT = METHODS = "untrained", "prompt", "sft", "grpo", "raft"
+UNTRAINED, PROMPT, SFT, RAFT, GRPO = METHODS = "untrained", "prompt", "sft", "raft", "grpo"
 VALIDATION, TEST = "validation", "test"
 SEEDS = (0, 1)
-_MEASURED_FILES = (
-    "raft/**/*.py",
-    "scripts/configs/sql_from_rows.yaml",
-    "benchmarks/tasks/*.yaml",
-    "benchmarks/tasks/rewards.py",
-)
 
 
 @dataclass(frozen=True)
@@ -96,9 +90,9 @@ class Record:
 
 
 def code_digest(tree: Path) -> str:
-    """Digest the package and the tasks' configs, so that a change of the manual or of a test outdates no cell."""
+    """Digest the package in a source tree, so that a change of the manual or of a test outdates no cell."""
     digest = hashlib.sha256()
-    for file in sorted(file for pattern in _MEASURED_FILES for file in tree.glob(pattern)):
+    for file in sorted(tree.glob("raft/**/*.py")):
         digest.update(file.relative_to(tree).as_posix().encode() + file.read_bytes())
     return digest.hexdigest()[:12]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -53,6 +54,14 @@ class Task:
     natural_text: Callable[[Row], str] | None = None
     pipeline: Pipeline | None = None
     sft_flags: tuple[str, ...] = ()
+
+    @property
+    def digest(self) -> str:
+        """A digest of the task's definition, its config and the checkers."""
+        files = (Path(self.config), CONFIGS / "rewards.py")
+        parts = [self.model, self.columns, self.num_prompts, self.advice, NUM_VALIDATION, NUM_TEST]
+        parts += [[Path(name).name for name in self.files], *(file.read_text(encoding="utf-8") for file in files)]
+        return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
 
     def shown(self, row: Row) -> Row:
         """Keep only the columns that a method without references may see."""

@@ -83,7 +83,7 @@ class Since(Enum):
     OWN_SAMPLES = 9, "raft sft knows a model's own samples after it has been moved or merged"
     STUCK_RESPONSES = 9, "responses that are stuck on one symbol or word keep a model out of best/"
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
-    PATIENT_SEARCH = 11, "the search for a rate ends only with the measurement of a whole iteration"
+    PATIENT_SEARCH = 11, "only a whole iteration, or a step beyond the limit, ends the search for a rate"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""

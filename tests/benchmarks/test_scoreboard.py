@@ -84,6 +84,10 @@ def test_it_measures_each_cell_once_and_names_those_older_than_the_code(wikisql,
     main([*flags, "--renew"])
     assert [words[0] for words in commands] == ["align", "merge", "evaluate"]
     assert "Older" not in capsys.readouterr().out
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(tasks.TASKS, "wikisql", replace(tasks.TASKS["wikisql"], advice="Be long."))
+        main([*FOLDERS, "--tasks"])
+    assert "--renew: wikisql untrained, wikisql prompt, wikisql sft" in capsys.readouterr().out
 
     commands.clear()
     main([*FOLDERS, "--trials", "wikisql raft --seed=0", "wikisql raft --raft_batch_size=16"])
@@ -165,6 +169,8 @@ def test_a_pipeline_runs_its_first_stages_once(commands, record, talkative_model
     [
         (["--trials", "sql"], "--trials: got 'sql', expected a task, one of untrained"),
         (["--trials", "chess raft"], "--trials: got the task chess, expected one of sql"),
+        (["--trials", "sql raft --raft_batch_size 16"], "expected flags of the form --name=value"),
+        (["--trials", "sql grpo --learning_rate=1e-4"], "or --learning_rate=X and --num_generations=N"),
         (["--tasks", "snips"], "benchmarks/scoreboard.md lists the files"),
     ],
 )

@@ -98,9 +98,10 @@ def parsed(stage, file, flags):
     return parse(COMMANDS[stage].load(())[0], f"--config {file} --output_dir new {flags}".split(), prog=stage)
 
 
-def test_a_run_of_1_3_0_still_searches_if_it_is_repeated_after_a_resume():
+def test_a_run_of_1_3_0_still_searches_if_it_is_repeated_after_a_resume(capsys):
     shutil.copytree(HERE.parent / "releases/7c48bc65", ".", dirs_exist_ok=True)
     assert main(["align", "--resume", "--output_dir", "align_checker_stopped", "--skip", "report"]) == 0
+    assert capsys.readouterr().out.count("learning rate: starts at") == 1
     assert searches_its_rate(parsed("align", "align_checker_stopped/config.yaml", ""))
 
 
