@@ -322,7 +322,7 @@ ALIGN = (
     Default("num_samples_per_prompt", (), _EIGHT, "The smallest k of the paper"),
     Default("num_samples_per_prompt", (RAFT, _without("top_reward_percentage"), KEEPS_ONE), 4, _MORE_PROMPTS),
     Default("temperature", (RAFT,), 0.85, _DECISIONS),
-    Default("loss_distribution", (RAFT,), "sampling", _DECISIONS),
+    Default("loss_distribution", (RAFT, CHECKER), "model", f"One answer is right, so sharpening helps: {_DECISIONS}"),
     Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
     Default("num_train_epochs", (RAFT,), 1, _MORE_PROMPTS),
     Default("per_device_train_batch_size", (RAFT, _without("gradient_accumulation_steps")), 4, _MORE_PROMPTS),

@@ -13,7 +13,6 @@ raft_batch_size: 32
 num_samples_per_prompt: 2
 output_max_length: 64
 temperature: 0.7
-loss_distribution: model
 learning_rate: 5.0e-5
 num_train_epochs: 2
 per_device_train_batch_size: 8

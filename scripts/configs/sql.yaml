@@ -15,7 +15,6 @@ raft_batch_size: 48
 num_samples_per_prompt: 4
 output_max_length: 26
 temperature: 0.85
-loss_distribution: model
 num_train_epochs: 1
 per_device_train_batch_size: 4
 learning_rate: 5.0e-4

@@ -66,12 +66,12 @@ def changed_settings(reward, other, flags):
 
 
 @pytest.mark.parametrize("flags", ["", "--use_lora", "--target_step 0", "--use_lora --target_step 0"])
-def test_the_kind_of_reward_decides_only_the_anchor_and_how_much_is_measured(flags):
+def test_the_kind_of_reward_decides_only_the_anchor_the_loss_and_how_much_is_measured(flags):
     for reward in ("checked.py:right", "checked.py:graded", "raft:helpful"):
         assert not changed_settings(reward, f"{reward} rule:repetition", flags)
     assert changed_settings("checked.py:graded", "raft:helpful", flags) == {"kl_loss_coefficient", "kl_budget"}
-    of_measuring = {"kl_num_responses", "eval_every_n_iterations"}
-    assert changed_settings("checked.py:graded", "checked.py:right", flags) == of_measuring
+    of_checker = {"loss_distribution", "kl_num_responses", "eval_every_n_iterations"}
+    assert changed_settings("checked.py:graded", "checked.py:right", flags) == of_checker
 
 
 def test_the_demo_keeps_its_own_settings():
