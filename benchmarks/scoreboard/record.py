@@ -70,7 +70,7 @@ class Record:
     @property
     def lock(self) -> FileLock:
         """The lock for writing the record or a page of it."""
-        return FileLock(self.path.with_suffix(".lock"))
+        return FileLock(self.path.with_name(f".{self.path.stem}.lock"))
 
     def read(self) -> dict[str, Result]:
         """Return the results by the names of their cells."""

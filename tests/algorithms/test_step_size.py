@@ -185,7 +185,8 @@ def test_a_checker_with_lora_searches_too_also_when_it_is_repeated_or_resumed(co
     assert rates("run") == pytest.approx([6e-4, 1e-3, 1e-3, 1e-3])
     assert rates("again") == rates("run")[:2]
     printed = capsys.readouterr().out
-    assert "starts at 0.0006, 6 times the usual rate with LoRA, because the model's weights are large" in printed
+    assert "starts at 0.0006, and then follows" in printed
+    assert "That is 6 times the usual rate with LoRA, because the model's weights are large" in printed
     assert "starts at 0.0001" not in printed
 
 

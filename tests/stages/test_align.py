@@ -230,7 +230,7 @@ def test_every_row_is_complete_and_consistent(first_run: tuple[Path, str], flags
     for iteration in (0, 1, 2):
         rows = read_jsonl(run / f"held_out/{iteration:04d}.jsonl")
         assert [row["prompt_id"] for row in rows] == ["p1", "p4", "p9"]
-        assert all(list(row) == ROW_KEYS and row["selected"] is None for row in rows)
+        assert all(list(row) == ROW_KEYS[:-1] and row["selected"] is None for row in rows)
 
 
 def test_scores_are_those_of_plain_transformers(first_run: tuple[Path, str], tiny_reward_model: str) -> None:
