@@ -47,8 +47,8 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     if scales_first_rate(config) and not run.resumes:
         first_rate, reason = distributed.broadcast(_by_rule(config, run, 0, 0))
         config = with_derived(config, learning_rate=first_rate)
-        target = f"--target_step {config.step.target_step:g}"
-        _say(f"learning rate: starts at {first_rate:g}, and then follows the measured steps ({target})")
+        flag = f"--target_step {config.step.target_step:g}"
+        _say(f"learning rate: starts at {first_rate:g}, and then follows the measured steps ({flag})")
         _say(f"  That is {reason}")
     elif config.step.target_step > 0 and not searches_its_rate(config):  # its settings look like those of 1.4.0
         _say(f"learning rate: starts at {config.training.learning_rate:g}, and then follows the measured steps")
