@@ -127,7 +127,9 @@ class Workspace:
             if any(name in row for row in iterations):
                 result[name] = " ".join(f"{row[name]:.2g}" if name in row else "-" for row in iterations)
         if self.task.pipeline:
-            result["verdict"] = json.loads((run / "summary.json").read_text(encoding="utf-8"))["verdict"]["outcome"]
+            verdict = json.loads((run / "summary.json").read_text(encoding="utf-8"))["verdict"]
+            has_cost = verdict["outcome"] == "better" and verdict["costs"]
+            result["verdict"] = "better, at a cost" if has_cost else verdict["outcome"]
         return result
 
     def _train(self, command: str, cell: Cell, *flags: str) -> float:
