@@ -29,6 +29,7 @@ class Since(Enum):
     WHOLE_FLOATS = 9, "the answer 4.0 in a table does not depend on blank cells in other rows"
     PAIRS_AS_MEANT = 10, "winners and thumbs are read, and responses lose typed end tokens"
     SEEN_ANSWERS = 10, "a model's digests also tell which answers it was trained on"
+    REFERENCE_CALLS = 11, "a column of calls is a reply, and a prompt keeps the calls and results before its last turn"
     # Tokenizers and templates
     OWN_THOUGHTS = 4, "thoughts in data are trained in the model's own markup, and an answer keeps its channel"
     ONE_READING = 4, "a response is read as thoughts, answer and calls in any form; rules judge the answer"
@@ -39,6 +40,7 @@ class Since(Enum):
     RAW_SPACE = 4, "the raw template separates prompt and response by a space"
     COMPLETE_THOUGHTS = 8, "thoughts that another model's prompt has opened are trained with their opening"
     CALL_TOKENS = 8, "answers keep the tokens that mark calls, and a turn with calls ends where sampling stops"
+    SERVED_CALLS = 11, "a template without tools shows them, and writes calls, in a form that servers parse"
     # Models
     WHOLE_MULTIMODAL = 3, "vision-language models keep their other modalities, and every classifier has a score head"
     LORA_LAYERS = 3, "LoRA reaches fused experts, and skips layers that are linear in name only"
@@ -52,6 +54,7 @@ class Since(Enum):
     WHOLE_MERGE = 10, "an adapter of the text part is merged into the whole vision-language model"
     SAMPLED_WINDOWS = 10, "sampling ignores a window that no text reaches, and always reads a common beginning once"
     ROWS_APART = 10, "trained rows of tokens need no copy of their matrix, and work with ZeRO-3 and a bias"
+    SHARED_BEGINNINGS = 11, "rows that begin alike share a micro-batch, whose limit counts their beginning once"
     FUSED_ADAPTERS = 9, "in fp32, training adds an adapter's output within one product"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"

@@ -14,6 +14,7 @@ _RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.
 _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("the search for a learning rate", "align", "PATIENT_SEARCH"),
+    ("reference calls, and tools in templates without them", _ALL, "REFERENCE_CALLS SERVED_CALLS"),
     ("named experts and merged vision-language models", _ALL, "NAMED_WEIGHTS WHOLE_MERGE"),
     ("new tokens under ZeRO-3", "sft dpo", "ROWS_APART"),
     ("typed end tokens and votes in the data", _ALL, "PAIRS_AS_MEANT"),
