@@ -57,8 +57,9 @@ class Task:
 
     @property
     def digest(self) -> str:
-        """A digest of the task's definition, its config and the checkers."""
-        files = (Path(self.config), CONFIGS / "rewards.py")
+        """A digest of the task's definition, its config, and any checker that the toolkit does not include."""
+        has_own_checker = "benchmarks.tasks.rewards" in Path(self.config).read_text(encoding="utf-8")
+        files = [Path(self.config), *[CONFIGS / "rewards.py"] * has_own_checker]
         parts = [self.model, self.columns, self.num_prompts, self.advice, NUM_VALIDATION, NUM_TEST]
         parts += [[Path(name).name for name in self.files], *(file.read_text(encoding="utf-8") for file in files)]
         return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections.abc import Sequence
@@ -30,30 +29,6 @@ def _has_value(text: str, expected: float) -> bool:
         return bool(re.search(r"[\d)]\s*[-+*/]", text)) and math.isclose(float(calc(text)), expected, abs_tol=0.006)
     except (ValueError, SyntaxError, ArithmeticError):
         return False
-
-
-def same_calls(final_answers: Sequence[str], answers: Sequence[Any], **columns: Any) -> list[float]:
-    """Return 1 for the calls of the reference in granite's syntax, or for a plain reply if the reference has none."""
-    return [float(_makes_calls(text, calls)) for text, calls in zip(final_answers, answers, strict=True)]
-
-
-def _makes_calls(text: str, expected: Sequence[Any]) -> bool:
-    bodies = [part.partition("</tool_call>") for part in text.split("<tool_call>")[1:]]
-    if not text.strip() or not all(is_closed for _, is_closed, _ in bodies):
-        return False
-    try:
-        return [_comparable(json.loads(body)) for body, _, _ in bodies] == [*map(_comparable, expected)]
-    except (ValueError, LookupError, TypeError, AttributeError):
-        return False
-
-
-def _comparable(call: Any) -> tuple[str, dict[str, Any]]:
-    """Ignore the case of texts, and arguments that are null."""
-    arguments = call["arguments"]
-    given = json.loads(arguments) if isinstance(arguments, str) else arguments
-    values = {name: value for name, value in given.items() if value is not None}
-    texts = {name: value.strip().casefold() for name, value in values.items() if isinstance(value, str)}
-    return call["name"], values | texts
 
 
 def sentence(responses: Sequence[str], concept_set: Sequence[str], **columns: Any) -> list[float]:

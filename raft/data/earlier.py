@@ -91,7 +91,8 @@ def reader_for(reading: ReadingConfig, kinds: Collection[str], readers: Readers 
     """Build the reader of a data set."""
     classes = {1: Format1, 2: Format2, 3: Format3, 4: Format4, 5: _Format5, 6: _Format7, 7: _Format7, 8: _Format8}
     version = format_to_read(reading)
-    latest = RowReader if Since.PAIRS_AS_MEANT.applies(version) else _Format9
+    latest: type[RowReader] = _Format10 if Since.PAIRS_AS_MEANT.applies(version) else _Format9
+    latest = RowReader if Since.REFERENCE_CALLS.applies(version) else latest
     reader = classes.get(version, latest)(reading, kinds, readers)
     marked = [name for name in MAY_BE_ANSWERS if name + UNLESS_PROMPT in reader.reading.reference_columns]
     reader.other_columns.hidden = marked
@@ -110,7 +111,20 @@ def _without_call_parts(row: Columns, names: Collection[str], source: str) -> Co
     return tidied(row | {name: _with_messages_changed(row[name], name, checked) for name in names}, names, source)
 
 
-class _Format9(RowReader):
+class _Format10(RowReader):
+    """A list of calls is an ordinary column, tools stay in their dialect, and every prompt ends with the user."""
+
+    def _with_calls_settled(self, row: Columns, source: str) -> tuple[Columns, None]:
+        return row, None
+
+    def _with_calls(self, row: Row, tools: object, reference: object, columns: Columns) -> Row:
+        return row
+
+    def _warn_of_calls(self, rows: Sequence[Row], say: Callable[[str], object]) -> None:
+        pass
+
+
+class _Format9(_Format10):
     """A winner is an ordinary column, only false and 0 mark a bad response, and typed end tokens stay."""
 
     def _ballot(self, row: Columns) -> None:

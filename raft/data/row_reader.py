@@ -10,13 +10,15 @@ from itertools import chain
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.data import _call_layouts as calls
 from raft.data._cells import CANDIDATES, DIALOGUES, Cells, messages_in, role_of
 from raft.data._json_values import json_text
 from raft.data._leftovers import warn_of_scores, without_leftovers
 from raft.data._plain import changed
 from raft.data._readers import NO_READERS, Readers
 from raft.data._votes import SKIPPED_NO_WINNER, Ballot, advice_on_chosen, ballot_of, thumb_of, warn_of_thumbs
-from raft.data.columns import ASKING, REPLIES, ColumnFormat, format_of, plain_name
+from raft.data.chat.tool_calls import Schema, schemas_of
+from raft.data.columns import ASKING, REPLIES, RESPONSES, ColumnFormat, format_of, plain_name
 from raft.data.dialects import SCALARS, standardized
 from raft.data.dialogues import OWN_PROMPT, assistant, raise_field_error, user
 from raft.data.files.locations import find_files, iter_hub_values
@@ -65,6 +67,7 @@ class RowReader:
         self.skipped = Tally()
         self.other_columns = OtherColumns(trains=self.trains, readers=readers)
         self._needs_pairs = {*kinds} == {"preference"}
+        self._only_prompts = {*kinds} == {"prompt"}
         self._ballots: dict[Ballot, None] = {}  # that have been read
         self._has_added_nulls = False  # in the file that is being read
         self._cells: Cells | None = None  # of that file
@@ -153,6 +156,7 @@ class RowReader:
             in_file: with the file's names, which a prompt template may use too.
         """
         _check_size(row, source)
+        row, expecting = self._with_calls_settled(row, source)
         voted = row | self._named_winner(in_file)
         if ballot := self._ballot(voted):
             self._ballots[ballot] = None
@@ -164,7 +168,8 @@ class RowReader:
         as_json = self.json_replies(row, source)
         if self.takes_pairs and "output" not in as_json:
             row = _with_ranked_outputs_as_pair(row)
-        references = {name: row[name] for name in (*self.outranked(row), *self.reading.references(row))}
+        apart = [expecting.column] if expecting and self._is_apart(expecting, row) else []
+        references = {name: row[name] for name in (*self.outranked(row), *self.reading.references(row), *apart)}
         visible = {name: value for name, value in row.items() if name not in references}
 
         def standardize(raw: Columns) -> tuple[Columns, dict[str, str]]:
@@ -193,15 +198,55 @@ class RowReader:
         kept = row | as_json if self.trains else row  # a reward gets the columns as the file has them
         rows = []
         for parsed in self.parse(columns, source):
+            tools = schemas_of(parsed.messages)
             if template and has_turns and not self._has_template(parsed, template):
                 parsed = _with_template(parsed, template, in_file | row)
             extra = {**parsed.extra, **references}
             extra |= {name: kept[old] for name in extra if (old := origins.get(name, name)) in as_json}
             parsed = changed(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
             parsed = self.other_columns.completed(parsed, row, origins, self.reading)
+            if tools:
+                self.other_columns.unused.pop(expecting.column if expecting else "", None)
+                parsed = self._with_calls(parsed, tools, expecting, columns)
             missing = self._asked_for(row, in_file, parsed.extra)
             rows.append(replace(parsed, extra={**parsed.extra, **missing}) if missing else parsed)
         return rows
+
+    def _with_calls_settled(self, row: Columns, source: str) -> tuple[Columns, calls.Reference | None]:
+        """Find the calls that a row with tools expects. To train on them, make a response of each list of calls."""
+        row = calls.in_one_layout(row, source)
+        if not calls.tools_of(row):
+            return row, None
+        reference = calls.Reference.find(row, (*calls.REFERENCES, *(RESPONSES if self._only_prompts else ())))
+        replies = {name: calls.Reference.find(row, [name]) for name in (*CANDIDATES, *(RESPONSES * self.trains))}
+        others = {plain_name(str(name)): value for name, value in row.items() if not _is_missing(value)}
+        if reference and self.trains:
+            others.pop(plain_name(reference.column), None)
+            replies |= {} if _has_reply(others) or "chosen" in others else {"response": reference}
+        for name, found in replies.items():
+            if found and self.reading.holds_json(found.column):
+                self.skipped.remark(calls.AS_JSON, source=source)
+            elif found:
+                row = row | {name if found is reference else found.column: found.reply}
+                self.skipped.remark(*[calls.DECLINED] * (self.trains and not found.expected), source=source)
+        return row, reference
+
+    def _is_apart(self, reference: calls.Reference, row: Columns) -> bool:
+        """Whether the parser must not see the column. It can read a text, and JSON that the user has declared."""
+        return not (isinstance(row[reference.column], str) or self.reading.holds_json(reference.column))
+
+    def _with_calls(
+        self, row: Row, tools: Sequence[Schema], reference: calls.Reference | None, columns: Columns
+    ) -> Row:
+        """Complete a parsed row with tools."""
+        row = calls.with_json_schemas(row, tools)
+        if reference:
+            row = calls.with_expected(row, reference.expected)
+        return calls.as_prompt(row, columns) if self._only_prompts else row
+
+    def _warn_of_calls(self, rows: Sequence[Row], say: Callable[[str], object]) -> None:
+        if (self.trains or self._only_prompts) and (warning := calls.describe_broken(rows)):
+            say(warning)
 
     def _named_winner(self, in_file: Columns) -> Columns:
         """Return the winner that ``--columns`` names. Renaming ignores a null, and another vote would then decide."""
@@ -234,6 +279,7 @@ class RowReader:
 
     def _as_meant(self, rows: list[Row], say: Callable[[str], object]) -> list[Row]:
         """Mend what only a whole file shows, and say how the responses were read. Return a row for each row."""
+        self._warn_of_calls(rows, say)
         if not self.takes_pairs:  # the earlier answers in a prompt must be those that other stages see
             return [*without_leftovers(rows, lambda line: None)]
         if self._ballots:

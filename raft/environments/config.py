@@ -14,6 +14,7 @@ from raft.core.errors import UserError
 from raft.data.reading import ForEnvironments, ReadingConfig
 from raft.environments import python_tool
 from raft.environments._names import name_and_code
+from raft.environments._schema_files import names_data
 from raft.environments.earlier import agent_features
 from raft.rewards.functions.registered import describe, load_function, load_module
 
@@ -29,7 +30,8 @@ class ActingConfig:
     tools: list[str] = argument(
         [],
         "Functions that the model can call, with type annotations and docstrings: FILE.py or a module for all its "
-        "public ones, or FILE.py:FUNCTION. tool:python[,sandbox=...] runs the model's programs in a sandbox.",
+        "public ones, or FILE.py:FUNCTION. tool:python[,sandbox=...] runs the model's programs in a sandbox. "
+        "raft chat also takes a JSON file of schemas, and then only shows the calls.",
         metavar="CODE",
     )
     environment: list[str] = argument(
@@ -68,6 +70,11 @@ class ActingConfig:
         """Load the tools of ``--tools``, by name."""
         found: list[Any] = []
         for target in re.split(r",(?!\w+=)", ",".join(self.tools)) if self.tools else ():  # options stay with theirs
+            require(
+                not names_data(target),
+                f"--tools: got the data file {target}, expected Python code. Tools that do not run go into a column "
+                "tools of your rows: see docs/calls.md.",
+            )
             if target.partition(",")[0] == python_tool.NAME:
                 found.append(python_tool.load_python_tool(target))
                 continue

@@ -11,8 +11,8 @@ from raft.core.errors import UserError
 from raft.data.chat.probes import PROBE
 from raft.data.chat.template_settings import KEY
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.chat.thoughts import with_thoughts
-from raft.data.chat.tool_calls import schemas_of
+from raft.data.chat.thoughts import read, with_thoughts
+from raft.data.chat.tool_calls import schemas_of, with_calls
 from raft.data.dialogues import PREFILL, Message, assistant, user
 from raft.functional._resemblance import WordIndex, Words, distinct_words, resemblance
 from raft.rollout.prompts import Prompt
@@ -78,7 +78,7 @@ def with_new_solutions(
         if (sample.reward or 0.0) > (rival.reward or 0.0):
             best[sample.prompt_index] = sample
     for sample in best.values():
-        solution = _solution_of(sample, _whole_response(sample) if keeps_thoughts else sample.reading.answer or "")
+        solution = _solution_of(sample, _as_example(sample, keeps_thoughts))
         if len(solution.answer) + sum(len(turn["content"]) for turn in solution.turns) <= _MAX_CHARACTERS:
             solutions.pop(solution.key, None)
             solutions[solution.key] = solution
@@ -86,7 +86,13 @@ def with_new_solutions(
 
 
 def _can_be_example(sample: Sample) -> bool:
-    return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer)
+    return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer or sample._called)
+
+
+def _as_example(sample: Sample, keeps_thoughts: bool) -> str:
+    if called := sample._called:
+        return called.text if keeps_thoughts else with_calls(read(called.content).answer or "", called.calls)
+    return _whole_response(sample) if keeps_thoughts else sample.reading.answer or ""
 
 
 def _whole_response(sample: Sample) -> str:

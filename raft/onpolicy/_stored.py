@@ -15,6 +15,7 @@ from raft.core import distributed, json_file
 from raft.core.errors import UserError
 from raft.core.terminal import note
 from raft.models.loading import fingerprint
+from raft.rollout._calls import with_calls_read
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Sampler
@@ -52,7 +53,8 @@ class StoredResponses:
         note(f"reusing its responses in {self.run / RESPONSES}")
         tokenizer = sampler.template.tokenizer
         generated = [GeneratedResponse.from_json([one.response_tokens, one.finish_reason]) for one in stored]
-        return make_samples(dict(enumerate(prompts)), generated, 1, params.for_model(tokenizer), tokenizer)
+        samples = make_samples(dict(enumerate(prompts)), generated, 1, params.for_model(tokenizer), tokenizer)
+        return [with_calls_read(sample, sampler.template) for sample in samples]
 
     def _with_key(self, key: dict[str, str]) -> list[Sample]:
         try:

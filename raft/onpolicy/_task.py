@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
+from raft.data._call_layouts import steps_of
 from raft.data._kept_split import as_stored_in
 from raft.data._readers import Readers, Role
 from raft.data.chat.turns import SYSTEM
@@ -25,7 +26,7 @@ from raft.environments.config import ActingConfig
 from raft.models._task import ModelTask
 from raft.onpolicy.held_out_config import HeldOutConfig
 from raft.onpolicy.task_file import _settings_in
-from raft.rewards._roles import roles_of
+from raft.rewards._roles import checks_calls, roles_of
 from raft.rewards.columns import sources_name, sources_read
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig, discard_rules_read
@@ -150,9 +151,11 @@ class Task:
         return replace(data, rows=self.as_asked(data.rows), held_out=self.as_asked(data.held_out))
 
     def as_asked(self, rows: Sequence[Row]) -> list[Row]:
-        """Give prompts the schemas of their tools, and the system message."""
+        """Give prompts their tools and the system message. With rule:calls, each step is a prompt."""
         if agent := self.agent:
             rows = [replace(row, messages=agent.equipped(row.messages, row.extra)) for row in rows]
+        elif checks_calls(self.sources):
+            rows = [step for row in rows for step in steps_of(row)]
         return [row.with_system(self.system) for row in rows]
 
     def prompt_limit(self, data: Dataset, template: ConversationTemplate, room: int) -> int:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raft.data.chat.thoughts import Reading, with_thoughts
+from raft.data.chat.thoughts import Reading, read, with_thoughts
+from raft.data.chat.tool_calls import with_calls
 from raft.rollout.samples import Sample, Turn
 
 
@@ -28,7 +29,11 @@ def with_thoughts_as_wanted(sample: Sample, keeps: bool | None) -> Sample:
         if not sample.reading.thoughts:
             return sample
         response, prompt = written(sample.reading), replace(sample.prompt, tail="")
-        return replace(sample, prompt=prompt, response=response, response_tokens=[], as_sampled=None)
+        if called := sample._called:
+            words = replace(read(called.content), thoughts=sample.reading.thoughts)
+            response = with_calls(written(words), called.calls)
+        sample = replace(sample, prompt=prompt, response=response, response_tokens=[])
+        return replace(sample, as_sampled=None, called_in_tokens=None)
     turns = tuple(turn_of(turn, episode.thoughts.get(i, "")) for i, turn in enumerate(episode.turns))
     if turns == episode.turns:
         return sample

@@ -24,3 +24,8 @@ def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
         if column:
             roles[column] = role if roles.get(column, role) is role else Role.VALUE
     return roles
+
+
+def checks_calls(specs: Iterable[RewardSpec]) -> bool:
+    """Whether a rule compares calls with those that the data has."""
+    return any(spec.kind == "rule" and spec.target in RULES and RULES[spec.target].takes_calls for spec in specs)

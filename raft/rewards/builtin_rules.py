@@ -12,6 +12,7 @@ from dataclasses import MISSING, dataclass, fields
 from typing import Any, TypeVar
 
 from raft.core.errors import UserError, nearest
+from raft.rewards._calls_rule import CallsRule
 from raft.rewards._json_rule import JsonRule
 from raft.rewards.answers.rules import Exact, Math
 from raft.rewards.code.rule import Code
@@ -35,12 +36,14 @@ class RuleRow:
         takes_responses: whether a reference can be a correct response, so that ``raft sft --config`` trains on it.
         takes_results: whether a reference may also be only a result, such as a number, which SFT should not train on.
         takes_json: whether a reference is a JSON value, so that it is never read as messages.
+        takes_calls: whether the answers of a conversation are its references, so that each of them is a prompt.
     """
 
     rule_class: Callable[..., Rule]
     takes_responses: bool = False
     takes_results: bool = False
     takes_json: bool = False
+    takes_calls: bool = False
 
     @property
     def default_column(self) -> str:
@@ -61,6 +64,7 @@ RULES = {
     "math": RuleRow(Math, takes_responses=True, takes_results=True),
     "exact": RuleRow(Exact, takes_responses=True),
     "json": RuleRow(JsonRule, takes_responses=True, takes_json=True),
+    "calls": RuleRow(CallsRule, takes_responses=True, takes_calls=True),
     "code": RuleRow(Code),
     "sql": RuleRow(Sql, takes_responses=True, takes_results=True),
     "instructions": RuleRow(Instructions),

@@ -11,7 +11,10 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from typing import Any, Protocol, TypeVar
 
+from raft.data._earlier import reads_single_calls
+from raft.data.chat._called import Called, called_in_text
 from raft.data.chat.thoughts import Reading, open_thoughts, opens_thoughts, read, split_thoughts
+from raft.data.chat.tool_calls import schemas_of
 from raft.data.dialogues import PREFILL, Message
 from raft.data.nested_fields import field_at
 from raft.data.rows import Row
@@ -48,6 +51,7 @@ class Candidate:
         group: separates two groups of responses to the same prompt, which a judge ranks separately.
         rival: a judge that compares responses gets this one as the opponent, instead of the rest of the group.
         is_retry: whether it was sampled because earlier responses to its prompt failed.
+        called_in_tokens: the calls in ``response_tokens``, if there are any.
     """
 
     messages: Sequence[Message]
@@ -62,6 +66,7 @@ class Candidate:
     group: int = field(default=0, compare=False)
     rival: Candidate | None = field(default=None, compare=False)
     is_retry: bool = field(default=False, compare=False)
+    called_in_tokens: Called | None = field(default=None, compare=False)
 
     @classmethod
     def of_prompt(cls, prompt: HasPrompt) -> Candidate:
@@ -80,7 +85,7 @@ class Candidate:
 
     def with_response(self, response: str) -> Candidate:
         """Return a copy with another response, which is a plain text that no template has opened."""
-        return replace(self, response=response, prompt_tail=None, as_sampled=None)
+        return replace(self, response=response, prompt_tail=None, as_sampled=None, called_in_tokens=None)
 
     def with_rival(self, rival: Candidate) -> Candidate:
         """Return a copy that a judge compares with ``rival``."""
@@ -88,7 +93,7 @@ class Candidate:
 
     def key(self) -> dict[str, Any]:
         """Return all that determines a score, for the journal."""
-        skipped = {"as_sampled", "group", "rival", "is_retry"}
+        skipped = {"as_sampled", "group", "rival", "is_retry", "called_in_tokens"}
         if not self.turns:
             skipped |= {"turns", "scores"}
         return {name: value for name, value in asdict(self).items() if name not in skipped}
@@ -109,10 +114,18 @@ class Candidate:
         """The thoughts and the answer. If the prompt has written the start of either, that start is included."""
         return read(*self._text_and_opening())
 
+    @cached_property
+    def _called(self) -> Called | None:
+        """The response with its calls. None if it makes none, and in an episode, whose ``turns`` have them."""
+        if self.turns or not reads_single_calls() or not (schemas := schemas_of(self.messages)):
+            return None
+        text, opening = self._text_and_opening()
+        return self.called_in_tokens or called_in_text(opening + text, schemas)
+
     @property
     def lacks_answer(self) -> bool:
         """Whether the response has only thoughts. An episode may answer by its calls, if its last thoughts end."""
-        if self.reading.answer is not None:
+        if self.reading.answer is not None or self._called:
             return False
         split = split_thoughts(*self._text_and_opening())
         return not self.turns or split is None or split.rest is None

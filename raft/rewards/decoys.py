@@ -80,7 +80,9 @@ def find_holes(
         encode: gives a decoy its token IDs, for rewards that count tokens.
         is_discarded: whether a run's discard rules would drop a response with this reward.
     """
-    groups = _good_groups(responses)[:num_prompts]
+    good = _good_groups(responses)
+    calling = [group for group in good if group[0].candidate._called]  # where no call is right, any words may be
+    groups = (calling or good)[:num_prompts]
     if len(groups) < MIN_PASSED or rewards.compares or any(group[0].candidate.turns for group in groups):
         return []
     best = [group[0].candidate for group in groups]

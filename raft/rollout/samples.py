@@ -11,8 +11,10 @@ from typing import Any
 from raft.core import json_file
 from raft.core.errors import UserError, brief
 from raft.data._cells import WholeFloat
+from raft.data._expected_calls import COLUMN as EXPECTED_CALLS
+from raft.data.chat._called import Called
 from raft.data.chat.thoughts import Reading, read
-from raft.data.chat.tool_calls import Call, calls_in, structured, transcript, with_calls
+from raft.data.chat.tool_calls import Call, calls_in, structured, transcript, uses_tools, with_calls
 from raft.data.dialogues import Message
 from raft.data.tokens import _sampled
 from raft.data.tokens.encoding import TokenRow
@@ -116,6 +118,7 @@ class Sample:
             and for the candidates and held-out responses of a run.
         aborted: why it could not be continued or encoded, as ``cause: details``. It then counts as cut off.
         example_ids: in a second try, the IDs of the prompts whose solutions stood before its own prompt.
+        called_in_tokens: the calls that its model's tokens have, if there are any. The text may lack a part of them.
     """
 
     sample_id: int
@@ -144,6 +147,7 @@ class Sample:
     aborted: str | None = None
     judge_reasons: dict[str, str] = field(default_factory=dict)
     example_ids: tuple[str, ...] = ()
+    called_in_tokens: Called | None = None
 
     @property
     def reading(self) -> Reading:
@@ -162,7 +166,15 @@ class Sample:
     @property
     def turns(self) -> tuple[Turn, ...]:
         """The conversation after the prompt."""
-        return self.episode.turns if self.episode else (Turn(self.response),)
+        if self.episode:
+            return self.episode.turns
+        called = self._called
+        return (Turn(called.content, called.calls) if called else Turn(self.response),)
+
+    @property
+    def _called(self) -> Called | None:
+        """A single response with its calls, if it makes any."""
+        return self.as_candidate()._called if uses_tools(self.prompt.messages) else None
 
     @property
     def loss_mask(self) -> list[bool]:
@@ -178,7 +190,8 @@ class Sample:
 
     @property
     def _has_calls_or_replies(self) -> bool:
-        return len(self.turns) > 1 or bool(self.turns[0].calls)
+        first, *others = self.turns
+        return bool(others or first.calls)
 
     @property
     def known_reward(self) -> float | None:
@@ -209,6 +222,7 @@ class Sample:
             as_sampled=self.as_sampled,
             group=self.prompt_index,
             is_retry=self.is_retry,
+            called_in_tokens=self.called_in_tokens,
         )
         return translated_candidate(candidate)
 
@@ -228,7 +242,7 @@ class Sample:
         if standalone:
             columns = prompt.extra | self.environment_columns()
         else:
-            columns = {key: value for key, value in prompt.extra.items() if key != "prompt_id" and _is_short(value)}
+            columns = {key: value for key, value in prompt.extra.items() if _is_repeated(key, value)}
         row: dict[str, Any] = {
             "prompt_id": prompt.prompt_id,
             "sample_id": self.sample_id,
@@ -264,6 +278,8 @@ class Sample:
         if self.episode:
             row["episode"] = turns_as_json(self.episode.turns)
             row["response_mask"] = self.episode.loss_mask
+        if called := self._called:
+            row["episode"] = [called.as_json()]
         if "extra" in self.logs:
             row["logged"] = self.logs["extra"]
         if standalone or not self.as_candidate().response_gives_reading:
@@ -289,6 +305,7 @@ class Sample:
         if names := get("whole_floats"):
             columns = {name: WholeFloat(cell) if name in names else cell for name, cell in columns.items()}
         prompt = Prompt(str(get("prompt_id", "")), stored.messages(), [], columns, get("prompt_tail"), where)
+        called = Called.of_stored(row)
         return cls(
             sample_id=get("sample_id", 0),
             prompt_index=get("prompt_index", 0),
@@ -304,7 +321,7 @@ class Sample:
             selected=get("selected"),
             logs={"extra": get("logged")} if get("logged") else {},
             source=get("source", POLICY),
-            episode=_episode(get("episode"), get("response_mask", []), where),
+            episode=None if called else _episode(get("episode"), get("response_mask", []), where),
             as_sampled=get("as_sampled"),
             correct={"correct": True, "wrong": False}.get(get("verdict", "")),
             failures={name: str(text) for name, text in get("failures", {}).items()},
@@ -314,6 +331,7 @@ class Sample:
             sampled_with=stored.sampled_with(),
             aborted=get("aborted"),
             example_ids=tuple(map(str, get("example_ids", []))),
+            called_in_tokens=called,
         )
 
 
@@ -347,8 +365,10 @@ def rewards_of(samples: Sequence[Sample]) -> list[float]:
     return [math.nan if sample.reward is None else sample.reward for sample in samples]
 
 
-def _is_short(value: object) -> bool:
-    return isinstance(value, int | float) or (isinstance(value, str) and len(value) <= MAX_COLUMN)
+def _is_repeated(column: str, value: object) -> bool:
+    """Whether every sample repeats a column of its prompt."""
+    is_short = isinstance(value, int | float) or (isinstance(value, str) and len(value) <= MAX_COLUMN)
+    return column == EXPECTED_CALLS or (is_short and column != "prompt_id")
 
 
 def _episode(turns: Sequence[Any] | None, mask: list[bool], where: str) -> Episode | None:

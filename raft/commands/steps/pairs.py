@@ -72,10 +72,10 @@ def main(config: PairsConfig) -> None:
     pairs, num_ties, num_unscored = [], 0, 0
     for samples in scored_samples(source) if source.is_file() else samples_by_iteration(source):
         # A file of pairs cannot hold an empty response.
-        rewards = [sample.known_reward if sample.response.strip() else None for sample in samples]
+        rewards = [sample.known_reward if sample.response.strip() or sample._called else None for sample in samples]
         prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
         ranked = rewards_for_pairs([*map(_with_only_messages, samples)], prompts, rewards)
-        found = select_pairs(ranked, prompts, [sample.response for sample in samples], generator)
+        found = select_pairs(ranked, prompts, [one.text if one._called else one.response for one in samples], generator)
         pairs += [as_row(samples[chosen], samples[rejected]) for chosen, rejected in found.pairs]
         num_ties, num_unscored = num_ties + found.num_ties, num_unscored + found.num_unscored
     counts = f"prompts without one: {num_ties} with equal rewards, {num_unscored} with fewer than two scored responses"
@@ -154,7 +154,7 @@ def as_row(chosen: Sample | Row, rejected: Sample | Row) -> dict[str, Any]:
     row: dict[str, Any] = {"prompt_id": better.prompt.prompt_id} if better.prompt.prompt_id != "" else {}
     row["prompt"] = [*better.prompt.messages]
     for name, sample in (("chosen", better), ("rejected", worse)):
-        row[name] = turns_as_json(sample.turns) if sample.episode else [assistant(sample.response)]
+        row[name] = turns_as_json(sample.turns) if sample.episode or sample._called else [assistant(sample.response)]
         if better.response_tokens and worse.response_tokens and not sample.episode:
             row[f"{name}_tokens"] = sample.response_tokens
     return row | {"margin": (better.known_reward or 0.0) - (worse.known_reward or 0.0)}

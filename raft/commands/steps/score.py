@@ -21,6 +21,7 @@ from typing import Any
 from raft.commands.steps.score_config import FileOptions, ScoreConfig
 from raft.core import distributed
 from raft.core.errors import UserError
+from raft.data.chat._called import Called
 from raft.data.chat.tool_calls import structured
 from raft.data.columns import RESPONSES
 from raft.data.dialogues import assistant
@@ -79,7 +80,7 @@ def _read(files: FileOptions, task: Task) -> list[Row]:
         refuse_unwritable(Path(files.output_file), "--output_file", is_file=True)
         refuse_input(Path(files.output_file), "--output_file", files.dataset_path)
     data = task.rows({"conversation", "preference", "text", "prompt"})
-    rows = [row for row in with_responses(data.rows) if row.kind != "prompt"]
+    rows = [_as_edited(row) for row in with_responses(data.rows) if row.kind != "prompt"]
     if rows and all(map(_replies_with_reference, rows)):
         _log(
             "note: no row has a response, so the column answer is scored. A checker then compares it with "
@@ -93,6 +94,13 @@ def _read(files: FileOptions, task: Task) -> list[Row]:
     if skipped:
         _log(f"skipped rows: {listed(skipped)}")
     return rows
+
+
+def _as_edited(row: Row) -> Row:
+    """Have the calls of a sample without tokens read from its text again, since the user may have edited that."""
+    if row.response_tokens or "sample_id" not in row.extra or not Called.of_stored(row.extra):
+        return row
+    return replace(row, extra={name: value for name, value in row.extra.items() if name != "episode"})
 
 
 def with_responses(rows: list[Row]) -> list[Row]:

@@ -11,16 +11,19 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from raft.commands.task._chat_task import ChatTask
+from raft.commands.task._chat_tools import offered_tools
 from raft.commands.task.chat_config import ChatConfig
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.terminal import side_by_side, visible
 from raft.data.chat.thoughts import with_thoughts
+from raft.data.chat.tool_calls import with_tools
 from raft.data.dialogues import Message
 from raft.environments.agent import load_agent
 from raft.environments.episodes import acting
@@ -46,7 +49,8 @@ def main(config: ChatConfig) -> None:
     silence_libraries()
     models = config.models
     paths = [("--model_name_or_path", models.model_name_or_path), *(("--compare", path) for path in models.compare)]
-    agent, responders = load_agent(config.acting), []
+    offered = offered_tools(config.acting)
+    agent, responders = load_agent(replace(config.acting, tools=[]) if offered else config.acting), []
     require(not models.adapter or names_model(paths[0][1]), f"--adapter: got {paths[0][1]}, expected a model for it.")
     sources = find_sources([(flag, text) for flag, text in paths if names_model(text)], models.adapter)
     for (flag, text), name in zip(paths, sampler_names([text for _, text in paths], sources), strict=True):
@@ -56,6 +60,8 @@ def main(config: ChatConfig) -> None:
             responder = Responder(name, load_sampler(text, flag, SamplerOptions(config.loading)))
         if agent:
             responder.sampler, responder.equip = acting(responder.sampler, agent), partial(agent.equipped, columns={})
+        if offered:
+            responder.equip, responder.streams = partial(with_tools, schemas=offered), False
         responders.append(responder)
     Chat(config, responders).run()
 

@@ -10,12 +10,16 @@ from raft.commands.task.probe_config import ProbeConfig
 from raft.core._once import trial
 from raft.core.errors import UserError
 from raft.core.terminal import note
+from raft.data._call_layouts import response_for
+from raft.data._expected_calls import COLUMN, expected_in
 from raft.data._json_values import json_text
+from raft.data.chat.tool_calls import schemas_of
 from raft.data.columns import REPLIES
 from raft.data.nested_fields import field_at
 from raft.data.other_columns import is_metadata
 from raft.onpolicy._task import Task
 from raft.onpolicy.scoring import assign_rewards
+from raft.rewards._roles import checks_calls
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale
 from raft.rollout.prompts import Prompt
@@ -29,7 +33,9 @@ def score_data(
 ) -> dict[str, Trial]:
     """Score every column that could have responses; under the empty name, the responses of conversations."""
     trials = {}
-    for column, texts in (_of_conversations(config, prompts) | _of_columns(config, prompts)).items():
+    of_calls = _of_calls(prompts) if checks_calls(config.reward.specs()) else {}
+    responses = of_calls or _of_conversations(config, prompts) | _of_columns(config, prompts)
+    for column, texts in responses.items():
         samples = text_samples([(i, text, "eos") for i, text in texts.items()], prompts, Draw(), column)
         candidates = [one.as_candidate() for one in samples]
         try:
@@ -42,6 +48,16 @@ def score_data(
         assign_rewards(samples, scored, None, None)
         trials[column] = Trial(0.0, 0, samples, scored.rewards)
     return trials
+
+
+def _of_calls(prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:
+    """Write the expected calls as SFT would. Any other column would pass where no call is right."""
+    texts = {}
+    for i, prompt in enumerate(prompts):
+        expected = expected_in(prompt.extra.get(COLUMN), [tool["name"] for tool in schemas_of(prompt.messages)])
+        if expected is not None:
+            texts[i] = response_for(expected)
+    return {"": texts} if texts else {}
 
 
 def _of_columns(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:

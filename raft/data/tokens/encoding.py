@@ -10,14 +10,16 @@ from itertools import compress, pairwise
 from typing import Literal
 
 from raft.core.errors import UserError, brief
+from raft.data._earlier import reads_single_calls
 from raft.data._leftovers import as_typed
+from raft.data.chat._called import Called, called_in_text
 from raft.data.chat._malformed import MALFORMED, is_malformed, records_malformed_call
 from raft.data.chat._unopened import with_opening
 from raft.data.chat.probes import PROBE
 from raft.data.chat.sampled_text import answer_text
 from raft.data.chat.templates import MERGED, ConversationTemplate, Segment, joined
 from raft.data.chat.thought_layout import opened_by
-from raft.data.chat.tool_calls import UNREADABLE, calls_in, with_calls
+from raft.data.chat.tool_calls import UNREADABLE, calls_in, schemas_of, with_calls
 from raft.data.dialogues import PREFILL, assistant
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
@@ -157,7 +159,7 @@ def encode_conversation(
     from its text.
     """
     if not _is_episode(row) or _has_own_episode_tokens(row, template):
-        return _encode_row(row, template, max_length, overlong, counts, train_on)
+        return _encode_row(_with_calls_of_sample(row, template), template, max_length, overlong, counts, train_on)
     as_messages = _with_episode_as_messages(row, template.options.drops_malformed_calls)
     if as_messages is None:
         counts.add(_MALFORMED, row.source)
@@ -171,6 +173,18 @@ def encode_conversation(
             template.render_prompt(row.messages[:-1])
         counts.add(_REJECTED, row.source)
         return None
+
+
+def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
+    """Write the calls of another model's sample so that this template can put them into its own form."""
+    if "sample_id" not in row.extra or _is_episode(row) or not reads_single_calls():
+        return row
+    if not (schemas := schemas_of(row.messages)) or _has_own_tokens(row, template):
+        return row
+    *prompt, answer = row.messages
+    called = Called.of_stored(row.extra) if row.response_tokens else None  # an edit deletes the tokens
+    called = called or called_in_text(answer["content"], schemas)
+    return replace(row, messages=(*prompt, answer | {"content": called.text})) if called else row
 
 
 def _encode_row(

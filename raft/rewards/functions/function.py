@@ -226,6 +226,8 @@ class FunctionSource(RewardSource):
         for i, candidate in enumerate(batch):
             if candidate.turns:
                 available["completions"][i] = deepcopy([*candidate.turns])
+            elif candidate._called:
+                available["completions"][i][0]["tool_calls"] = deepcopy(candidate._called.tool_calls)
         for name in self._parts:  # a column of the same name takes its place
             available.setdefault(
                 name, [(one.reading.thoughts if name == PARTS[0] else one.reading.answer) or "" for one in batch]

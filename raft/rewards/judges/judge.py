@@ -172,10 +172,11 @@ def filled(prompt: str, candidate: Candidate, **texts: str) -> str:
 
 def conduct_of(candidate: Candidate, prompt: str) -> str:
     """Write a response for a judge's prompt, without its thoughts; of an episode, all calls, results and answers."""
-    if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in candidate.turns):
+    turns = [candidate._called.as_json()] if candidate._called else candidate.turns
+    if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in turns):
         return as_data(candidate.reading.answer or "", prompt)
     parts = []
-    for turn in candidate.turns:
+    for turn in turns:
         text = read(turn["content"]).answer if turn["role"] == "assistant" else turn["content"]
         parts += [(turn["role"], text)] if text else []
         parts += [("call", json.dumps(vars(call), ensure_ascii=False)) for call in calls_in(turn.get("tool_calls", []))]

@@ -23,6 +23,7 @@ from typing import Any
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.terminal import visible
+from raft.data.chat._called import Called
 from raft.rewards.batches import Scores
 from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import TOKEN_VARIABLE
@@ -55,8 +56,10 @@ def decode_identity(body: bytes) -> str | None:
 def encode_request(batch: Sequence[Candidate]) -> bytes:
     """Write the body of POST /score. Column values without a JSON type, such as dates, become strings."""
     rows = [one.key() | ({} if one.as_sampled is None else {"as_sampled": one.as_sampled}) for one in batch]
-    for row in rows:
+    for row, candidate in zip(rows, batch, strict=True):
         row["columns"] = json_safe(row.pop("extra"))
+        if candidate._called:
+            row["message"] = json_safe(candidate._called.as_json())
     return json.dumps({"candidates": rows}, default=str).encode()
 
 
@@ -84,6 +87,7 @@ def _candidate(row: Any, where: str) -> Candidate:
         prompt_tail=_field(row, "prompt_tail", str, where, optional=True),
         response_tokens=tokens,
         as_sampled=_field(row, "as_sampled", str, where, optional=True),
+        called_in_tokens=Called.from_json(row.get("message")),
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from raft.core import distributed
 from raft.data.chat.templates import ConversationTemplate
+from raft.rollout._calls import with_calls_read
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.generate import NO_TOKEN, response_texts
 from raft.rollout.decoding.rollout import rollout
@@ -96,7 +97,7 @@ class ModelSampler(Sampler):
             if draw.on_ended:
                 index = number // k
                 texts = response_texts(response, params, tokenizer, prompts[index].tail)
-                draw.on_ended(sample_of(draw.first_id + number, index, prompts[index], response, texts))
+                draw.on_ended(self._read(sample_of(draw.first_id + number, index, prompts[index], response, texts)))
 
         with self.running(_width(prompts, params), len(prompts) * k) as running:
             responses = rollout(
@@ -114,7 +115,11 @@ class ModelSampler(Sampler):
                 may_stream=running.may_stream,
                 on_ended=report if draw.on_ended else None,
             )
-        return make_samples(dict(enumerate(prompts)), responses, k, params, tokenizer, first_id=draw.first_id)
+        samples = make_samples(dict(enumerate(prompts)), responses, k, params, tokenizer, first_id=draw.first_id)
+        return [*map(self._read, samples)]
+
+    def _read(self, sample: Sample) -> Sample:
+        return with_calls_read(sample, self.template)
 
     def next_turn(self, conversations: Sequence[Prompt], params: SamplingParams, draw: TurnDraw) -> list[Sample]:
         """See :meth:`Sampler.next_turn`."""
@@ -132,7 +137,7 @@ class ModelSampler(Sampler):
         samples = []
         for index, (conversation, response) in enumerate(zip(conversations, responses, strict=True)):
             texts = response_texts(response, params, tokenizer, conversation.tail)
-            samples.append(sample_of(index, index, conversation, response, texts))
+            samples.append(self._read(sample_of(index, index, conversation, response, texts)))
         return samples
 
     @contextmanager

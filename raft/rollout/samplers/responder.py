@@ -59,6 +59,7 @@ class Responder:
         self.name, self.model, self.template = name, model, template
         self.sampler: Sampler
         self.equip: Callable[[Sequence[Message]], Sequence[Message]] = tuple  # adds the schemas of tools
+        self.streams = True  # False if answers may have calls that nothing runs, which are shown only once read
         self._started = ExitStack()  # never closed, so that all answers share their CUDA graphs
         if template:
             context, running = max_context_length(model.config), Running(NativeBackend(template.tokenizer), 1)
@@ -94,13 +95,13 @@ class Responder:
             shown.append(piece)
             on_text(piece)
 
-        draw = TurnDraw(keys=[seed], on_text=show)
+        draw = TurnDraw(keys=[seed], on_text=show if self.streams else None)
         sample = next(iter(self.sampler.next_turn([prompt], sampling, draw)), None)
         if sample is None:
             raise UserError(f"{self.name} has no answer to this message.")
         if rest := rest_of(sample.text, "".join(shown)):
             on_text(rest)
-        turns = [turn.as_message() for turn in sample.turns] if sample.episode else ()
+        turns = [turn.as_message() for turn in sample.turns] if sample.episode or sample._called else ()
         if sample.aborted or has_malformed_call(sample):  # the template might reject every later message
             turns = [{"role": "assistant", "content": sample.response}]
         return Answer(sample.text, sample.response_tokens, sample.finish_reason, turns, sample.reading)

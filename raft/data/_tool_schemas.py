@@ -1,0 +1,79 @@
+"""Rewrite the parameters of a tool as a JSON Schema, which is what clients send and what chat templates expect.
+
+xLAM lists the arguments directly, with types such as ``List[int], optional``. BFCL has ``dict``, ``float`` and ``any``.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from raft.data.chat.tool_calls import Schema
+
+_OF_JSON = ("string", "integer", "number", "boolean", "array", "object", "null")
+_TYPES = {
+    **{name: name for name in _OF_JSON},
+    **dict.fromkeys(("str", "char"), "string"),
+    **dict.fromkeys(("int", "long"), "integer"),
+    **dict.fromkeys(("float", "double"), "number"),
+    **dict.fromkeys(("list", "tuple", "set", "arraylist"), "array"),
+    **dict.fromkeys(("dict", "hashmap"), "object"),
+    "bool": "boolean",
+}
+_ANNOTATION = re.compile(r"\s*(\w*)\s*(?:\[(.*)\])?", re.DOTALL)
+_OPTIONAL = re.compile(r"optional|default", re.IGNORECASE)
+
+
+def as_json_schema(tool: Schema) -> Schema:
+    """Return a tool whose parameters are a JSON Schema. One that has such parameters stays as it is."""
+    parameters = tool.get("parameters")
+    if not (isinstance(parameters, dict) and parameters):
+        return tool
+    if not _lists_arguments(parameters):
+        return tool | {"parameters": _with_json_types(parameters)}
+    required = [name for name, argument in parameters.items() if _is_required(argument)]
+    properties = {name: _with_json_types(_without_flag(argument)) for name, argument in parameters.items()}
+    return tool | {"parameters": {"type": "object", "properties": properties, "required": required}}
+
+
+def _lists_arguments(parameters: dict[str, Any]) -> bool:
+    """Whether every value describes an argument, which may itself be named ``type`` or ``properties``."""
+    arguments = parameters.values()
+    return all(isinstance(one, dict) and isinstance(one.get("type", one.get("description")), str) for one in arguments)
+
+
+def _is_required(argument: dict[str, Any]) -> bool:
+    if isinstance(argument.get("required"), bool):
+        return bool(argument["required"])
+    return "default" not in argument and not _OPTIONAL.search(argument.get("type", ""))
+
+
+def _without_flag(argument: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in argument.items() if not (key == "required" and isinstance(value, bool))}
+
+
+def _with_json_types(schema: Any) -> Any:
+    if not isinstance(schema, dict):
+        return schema
+    converted = dict(schema)
+    if isinstance(schema.get("type"), str) and schema["type"] not in _OF_JSON:
+        of_annotation = _of_annotation(schema["type"])
+        converted = of_annotation | {key: value for key, value in schema.items() if key != "type"}
+    if "items" in schema:
+        converted["items"] = _with_json_types(schema["items"])
+    if isinstance(schema.get("properties"), dict):
+        converted["properties"] = {name: _with_json_types(one) for name, one in schema["properties"].items()}
+    return converted
+
+
+def _of_annotation(text: str) -> dict[str, Any]:
+    """Translate a type of Python or Java. One that JSON lacks, such as a union or ``any``, allows every value."""
+    match = _ANNOTATION.match(text)
+    assert match
+    name, inner = match[1].lower(), match[2]
+    if name == "optional" and inner:
+        return _of_annotation(inner)
+    if name not in _TYPES:
+        return {}
+    items = _of_annotation(inner) if name in ("list", "set") and inner else {}
+    return {"type": _TYPES[name]} | ({"items": items} if items else {})
