@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from raft.data._expected_calls import COLUMN as CALLS
 from raft.data.nested_fields import field_at
 
 _USUAL = ("answer", "solution", "ground_truth")  # columns, if no checker names one
@@ -15,6 +16,8 @@ def expected_in(columns: Mapping[str, Any], checked: str | None) -> Any:
     """Return the column that the checker reads, or else a usual one, also from verl's ``reward_model``."""
     if checked:
         return field_at(columns, checked)
+    if CALLS in columns:
+        return "no call" if columns[CALLS] == "[]" else columns[CALLS]
     nested = columns.get("reward_model")
     known = {**(nested if isinstance(nested, Mapping) else {}), **columns}
     return next((known[name] for name in _USUAL if known.get(name) is not None), None)

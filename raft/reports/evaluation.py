@@ -15,6 +15,7 @@ from raft.functional._outcome import BETTER, UNCHANGED, UNKNOWN, WORSE, outcome_
 from raft.functional.statistics import MIN_PAIRS, plausible_range
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format
+from raft.reports._mistakes import mistakes_of
 from raft.reports._verdict.balance import Balance, joined
 from raft.reports._verdict.measure_table import cells, laid_out
 from raft.reports._verdict.measures import UNCLEAR
@@ -338,6 +339,8 @@ def remarks(report: Summary) -> Iterator[str]:
     if (num_distinct := report["prompts"].get("num_distinct", num_prompts)) < num_prompts:
         yield f"Prompts repeat, so the intervals count only the {num_distinct} distinct ones."
     for model in _shown_models(report):
+        if mistakes := mistakes_of(model["metrics"]):
+            yield f"Mistakes of {model['name']}: {mistakes}."
         if count := model["metrics"].get("held_out/num_seen"):
             yield _seen_warning(model["name"], count, num_prompts)
         if (unknown := model["metrics"].get("held_out/unknown_training", "")).startswith("warning: "):

@@ -1,6 +1,5 @@
 """The configs and the checkers of published tasks."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -55,15 +54,3 @@ def test_a_sentence_needs_every_concept_in_some_form_and_is_no_list():
         "A man is a type of ball that throws a type of man.",
     ]
     assert rewards.sentence(right + wrong, ["man_N#throw_V#ball_N"] * 9) == [1, 1] + [0] * 7
-
-
-def test_calls_are_compared_by_their_values():
-    def call(arguments, name="rate"):
-        return f"<tool_call>\n{json.dumps({'name': name, 'arguments': arguments})}\n</tool_call>"
-
-    reference = [{"name": "rate", "arguments": {"title": "Emma", "stars": 4}}]
-    right = [call({"stars": 4, "title": " emma", "of": None}), call('{"title": "Emma", "stars": 4}')]
-    wrong = [call({"title": "Emma", "stars": "4"}), call(reference[0]["arguments"], "play"), right[0] * 2, "No."]
-    wrong += [right[0].removesuffix("</tool_call>"), "<tool_call>[]</tool_call>"]
-    assert rewards.same_calls(right + wrong, [reference] * 8) == [1, 1] + [0] * 6
-    assert rewards.same_calls(["I cannot.", " ", right[0], "<tool_call>"], [[]] * 4) == [1, 0, 0, 0]

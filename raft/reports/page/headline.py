@@ -10,6 +10,7 @@ from typing import Any
 
 from raft.functional.statistics import describe_interval, wilson_interval
 from raft.onpolicy.metrics import reward_is_verdict
+from raft.reports._mistakes import mistakes_in
 from raft.reports._supervised import seen_caveat, steps_to_average
 from raft.reports._verdict.measure_table import change_of, course
 from raft.reports.changes import Pair, describe_difference
@@ -42,6 +43,9 @@ def headline(run: Records) -> dict[str, Any]:
     details = [f"Against {_initial_model(run)}, on {_count(main.num_prompts, 'held-out prompt')}: {difference}."]
     if run.labels:
         details.append(describe_constant({label.name: label.num_prompts for label in run.labels}))
+    before, after = (mistakes_in(pair[side] for pair in pairs) for side in (0, 1))
+    if before or after:
+        details.append(f"Mistakes before: {before or 'none'}. After: {after or 'none'}.")
     duration = _count(iterations[-1] - iterations[0], "iteration")
     text = f"{_SUBJECTS[key]} {course(main)} in {duration}{run.balance.joined_costs}"
     is_verdict = reward_is_verdict([sample for pair in pairs for sample in pair])

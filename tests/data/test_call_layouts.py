@@ -1,0 +1,194 @@
+"""The public layouts of function calls give the rows that OpenAI's layout gives."""
+
+import csv
+import json
+from pathlib import Path
+
+import pytest
+from datasets import Dataset
+
+from raft.core.errors import UserError
+from raft.data.chat.tool_calls import schemas_of, split_calls
+from raft.data.loading import load_rows
+from raft.data.reading import ReadingConfig
+from raft.onpolicy._task import Task
+from raft.rewards.spec import parse_specs
+from raft.runs.files import write_jsonl
+
+PORT, DAYS = {"description": "A town."}, {"description": "Ahead."}
+PROPERTIES = {"port": {"type": "string"} | PORT, "days": {"type": "array", "items": {"type": "integer"}} | DAYS}
+TIDE = {"name": "tide", "parameters": {"type": "object", "properties": PROPERTIES, "required": ["port"]}}
+AYR, RYE = ({"name": "tide", "arguments": {"port": port, "days": [1, 2]}} for port in ("Ayr", "Rye"))
+ASKED = {"role": "user", "content": "Tide in Ayr and Rye?"}
+RESULT, SAID = {"role": "tool", "content": "High."}, {"role": "assistant", "content": "It is high."}
+OF_XLAM = {"port": {"type": "str"} | PORT, "days": {"type": "List[int], optional"} | DAYS}
+OF_BFCL = {"type": "dict", "properties": PROPERTIES | {"days": PROPERTIES["days"] | {"type": "tuple"}}}
+SYSTEM_OF_HERMES = (
+    f"Functions stand within <tools> </tools> tags.\n<tools>\n{[{'type': 'function', 'function': TIDE}]}\n</tools>\n"
+    "Write each call within <tool_call> </tool_call> tags:\n<tool_call>\n{'name': <name>}\n</tool_call>\n"
+)
+
+
+def calling(*calls):
+    return {"role": "assistant", "tool_calls": [{"type": "function", "function": one} for one in calls]}
+
+
+def sharegpt(**turns):
+    return [{"from": role, "value": value} for role, value in turns.items()]
+
+
+LAYOUTS = {
+    "openai": {"messages": [ASKED, calling(AYR, RYE)], "tools": [{"type": "function", "function": TIDE}]},
+    "trl": {"prompt": [ASKED], "completion": [calling(AYR, RYE)], "tools": [TIDE]},
+    "sharegpt": {
+        "conversations": sharegpt(human=ASKED["content"], function_call=json.dumps([AYR, RYE])),
+        "tools": json.dumps([TIDE]),
+    },
+    "xlam": {
+        "query": ASKED["content"],
+        "tools": json.dumps([{"name": "tide", "parameters": OF_XLAM}]),
+        "answers": json.dumps([AYR, RYE]),
+    },
+    "answer": {"question": ASKED["content"], "tools": [TIDE], "answer": [AYR, RYE]},
+    "response": {"prompt": ASKED["content"], "tools": [TIDE], "response": [AYR, RYE]},
+    "hermes": {
+        "conversations": sharegpt(
+            system=SYSTEM_OF_HERMES,
+            human=ASKED["content"],
+            gpt=f"<tool_call>\n{AYR}\n</tool_call>\n<tool_call>\\n{json.dumps(RYE)}\\n</tool_call>\n",
+        )
+    },
+    "bfcl": {
+        "id": "parallel_0",
+        "question": [[ASKED]],
+        "function": [{"name": "tide", "parameters": OF_BFCL | {"required": ["port"]}}],
+        "ground_truth": [{"tide": {"port": [port, "UK"], "days": [[1, 2], [3]]}} for port in ("Ayr", "Rye")],
+    },
+}
+
+
+@pytest.fixture(autouse=True)
+def work(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def saved(rows, suffix="jsonl"):
+    path = f"rows.{suffix}"
+    if suffix == "jsonl":
+        write_jsonl(Path(path), rows)
+    elif suffix == "parquet":
+        Dataset.from_list(rows).to_parquet(path)
+    else:
+        with open(path, "w", newline="") as file:
+            writer = csv.DictWriter(file, rows[0])
+            writer.writeheader()
+            writer.writerows({k: v if isinstance(v, str) else json.dumps(v) for k, v in row.items()} for row in rows)
+    return path
+
+
+def loaded(rows, kind="conversation", suffix="jsonl", notes=None, **flags):
+    say = (lambda line: None) if notes is None else notes.append
+    return load_rows(saved(rows, suffix), kinds={kind}, reading=ReadingConfig(**flags), say=say).rows
+
+
+def prompts(rows, reward="rule:calls"):
+    task = Task(saved(rows), ReadingConfig(), sources=parse_specs([reward], "--reward"))
+    return task.as_asked(task.rows({"prompt"}).rows)
+
+
+def roles(row):
+    return "".join(message["role"][0] for message in row.messages)
+
+
+def expected(row):
+    return json.loads(row.extra["expected_calls"])
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet", "csv"])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_layout_gives_the_same_target_and_prompt(layout, suffix):
+    notes = []
+    (row,), (prompt,) = (loaded([LAYOUTS[layout]], kind, suffix, notes) for kind in ("conversation", "prompt"))
+    assert (roles(row), row.messages[0]["content"]) == ("ua", ASKED["content"])
+    assert schemas_of(row.messages) == schemas_of(prompt.messages) == [TIDE]
+    text, calls = split_calls(row.messages[-1]["content"])
+    assert (text, [*map(vars, calls)]) == ("", [AYR, RYE])
+    assert roles(prompt) == "u"
+    assert expected(prompt) == (LAYOUTS["bfcl"]["ground_truth"] if layout == "bfcl" else [AYR, RYE])
+    assert not [note for note in notes if not note.endswith("does not see: id (see --columns)")]
+
+
+def test_hermes_keeps_other_instructions_and_gets_a_message_for_each_result():
+    results = "<tool_response>\n1\n</tool_response>\n<tool_response>\n2\n</tool_response>\n"
+    system, *turns = LAYOUTS["hermes"]["conversations"]
+    system = system | {"value": f"You are a pilot. {SYSTEM_OF_HERMES}Be brief."}
+    (row,) = loaded([{"conversations": [system, *turns, *sharegpt(tool=results, gpt="High.")], "tools": [TIDE]}])
+    assert roles(row) == "suatta"
+    assert [row.messages[i]["content"] for i in (0, 3, 4)] == ["You are a pilot. Be brief.", "1", "2"]
+
+
+def test_a_row_that_expects_no_call_teaches_to_decline():
+    irrelevant = {name: value for name, value in LAYOUTS["bfcl"].items() if name != "ground_truth"}
+    rows = [LAYOUTS["xlam"] | {"answers": "[]"}, irrelevant | {"id": "irrelevance_0"}]
+    rows.append(rows[0] | {"response": "Nein."})
+    assert [row.messages[-1]["content"] for row in loaded(rows)] == [*["None of my tools can do that."] * 2, "Nein."]
+    assert [*map(expected, prompts(rows))] == [[], [], []]
+
+
+def test_the_sides_of_a_pair_may_be_lists_of_calls():
+    (row,) = loaded([{"query": "Ayr?", "tools": [TIDE], "chosen": json.dumps([AYR]), "rejected": [RYE]}], "preference")
+    assert [vars(split_calls(side)[1][0]) for side in (row.chosen, row.rejected)] == [AYR, RYE]
+
+
+@pytest.mark.parametrize(
+    ("row", "kept", "reference"),
+    [
+        ({"prompt": [ASKED, calling(AYR), RESULT], "completion": [calling(RYE)]}, "uat", [RYE]),
+        ({"prompt": [ASKED, calling(AYR), RESULT], "completion": [SAID]}, "uat", []),
+        ({"prompt": [ASKED], "completion": [calling(AYR), RESULT, calling(RYE)]}, "u", [AYR]),
+        ({"prompt": [ASKED, calling(AYR), RESULT], "chosen": [calling(RYE)], "rejected": [SAID]}, "uat", [RYE]),
+        ({"messages": [ASKED, calling(AYR), RESULT, calling(RYE)]}, "uat", [RYE]),
+        ({"messages": [ASKED, calling(AYR), RESULT, SAID]}, "u", [AYR]),
+    ],
+)
+def test_a_prompt_keeps_the_turns_before_its_reference(row, kept, reference):
+    (prompt,) = prompts([row | {"tools": [TIDE]}], reward="rule:length,max=9")
+    assert (roles(prompt), expected(prompt)) == (kept, reference)
+
+
+def test_each_decision_of_a_conversation_is_a_prompt_for_the_checker():
+    turns = [ASKED, calling(AYR), RESULT, calling(RYE), RESULT, SAID, ASKED, calling(AYR) | {"weight": 0}, ASKED, SAID]
+    steps = prompts([{"messages": turns, "tools": [TIDE]}])
+    assert [(roles(step), expected(step)) for step in steps] == [("u", [AYR]), ("uat", [RYE]), ("uatatauau", [])]
+    assert len({step.extra.get("prompt_id", step.source) for step in steps}) == 3
+
+
+def test_broken_calls_are_counted():
+    broken = [{"name": "tide", "arguments": '{"port": "Ay'}, {"name": "rain", "arguments": {}}] * 2
+    broken.append({"name": "tide", "arguments": {"depth": 1}})
+    rows = [{"messages": [ASKED, calling(one)], "tools": [TIDE]} for one in (AYR, *broken)]
+    for kind in ("conversation", "prompt"):
+        assert len(loaded(rows, kind, notes=(notes := []))) == 6
+        assert notes == [
+            "warning: rows with broken calls: 2 x arguments that are not a JSON object, 2 x a tool that the row does "
+            "not offer, 1 x an argument that the tool lacks. The first is rows.jsonl:2"
+        ]
+
+
+def test_tools_survive_a_column_that_joins_the_prompt():
+    (row,) = loaded([LAYOUTS["xlam"] | {"context": "It is May."}], "prompt")
+    assert row.messages[0]["content"].startswith("It is May.")
+    assert schemas_of(row.messages) == [TIDE]
+
+
+def test_a_task_of_several_turns_is_refused():
+    with pytest.raises(UserError, match=r'rows.jsonl:1: field "question": found 2 turns'):
+        loaded([LAYOUTS["bfcl"] | {"question": [[ASKED], [ASKED]]}], "prompt")
+
+
+def test_the_rules_of_the_last_release_read_rows_as_it_did():
+    (row,) = loaded([LAYOUTS["xlam"]], columns=["response=answers"], data_rules=10)
+    assert row.messages[-1]["content"] == LAYOUTS["xlam"]["answers"]
+    assert schemas_of(row.messages)[0]["parameters"] == OF_XLAM
+    step = {"prompt": [ASKED, calling(AYR), RESULT], "completion": [calling(RYE)], "tools": [TIDE]}
+    assert roles(loaded([step], "prompt", data_rules=10)[0]) == "u"
