@@ -9,7 +9,7 @@ from typing import Any
 from raft.rewards.scored import count_failures
 from raft.rollout.samples import Sample
 
-_KEY = "held_out/reward_failed/"
+_KEY = "held_out_reward_failed/"
 _MOST_REASONS = 7
 
 

@@ -96,6 +96,7 @@ def test_each_kind_of_mistake_has_its_reason():
         tagged(AYR, RYE) + '<tool_call>{"name": "ti': "malformed call",
         tagged(AYR, {"name": "tide", "arguments": '{"port": "Rye"}'}): "malformed call",
         tagged(AYR, call(port="Rye", days="1")): "malformed call",
+        f"Try these:\n```json\n{json.dumps([AYR, RYE])}\n```": "malformed call",
         f"<think>{tagged(AYR, RYE)} Perhaps not.</think>No.": "missing call",
     }
     assert reasons([AYR, RYE], *responses) == [*responses.values()]

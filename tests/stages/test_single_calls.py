@@ -100,7 +100,7 @@ def test_rewards_and_records_get_the_calls_and_the_same_texts_as_before(caller):
     assert rows[0]["episode"] == [called | {"content": ""}]
     page = data_of(Path("out/report.html").read_text())["evaluation"]
     assert "assistant calls tide(port='Ayr')" in str(page["responses"])
-    assert page["notes"][-1].endswith(": 1 x wrong tool.")
+    assert any(note.endswith(": 1 x wrong tool.") for note in page["notes"])
     assert page["expected"][2] == "no call"
 
 

@@ -97,7 +97,11 @@ def _after_thoughts(text: str, schemas: Sequence[Schema]) -> str:
 
 
 def _fault_in(text: str, schemas: Sequence[Schema]) -> str:
-    """Find JSON that has to be converted before it fits its tool. Servers pass it on as it is."""
+    """Find JSON that no server takes for a call, or that it passes on although it does not fit its tool."""
+    before, brace, _ = text.partition("{")
+    is_in_prose = brace and before.strip("[ \n") and not re.search(r"[<(]", before) and not OPENER.search(text)
+    if is_in_prose:
+        return "it is JSON within other text, so a server returns it as text"
     _, as_written = read_calls(text, [{"name": schema["name"]} for schema in schemas], None)
     objects = [call for call in as_written if isinstance(call.arguments, dict)]
     as_text = _ARGUMENTS_AS_TEXT.search(text)
