@@ -64,6 +64,7 @@ nav:
       - docs/unsolved.md
       - docs/variants.md
       - docs/endpoints.md
+      - docs/calls.md
       - docs/tools.md
       - docs/algorithms.md
       - docs/dpo.md

@@ -54,6 +54,7 @@ EXCLUDED = {
     "benchmarks/tasks/reward_head.py": "its tasks name real models and public data",
     "benchmarks/tasks/update_rates.py": "its tasks name real models and public data",
     "benchmarks/checks/guards.py": "it reads files of four public repositories",
+    "benchmarks/checks/bfcl_agreement.py": "it reads files of two public repositories",
     "benchmarks/checks/tricks.py": "a tiny model learns neither the tricks nor a correct response",
     "benchmarks/speed/overhead.py": "it needs a real tokenizer and public dialogues",
     "benchmarks/speed/stages.py": "it needs TRL, a real model and public dialogues",

@@ -249,7 +249,7 @@ def furnish(shell: Shell, model: str, preferences: str, conversations: str, prom
 
     root = shell.root
     relatives = MODEL.replace("135M", "360M"), MODEL.removesuffix("-Instruct")
-    for name in (MODEL, *relatives, "my-model", "my-7b", "distilbert/distilgpt2"):
+    for name in (MODEL, *relatives, "my-model", "my-7b", "distilbert/distilgpt2", "ibm-granite/granite-4.0-350m"):
         shutil.copytree(model, root / name)
     write_encoders(root / "distilbert", model)
     with working_directory(root):
