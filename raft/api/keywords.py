@@ -40,6 +40,7 @@ class _SftData(TypedDict, total=False):
     add_tokens: Text | Sequence[Text]
     pack_conversations: bool
     kl_loss_coefficient: float
+    rope_scaling: Text | None
 
 
 class _SftReading(TypedDict, total=False):

@@ -23,6 +23,7 @@ from raft.internals._on_demand import set_values, source_of
 from raft.internals.of_deepspeed import import_silently
 from raft.internals.of_transformers import forget_conversions
 from raft.models import _on_disk
+from raft.models._export_check import check_export
 from raft.models._merged_update import read_update, write_update
 from raft.models._unloaded import add_unloaded
 from raft.models.auto import load_causal_lm
@@ -70,6 +71,7 @@ def _write(source: ModelConfig, tokenizer: Any, missing: Sequence[str], director
     complete_config(model, directory)
     add_unloaded(model, directory)
     export_tokenizer(tokenizer, directory)
+    check_export(model, tokenizer, directory)
     write_update(read_update(model), directory)
     _seen.save(_seen.seen_by(name), directory)
 

@@ -12,10 +12,12 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from raft.cli._extended_start import extended_copy
+from raft.cli._scaled_start import scaled_copy
 from raft.commands.models.merge_lora import find_task, merge
 from raft.commands.models.merge_lora_config import AdapterOptions, MergeConfig, MergedOptions
 from raft.core import distributed
@@ -47,7 +49,11 @@ _OF_CARD = (".md", ".png")  # a card can be rewritten without changing the model
 def initial_model(config: StageConfig) -> str:
     """Return the directory or hub name to train from. All ranks call this, and wait while rank 0 writes a copy."""
     model = _without_adapter(config)
-    if not (tokens := getattr(getattr(config, "data", None), "add_tokens", None)):
+    data: Any = getattr(config, "data", None)
+    if scaling := getattr(data, "rope_scaling", None):
+        short, home = replace(config.model, model_name_or_path=model), _home_of_copies(config, model)
+        model = _while_others_wait(config, partial(scaled_copy, short, scaling, data.max_length, home))
+    if not (tokens := getattr(data, "add_tokens", None)):
         return model
     source = replace(config.model, model_name_or_path=model)
     return _while_others_wait(config, lambda: extended_copy(source, tokens, _home_of_copies(config, model)))

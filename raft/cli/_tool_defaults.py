@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from raft.cli._recipe import Recipe, first_row, model_config
 from raft.cli.flag_aliases import NAMES_ELSEWHERE
+from raft.models._positions import context_in
 
 UNKNOWN = None
 OF_PEFT = "peft's choice for the model"
@@ -213,7 +214,7 @@ def _model(translation: Translation, recipe: Recipe) -> dict[str, Any]:
 def _context(config: dict[str, Any]) -> int | None:
     """Return the model's context if its config or its name shows it, because a run may refuse a higher limit."""
     sizes = [size for pattern, size in _SHORT_CONTEXTS.items() if re.search(pattern, str(config["model_type"]))]
-    sizes += [config[key] for key in ("max_position_embeddings", "n_positions") if isinstance(config.get(key), int)]
+    sizes += [size for size in (context_in(config), config.get("n_positions")) if isinstance(size, int)]
     return min(sizes, default=None)
 
 

@@ -324,6 +324,12 @@ def _listed(value: Any) -> list[str]:
     return [name.strip() for name in value.split(",")] if isinstance(value, str) else [*value]
 
 
+def _rope_scaling(value: Any, job: Job) -> Result:
+    if job.command != "sft":
+        return "a model or adapter of raft sft --rope_scaling keeps its scaling. For another, see docs/models.md"
+    return {"rope_scaling": value} if value in ("yarn", "linear", "dynamic") else "edit the model's config.json"
+
+
 def _new_tokens(value: Any, job: Job) -> Result:
     """Join the ordinary and the special tokens, except lists that the script computes."""
     if job.command != "sft":
@@ -413,6 +419,7 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "lora_rank": _lora_rank,
     "lora_target": lambda value, job: {"lora_target_modules": "all-linear" if value == "all" else value},
     "loss_type": _loss_type,
+    "rope_scaling": _rope_scaling,
     "mask_history": _mask_if(True, "last_response"),
     "max_samples": _max_samples,
     "model_name_or_path": lambda value, job: (

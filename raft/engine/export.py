@@ -31,6 +31,8 @@ from raft.engine.state import host_copy
 from raft.functional.rounding import narrow
 from raft.internals.of_deepspeed import import_silently
 from raft.models._base import record_base
+from raft.models._export_check import check_export
+from raft.models._positions import record_positions
 from raft.models._quantised_record import record_quantisation
 from raft.models._task import ModelTask, shared_by
 from raft.models._unloaded import add_unloaded
@@ -246,6 +248,7 @@ def _write(
         write_base_record(directory, model.raft_base_fingerprint, model.raft_base_bits, original)
         record_base(directory, base_model)
         record_quantisation(model, directory)
+        record_positions(directory, model.config)
         if settings := getattr(model, "generation_config", None):
             decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
             write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})
@@ -259,6 +262,7 @@ def _write(
     export_tokenizer(tokenizer, directory)
     if (directory / "config.json").is_file() and model.can_generate():
         write_modelfile(model, tokenizer, directory)
+    check_export(model, tokenizer, directory)
 
 
 def _unwrap(module: nn.Module) -> Any:

@@ -1,6 +1,7 @@
 """The tensors in a model's files, which depend on non-public parts of transformers.
 
 * ``revert_weight_conversion`` undoes the renaming and joining of loading.
+* ``_weight_conversions`` lists what it undoes. After loading under ZeRO-3, that includes those that changed nothing.
 * ``_keys_to_ignore_on_load_unexpected`` names the tensors that loading skips without a word.
 """
 
@@ -27,3 +28,19 @@ def as_in_files(model: Any, weights: Iterable[tuple[str, Any]]) -> Iterator[tupl
 def ignored_in_files(model: Any, name: str) -> bool:
     """Whether a model declares that it does not load this tensor."""
     return any(re.search(pattern, name) for pattern in model._keys_to_ignore_on_load_unexpected or ())
+
+
+def drop_unused_conversions(model: Any) -> None:
+    """Keep saving from undoing a conversion that loading never made, which would give tensors unknown names."""
+    if conversions := getattr(model, "_weight_conversions", None):
+        model._weight_conversions = [conversion for conversion in conversions if conversion.was_used()]
+
+
+def keeps_layout(model: Any) -> bool:
+    """Whether a model is saved in the layout that it was loaded from, and not in the usual one of its class."""
+    return getattr(model, "_weight_conversions", ()) is not None
+
+
+def adopt_layout(model: Any, other: Any) -> None:
+    """Save a model in the layout that another one of its class was loaded from."""
+    model._weight_conversions = getattr(other, "_weight_conversions", None)

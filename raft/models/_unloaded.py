@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -102,6 +102,12 @@ def _tensors_in(file: Path) -> dict[str, _Stored]:
 
 def _lacking(model: Any, base: Mapping[str, _Stored], saved: Mapping[str, _Stored]) -> dict[str, _Stored]:
     """Find the tensors that loading skipped. Others may be missing by name only, as saving can rename and join them."""
+    wanted = (name for name in base if not name.endswith(CONSTANTS) and not re.search(_HEADS, name))
+    return {name: base[name] for name in filter(skipped_by(model, saved), wanted)}
+
+
+def skipped_by(model: Any, saved: Iterable[str]) -> Callable[[str], bool]:
+    """Return a test of whether loading has skipped a tensor of the base. ``saved`` names those of an export."""
 
     def bare(name: str) -> str:  # GPT-2's files lack the prefix
         return name.removeprefix(f"{model.base_model_prefix}.")
@@ -118,8 +124,7 @@ def _lacking(model: Any, base: Mapping[str, _Stored], saved: Mapping[str, _Store
             return True
         return bare(name) in unused or layer_of(bare(name)) in unused_layers or ignored_in_files(model, name)
 
-    wanted = (name for name in base if not name.endswith(CONSTANTS) and not re.search(_HEADS, name))
-    return {name: base[name] for name in wanted if was_skipped(name)}
+    return was_skipped
 
 
 def _is_after_the_last_layer(name: str, model: Any) -> bool:

@@ -91,6 +91,7 @@ def load_merged(
     """Load an adapter and its base, merge them in fp32, and return the plain model in ``dtype``."""
     adapter, stays_on_disk = config.model_name_or_path, options.get("on_disk", False)
     options["on_disk"] = stays_on_disk or dtype != torch.float32  # so that all weights are never in fp32 at once
+    options.setdefault("base_of", adapter)
     base_config = ModelConfig(**{**vars(config), "model_name_or_path": adapter_base(adapter, base=base)})
     with as_base_of(adapter):
         if auto_class is AutoModelForSequenceClassification and adapter_task(adapter) == "SEQ_CLS":
@@ -99,7 +100,8 @@ def load_merged(
             model = _load(auto_class, base_config, torch.float32, **options)
     merged = merge(load_adapter(model, adapter), adapter)
     if auto_class is AutoModelForCausalLM:
-        merged = with_other_modalities(merged, base_config, partial(load_causal_lm, on_disk=is_on_demand(merged)))
+        load = partial(load_causal_lm, on_disk=is_on_demand(merged), base_of=adapter)
+        merged = with_other_modalities(merged, base_config, load)
     if not stays_on_disk:
         cast(merged, dtype)
     return text_trainable(merged.requires_grad_(True))  # peft froze the base

@@ -18,6 +18,7 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.functional.rounding import NUM_LANDMARKS, evenly_spaced, narrow
+from raft.internals._file_layout import drop_unused_conversions
 from raft.internals.of_deepspeed import shard_of
 from raft.internals.of_transformers import (
     _loads_sharded,
@@ -29,6 +30,7 @@ from raft.internals.of_transformers import (
 )
 from raft.models._earlier import samples_windows_fast
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
+from raft.models._positions import context_in, describe_positions, trained_positions
 from raft.models._quantized_layer import keep_4bit_layout
 from raft.models.classes import model_class, text_trainable
 from raft.models.flash_attention import widen
@@ -61,6 +63,7 @@ def load_full_model(
     Args:
         options: passed to ``from_pretrained``, except for ``on_disk``: leave the weights of an fp32 model in its files,
             as ``raft.models._on_disk`` does. That is for inference, and has no effect on sharded or quantised models.
+            ``base_of`` names an adapter, with whose RoPE scaling the model is loaded.
     """
     if Path(config.model_name_or_path).is_dir():
         check_weights(Path(config.model_name_or_path), flag=flag)
@@ -70,6 +73,9 @@ def load_full_model(
         raise _adapter_on_hub(flag, name)
     narrows = dtype.itemsize == 2 and is_stored_in_fp32(config, flag=flag)  # transformers rounds to nearest
     settings = load_config(config.model_name_or_path, trust_remote_code=config.trust_remote_code, flag=flag)
+    if (adapter := options.pop("base_of", None)) and (positions := trained_positions(settings, adapter)):
+        warn_once(f"{name} gets the settings with which {adapter} was trained: {describe_positions(positions)}")
+        options |= positions if settings.get_text_config() is settings else {"text_config": positions}
     stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)
     with as_stored(name) if stays_on_disk else nullcontext():
         model, report = load_pretrained(
@@ -110,6 +116,7 @@ def _adapter_on_hub(flag: str, name: str) -> UserError:
 def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
     """Set up a loaded model, and name the tensors in its files that it does not use."""
     text_trainable(model)
+    drop_unused_conversions(model)
     avoid_quadratic_attention()
     keep_grouped_experts(model)
     keep_4bit_layout(model)
@@ -207,7 +214,9 @@ def moved_to(model: nn.Module, device: torch.device) -> Iterator[None]:
 
 def max_context_length(config: Any) -> int:
     """Maximum number of tokens that a model supports, from its transformers configuration."""
-    return getattr(config.get_text_config(), "max_position_embeddings", None) or 10**9
+    text = config.get_text_config()
+    names = ("model_type", "max_position_embeddings", "rope_parameters")
+    return context_in({name: getattr(text, name, None) for name in names}) or 10**9
 
 
 def num_token_ids(config: Any) -> int:

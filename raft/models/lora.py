@@ -30,6 +30,7 @@ from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
 from raft.models._earlier import keeps_rows_apart, reaches_named_weights
 from raft.models._on_disk import is_on_demand
+from raft.models._positions import describe_positions, trained_positions
 from raft.models._targets import (
     ALL_LINEAR,
     Targets,
@@ -300,6 +301,8 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
             "--output_dir MERGED` first and pass MERGED."
         )
     check_base_fingerprint(model, adapter)
+    if positions := trained_positions(model.config, adapter):
+        warn_once(f"{adapter} was trained with {describe_positions(positions)}, and this base has other settings")
     shapes(Path(adapter) / ADAPTER_WEIGHTS)  # fails unless complete; peft would fall back to a pickled .bin file
     _refuse_random_head(model, adapter)
     _give_up_value_head(model, adapter)
@@ -415,6 +418,7 @@ def load_merged_config(
     options: dict[str, Any] = {"flag": flag, "trust_remote_code": trust_remote_code}
     config = load_merged_config(adapter_base(name, base=base), auto_class, **options)
     fit_config(config, name, auto_class, trust_remote_code=trust_remote_code)
+    config.get_text_config().update(trained_positions(config, name))
     return config
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import hub
+from raft.models._positions import LENGTH, ORIGINAL, ROPE, context_in, scaling_of
 
 NOT_INHERITED = {"_name_or_path", "quantization_config", "id2label", "label2id", "num_labels", "value_head_prefix"}
 GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
@@ -37,15 +38,33 @@ def _complete(saved: dict[str, Any], original: dict[str, Any], config: Any) -> N
         if isinstance(saved.get(name), dict):
             _complete(saved[name], original.get(name) or {}, getattr(config, name))
     aliases = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
-    for key, value in (aliases | _rope(saved) | original).items():
+    rope = _rope(saved)
+    if "rope_theta" in rope and (scaling_of(saved), rope["rope_theta"]) != _published_rope(original, rope):
+        original = original | {"rope_scaling": None} | rope  # those of an adapter's training
+    for key, value in (aliases | rope | original).items():
         if key in AS_PUBLISHED or (key not in saved and key not in NOT_INHERITED):
             saved[key] = value
     if "tie_word_embeddings" in saved and saved.get("text_config"):
         saved["text_config"]["tie_word_embeddings"] = saved["tie_word_embeddings"]
     if saved.get("model_type") == "granitemoehybrid" and saved.get("layer_types"):
         saved["layer_types"] = [GRANITE_LAYERS.get(name, name) for name in saved["layer_types"]]
+    if scaling_of(saved).get("rope_type") == "yarn" and ORIGINAL in saved.get(ROPE, ()):
+        _declare_extended_context(saved)
     if "dtype" in saved:
         saved["torch_dtype"] = saved["dtype"]
+
+
+def _published_rope(original: dict[str, Any], derived: dict[str, Any]) -> tuple[dict[str, Any], Any]:
+    """Return the scaling and the base frequency of the original file, with the defaults that loading has added."""
+    scaling = scaling_of(original)
+    return scaling and scaling_of(derived) | scaling, original.get("rope_theta", derived["rope_theta"])
+
+
+def _declare_extended_context(saved: dict[str, Any]) -> None:
+    """Raise the length to what YaRN reaches, because llama.cpp and Ollama read no further. It changes no output."""
+    if saved.get("rope_scaling"):
+        saved["rope_scaling"] = {ORIGINAL: saved[ROPE][ORIGINAL]} | saved["rope_scaling"]
+    saved[LENGTH] = context_in(saved)
 
 
 def _rope(saved: dict[str, Any]) -> dict[str, Any]:

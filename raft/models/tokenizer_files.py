@@ -6,6 +6,7 @@ it builds an empty tokenizer where there are no files.
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,23 +17,31 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import warn_once
 from raft.data.chat.turns import end_tokens
+from raft.models._original_files import kept_vocabularies
 from raft.runs.files import write_json
 
 SETTINGS, SPECIAL_TOKENS = "tokenizer_config.json", "special_tokens_map.json"
+ADDED = "added_tokens.json"
 VOCABULARIES = ("tokenizer.json", "*.model", "*.spm", "vocab.*", "merges.txt", "*.tiktoken", "tekken.json")
 PROCESSORS = ("preprocessor_config.json", "video_preprocessor_config.json", "processor_config.json")
 TURN_TOKENS = ("<|im_start|>", "<|start_header_id|>", "<start_of_turn>", "<|turn>", "<|assistant|>", "[INST]")
+_OF_CONVERTERS = ("add_bos_token", "add_eos_token", "add_prefix_space", "legacy")  # transformers 5 does not save them
 WORDS = "the sea is cold"
 PROBES = (WORDS, " It's  12345.67,\n\n\t2 + 2 =  4 ", "if (aB):\r\n    return -1", "今天天气 café e\u0301 Привет 🙂")
 
 
 @dataclass(frozen=True)
 class Original:
-    """The files that a tokenizer was loaded from, by name, and what it had then."""
+    """The files that a tokenizer was loaded from, by name, and what it had then.
+
+    Attributes:
+        is_mended: whether loading has changed its special tokens, so that some files no longer describe it.
+    """
 
     files: dict[str, bytes]
     size: int
     special_tokens: dict[str, Any]
+    is_mended: bool = False
 
 
 def refuse_missing(name: str, flag: str) -> None:
@@ -77,12 +86,12 @@ def verify(tokenizer: Any, name: str, flag: str, *, generates: bool) -> None:
     if is_fast and (folder / "tokenizer.json").is_file():
         _follow_file(tokenizer, folder / "tokenizer.json")
     is_changed = is_fast and _match_special_tokens_anywhere(tokenizer)
-    files = [] if is_changed else _files(folder, SETTINGS, SPECIAL_TOKENS, "added_tokens.json", *VOCABULARIES)
+    files = _files(folder, SETTINGS, SPECIAL_TOKENS, ADDED, *VOCABULARIES)
     settings = [json_file.read_object(file) for file in _files(folder, "config.json", "generation_config.json")]
     if Path(name).is_dir() or any("vision_config" in one for one in settings):
         files += filter(None, (hub.file_in(name, file) for file in (*PROCESSORS, "chat_template.json")))
     contents = {file.name: file.read_bytes() for file in files}
-    tokenizer.raft_original = Original(contents, len(tokenizer), dict(tokenizer.special_tokens_map))
+    tokenizer.raft_original = Original(contents, len(tokenizer), dict(tokenizer.special_tokens_map), is_changed)
     if generates:
         if (text := tokenizer.decode(_ids(tokenizer, WORDS))).strip() != WORDS:
             warn_once(f"the tokenizer of {name} loses text: {WORDS!r} comes back as {text!r}")
@@ -153,11 +162,13 @@ def save_tokenizer(tokenizer: Any, directory: Path) -> None:
     tokenizer.save_pretrained(directory)
     original = getattr(tokenizer, "raft_original", None)
     changes: dict[str, Any] = {}
-    if original and original.size == len(tokenizer):
+    if original and _is_as_loaded(tokenizer):
         for name, content in original.files.items():
             (directory / name).write_bytes(content)
         now = tokenizer.special_tokens_map
         changes = {role: token for role, token in now.items() if token != original.special_tokens.get(role)}
+    elif original:
+        _complete_changed(tokenizer, original, directory)
     for file in _files(directory, SETTINGS, SPECIAL_TOKENS):
         before = json_file.read_object(file)
         settings = before | changes
@@ -168,3 +179,27 @@ def save_tokenizer(tokenizer: Any, directory: Path) -> None:
             settings["additional_special_tokens"] = settings.pop("extra_special_tokens")
         if settings != before:
             write_json(file, settings)
+
+
+def _is_as_loaded(tokenizer: Any) -> bool:
+    return bool(tokenizer.raft_original.size == len(tokenizer) and not tokenizer.raft_original.is_mended)
+
+
+def _complete_changed(tokenizer: Any, original: Original, directory: Path) -> None:
+    """Add the files that transformers no longer writes, and list the added tokens for programs that read those."""
+    vocabularies = kept_vocabularies(tokenizer)
+    for name, content in original.files.items():
+        if name in (*vocabularies, *PROCESSORS, "chat_template.json"):
+            (directory / name).write_bytes(content)
+    if not vocabularies:
+        return
+    added = tokenizer.added_tokens_decoder
+    published = json.loads(original.files.get(SETTINGS, b"{}"))
+    settings = {name: published[name] for name in _OF_CONVERTERS if name in published}
+    settings |= json_file.read_object(directory / SETTINGS)
+    fields = ("content", "lstrip", "normalized", "rstrip", "single_word", "special")
+    listed = {str(i): {name: getattr(token, name) for name in fields} for i, token in sorted(added.items())}
+    write_json(directory / SETTINGS, settings | {"added_tokens_decoder": listed})
+    new = {token.content: i for i, token in added.items() if i >= original.size}
+    if new := json.loads(original.files.get(ADDED, b"{}")) | new:
+        write_json(directory / ADDED, new)

@@ -10,6 +10,7 @@ from typing import Any
 from raft.core import distributed
 from raft.core._extras import extra
 from raft.engine._keeping import after_final
+from raft.models._export_check import recorded_faults
 from raft.reports.verdict_text import screen_verdict
 from raft.runs.files import write_json
 
@@ -23,6 +24,7 @@ def write_reports(
     has_card: bool = False,
 ) -> str:
     """Write the summary, the plots, the model cards and the page. Return the page's path, or why there is none."""
+    summary = _with_faults(run, summary)
     _write_summary(run, summary)
     if "report" not in skip:
         with extra("plotting"):
@@ -45,6 +47,15 @@ def write_reports(
     return f"none ({reason})"
 
 
+def _with_faults(run: Path, summary: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Let the verdict say what the check of the saved files has found."""
+    if not (verdict := summary.get("verdict")):
+        return summary
+    found = {name: "; ".join(recorded_faults(run / name)) for name in ("final", "best")}
+    notes = [f"Other programs may not load {name}/ as it was trained: {text}." for name, text in found.items() if text]
+    return {**summary, "verdict": verdict | {"notes": [*dict.fromkeys([*notes, *verdict["notes"]])]}}
+
+
 def _write_summary(run: Path, summary: Mapping[str, Any]) -> None:
     with distributed.alone():
         after_final(run, partial(write_json, run / "summary.json", summary), "summary.json")
@@ -54,5 +65,5 @@ def last_lines(run: Path, summary: Mapping[str, Any]) -> str:
     """Format the verdict, or say that there is none."""
     if summary.get("verdict"):
         with extra("the verdict"):
-            return screen_verdict(run, summary)
+            return screen_verdict(run, _with_faults(run, summary))
     return f"verdict: none, because it failed. The last model is {run / 'final'}"

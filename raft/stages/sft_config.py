@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import DRY_RUN, argument
-from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least
+from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
 from raft.core.origins import is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
@@ -19,6 +20,8 @@ from raft.onpolicy._defaults import SFT, Default, derive
 from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
 from raft.stages._offline.stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import DataConfig
+
+_SCALING = r"(yarn|linear|dynamic)(:[1-9]\d{0,3}(\.\d+)?)?"
 
 
 @dataclass(frozen=True)
@@ -51,11 +54,22 @@ class SupervisedDataConfig(DataConfig):
         "Weight of the anchor. Once the model begins to forget, that holds it to its first predictions on texts of its "
         "own; 0: plain SFT.",
     )
+    rope_scaling: str | None = argument(
+        None,
+        "Start from a copy of the model with a longer context: yarn, linear or dynamic, as far as --max_length, or by "
+        "a factor as in yarn:4. See docs/models.md.",
+        metavar="KIND",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_at_least(2, self, "max_length")
         check_at_least(0, self, "kl_loss_coefficient")
+        require(
+            self.rope_scaling is None or bool(re.fullmatch(_SCALING, self.rope_scaling)),
+            f"--rope_scaling: got {self.rope_scaling}, expected yarn, linear or dynamic, perhaps with a factor of at "
+            "least 1, as in yarn:4.",
+        )
 
     @property
     def is_split_open(self) -> bool:

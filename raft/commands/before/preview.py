@@ -30,6 +30,7 @@ from raft.data.tokens._needed_length import LONGEST, needed_length, rows_to_meas
 from raft.data.tokens.encoding import encode_rows
 from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.models._ordinary_tokens import special_in_messages, with_ordinary
+from raft.models._positions import context_in
 from raft.models.pretrained import load_tokenizer, silence_libraries
 from raft.onpolicy._task import Task
 from raft.rollout.prompts import encode_prompts
@@ -158,8 +159,7 @@ def max_length(options: PreviewOptions) -> int:
 
 def _context(options: PreviewOptions) -> int | None:
     settings = Path(options.model_name_or_path) / "config.json"
-    positions = json_file.read_object(settings).get("max_position_embeddings") if settings.is_file() else None
-    return positions if isinstance(positions, int) else None
+    return context_in(json_file.read_object(settings)) if settings.is_file() else None
 
 
 def _conversations(

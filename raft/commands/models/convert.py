@@ -1,4 +1,4 @@
-"""`raft convert`: copy a model or adapter whose weights are pickled ``.bin`` files, with safetensors in their place."""
+"""`raft convert`: copy a model or adapter with safetensors in place of pickled ``.bin`` files, or repair one."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from typing import ClassVar
 
 from raft.core import hub, json_file
 from raft.core.argument import argument
+from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.progress import tqdm
-from raft.models.pretrained import check_model_available
+from raft.models.pretrained import check_model_available, model_in
 from raft.models.weights import INDEX, pickled_weights
 from raft.runs.files import atomic_directory, refuse_unwritable, write_json
 
@@ -28,13 +29,20 @@ class ConversionConfig:
         "", "Directory or hub name of a model or adapter.", metavar="MODEL", positional=True, required=True
     )
     output_dir: str = argument("", "New directory for the copy.", required=True)
+    model_name_or_path: str | None = argument(
+        None,
+        "Repair MODEL: give it the tensor names and the tokenizer files of this model, from which it was trained.",
+        metavar="BASE",
+    )
+    trust_remote_code: bool = argument(False, "Run Python code that comes with the model. Read that code first.")
 
 
 @dataclass(frozen=True)
 class ConvertConfig:
     """Copy a model or adapter with pytorch_model.bin or adapter_model.bin to safetensors.
 
-    The files are read with torch.load(weights_only=True), which accepts tensors and refuses code.
+    The files are read with torch.load(weights_only=True), which accepts tensors and refuses code. With
+    --model_name_or_path, repair a model that other programs cannot load, as 1.4.0 and earlier saved some.
     """
 
     conversion: ConversionConfig = field(default_factory=ConversionConfig)
@@ -50,10 +58,22 @@ def main(config: ConvertConfig) -> str:
     refuse_unwritable(output, "--output_dir")
     if entries(output):
         raise UserError(f"--output_dir: {output} is not empty. Choose another directory.")
+    if base := config.conversion.model_name_or_path:
+        from raft.commands.models._repair import repair  # imports torch
+
+        check_model_available(base, "--model_name_or_path")
+        trust = config.conversion.trust_remote_code
+        saved, original = (ModelConfig(model_in(one), trust_remote_code=trust) for one in (name, base))
+        repair(saved, original, output)
+        print(f"wrote {output}")
+        return str(output)
     source = Path(name) if Path(name).is_dir() else hub.download(name, ignored=[f"*{end}" for end in NOT_COPIED[1:-1]])
     files = pickled_weights(source)
     if not files:
-        raise UserError(f"{name} has no weights to convert, expected pytorch_model.bin or adapter_model.bin.")
+        raise UserError(
+            f"{name} has no weights to convert, expected pytorch_model.bin or adapter_model.bin. To repair it, name "
+            "the model that it was trained from: --model_name_or_path BASE."
+        )
     index = json_file.read_object(source / OLD_INDEX) if (source / OLD_INDEX).is_file() else {}
     if missing := set(index.get("weight_map", {}).values()) - {file.name for file in files}:
         raise UserError(f"{name} lacks {min(missing)}, which {OLD_INDEX} lists (incomplete copy?).")

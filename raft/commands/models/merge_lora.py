@@ -33,6 +33,7 @@ from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
 from raft.internals.of_deepspeed import import_silently
 from raft.models import _on_disk, lora, value_heads
+from raft.models._export_check import check_export
 from raft.models._merged_update import read_update, update_after_merge, write_update
 from raft.models._quantised_record import needs_quantised_base
 from raft.models._unloaded import add_unloaded
@@ -140,7 +141,7 @@ def merge(
     if is_reward:
         load = partial(load_classifier, num_labels=num_labels(adapter), on_disk=True)
     with as_base_of(adapter):
-        adapted = load_adapter(load(_model(config, base)), adapter).eval()
+        adapted = load_adapter(load(_model(config, base), base_of=adapter), adapter).eval()
     encoder = ContractTokenizer(tokenizer, contract or RewardContract())
     rows = [encoder.encode([{"role": "user", "content": prompt}], response) for prompt, response in PROBES]
     label = None
@@ -160,7 +161,7 @@ def merge(
     if is_reward:
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
     else:
-        model = with_other_modalities(model, _model(config, base), load)
+        model = with_other_modalities(model, _model(config, base), partial(load, base_of=adapter))
     for remark in set_generation_eos(model, tokenizer):
         print(remark)
     if dtype == torch.float32 and at_risk_in_bf16(model.parameters()):
@@ -205,6 +206,7 @@ def _write_companions(model: Any, tokenizer: Any, directory: Path, sources: Sequ
     export_tokenizer(tokenizer, directory)
     if not is_reward:
         write_modelfile(model, tokenizer, directory)
+    check_export(model, tokenizer, directory)
     # A merged model without the file would count as one that has lost its record.
     _seen.save(_seen.seen_by(*sources), directory, even_if_empty=True)
 

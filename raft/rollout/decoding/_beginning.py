@@ -17,9 +17,9 @@ import torch
 from raft.data.tokens.batching import pad_left
 from raft.internals.of_transformers import accepted, cache_argument, cache_of, join_caches
 from raft.models._earlier import samples_windows_fast
+from raft.models._positions import LENGTH
 from raft.models._probes import difference, ordinary, passes
 from raft.models.kv_cache import crosses_rope_switch
-from raft.models.loading import max_context_length
 
 Prompts = Sequence[Sequence[int]]
 _TOKENS_PER_PASS = 128  # that a model reads in about the time which one more forward pass takes
@@ -42,7 +42,7 @@ def num_to_share(model: Any, prompts: Prompts) -> int:
 
 def _rotates_by_length(config: Any, length: int) -> bool:
     """Whether the beginning's keys depend on the length of the whole prompt, as with LongRoPE and dynamic RoPE."""
-    return crosses_rope_switch(config, length) or length > max_context_length(config)
+    return crosses_rope_switch(config, length) or length > (getattr(config.get_text_config(), LENGTH, None) or length)
 
 
 def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch.Tensor, Any, torch.Tensor]:

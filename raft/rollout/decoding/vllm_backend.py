@@ -32,6 +32,7 @@ from raft.data.chat.turns import end_tokens
 from raft.internals._experts import routed_experts
 from raft.internals._file_layout import as_in_files
 from raft.internals.of_transformers import unwrapped
+from raft.models._export_check import checked_names
 from raft.models.adapter_settings import adapter_base
 from raft.models.adapter_vocabulary import outside_layers
 from raft.models.loading import num_token_ids
@@ -236,7 +237,7 @@ class VllmBackend(Backend):
         if not self._keeps_base:
             weights = merged_weights(module, base_only=bool(self._adapter_folder))
             if routed_experts(module):  # vLLM reads them as they are published, which is often one by one
-                weights = as_in_files(unwrapped(module), weights)
+                weights = checked_names(unwrapped(module), as_in_files(unwrapped(module), weights))
             self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
         self._num_syncs += 1
         if self._adapter_folder:
