@@ -29,6 +29,7 @@ from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional._anchor import excess_penalty, logprob_and_kl, sketch
 from raft.functional._as_sampled import as_sampled
 from raft.functional.logprobs import token_logprobs
+from raft.models._earlier import anchor_groups
 from raft.models.forward import read
 from raft.models.logprobs import in_slices, reference_policy
 from raft.models.sharding import layer_by_layer
@@ -38,7 +39,6 @@ from raft.rollout.samples import Sample, first_tries
 
 REFERENCE = "reference"  # the name of the sketches among a row's values
 _INITIAL_LENGTH = "initial_length"  # the key in the run's progress
-_TOKENS_PER_PASS = 1024  # a longer row gets a pass of its own
 _PASSES_PER_ROUND = 4  # of each rank; they exchange predictions after each round, so that few exist twice
 _LOGITS_PER_SLICE = 1 << 23
 _MOST_ROUNDING = 0.01  # nats per token; bf16 causes about 0.001
@@ -99,8 +99,7 @@ def with_reference(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list[TokenRow]
     copy, batching = run.measures.reference, run.measures.batching
     have_copy = distributed.all_gather(copy is not None)  # all ranks, only rank 0, or none: an adapter needs no copy
     rank, num_readers = distributed.rank(), sum(have_copy) or len(have_copy)
-    rows_per_pass = max(1, _TOKENS_PER_PASS // max(len(row.tokens) for row in rows))
-    groups = batching.groups(rows, min(rows_per_pass, run.config.training.per_device_train_batch_size))
+    groups = anchor_groups(rows, batching, run.config.training.per_device_train_batch_size)
 
     anchored, per_round = [*rows], _PASSES_PER_ROUND * num_readers
     with (

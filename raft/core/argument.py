@@ -78,7 +78,12 @@ def argument(
 
 def to_dict(config: Any) -> dict[str, dict[str, Any]]:
     """``{group: {field: value}}``, which ``raft.cli.arguments.from_dict`` reads back, also on another machine."""
-    return {group: {name: named(value) for name, value in flags.items()} for group, flags in asdict(config).items()}
+    return {group: {name: _stored(value) for name, value in flags.items()} for group, flags in asdict(config).items()}
+
+
+def _stored(value: Any) -> Any:
+    is_number = isinstance(value, int) and not isinstance(value, bool)
+    return int(value) if is_number else named(value)  # YAML cannot write a subclass of int
 
 
 def with_settings(config: C, **groups: Mapping[str, Any]) -> C:

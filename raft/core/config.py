@@ -180,8 +180,9 @@ class TrainingConfig:
     _: KW_ONLY
     micro_batch_tokens: int | None = argument(
         None,
-        "Maximum tokens per micro-batch; a longer sequence gets one of its own. An optimizer step keeps its sequences. "
-        "0: no limit. none: as many as fit on the GPU; on CPUs, 512 or more for sft, reward and dpo.",
+        "Maximum tokens per micro-batch, in which a shared beginning counts once; a longer sequence gets one of its "
+        "own. An optimizer step keeps its sequences. 0: no limit. none: as many as fit on the GPU; on CPUs, 512 or "
+        "more for sft, reward and dpo, plus a long shared beginning.",
         on_resume="free",
     )
 

@@ -15,6 +15,7 @@ from typing import TypeVar
 from raft.core import distributed, signals
 from raft.core.config import TrainingConfig
 from raft.core.memory import free_after_oom
+from raft.data.tokens._token_limit import SoftLimit
 from raft.data.tokens.batching import Batching, as_batch, plan_epoch
 from raft.engine._second_loss import SecondLoss
 from raft.engine.engine import Engine
@@ -110,7 +111,8 @@ def _retry_on_oom(take_step: Callable[[], Sums], trained: Trained) -> Sums:
             return take_step()
         except BatchOutOfMemory as error:
             num_tokens = as_batch(error.batch).input_ids.numel()
-            is_single_row = num_tokens > (limits["max_tokens"] or math.inf)  # only a single row can exceed the limit
+            limit = limits["max_tokens"] or math.inf
+            is_single_row = num_tokens > limit and not isinstance(limit, SoftLimit)  # several rows keep a hard limit
             if is_single_row or num_tokens == 1 or distributed.world_size() > 1:
                 print(f"out of memory with {num_tokens} tokens per micro-batch. {OOM_REMEDY}", file=sys.stderr)
                 raise

@@ -1,8 +1,13 @@
-"""The rules for models that runs of format 9 or earlier lack."""
+"""The rules for models that runs of format 10 or earlier lack."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from raft.core.versions import Since
+from raft.data.tokens._token_limit import measuring_groups
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow
 
 
 def reaches_named_weights() -> bool:
@@ -23,3 +28,22 @@ def samples_windows_fast() -> bool:
 def keeps_rows_apart() -> bool:
     """Whether trained rows of tokens get their own product. Up to format 9, peft ran them, which rounds otherwise."""
     return Since.ROWS_APART.applies()
+
+
+def probe_groups(rows: Sequence[TokenRow], batching: Batching) -> Sequence[Sequence[int]]:
+    """Group the rows on which a step is measured. Up to format 10, a checkpoint's record has them unsorted."""
+    if Since.SHARED_BEGINNINGS.applies():
+        return measuring_groups(rows, batching, len(rows))
+    size = _rows_per_pass(rows)
+    return [range(len(rows))[start : start + size] for start in range(0, len(rows), size)]
+
+
+def anchor_groups(rows: Sequence[TokenRow], batching: Batching, max_rows: int) -> Sequence[Sequence[int]]:
+    """Group the rows that the anchor's reference reads. Up to format 10, all counted as long as the longest."""
+    if Since.SHARED_BEGINNINGS.applies():
+        return measuring_groups(rows, batching, max_rows)
+    return batching.groups(rows, min(_rows_per_pass(rows), max_rows))
+
+
+def _rows_per_pass(rows: Sequence[TokenRow]) -> int:
+    return max(1, 1024 // max(len(row.tokens) for row in rows))

@@ -13,11 +13,11 @@ import torch
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.functional.step_size import sampling_kl, top_k_kl
+from raft.models._earlier import probe_groups
 from raft.models.forward import target_logits
 from raft.models.logprobs import TARGETS_AT_ONCE
 
 _NUM_RECORDED = 8  # tokens per position
-_TOKENS_PER_PASS = 1024  # a longer row gets a pass of its own
 
 
 class Record(TypedDict):
@@ -77,9 +77,8 @@ def rounding_kl(record: Record, model: Any, rows: Sequence[TokenRow], batching: 
 def _response_logits(model: Any, rows: Sequence[TokenRow], batching: Batching) -> Iterator[torch.Tensor]:
     """Yield the logits (tokens, vocabulary) that predict the response tokens, in slices and always in one order."""
     device = next(model.parameters()).device
-    rows_per_pass = max(1, _TOKENS_PER_PASS // max(len(row.tokens) for row in rows))
-    for start in range(0, len(rows), rows_per_pass):
-        batch = batching.collate(rows[start : start + rows_per_pass]).to(device)
+    for group in probe_groups(rows, batching):
+        batch = batching.collate([rows[i] for i in group]).to(device)
         logits, labels = target_logits(model, batch)
         targets = (labels >= 0).flatten().nonzero()[:, 0]
         for positions in targets.split(TARGETS_AT_ONCE):

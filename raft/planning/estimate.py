@@ -116,7 +116,7 @@ def count(part: Pass, model: Model, *, on_gpu: bool = False) -> LiveBytes:
         return _count(part, model, num_passes=1, on_gpu=on_gpu)
     # The second pass has the gradients of the first.
     num_passes = min(2, most_micro_batches(model.training, model.num_micro_batches))
-    size = (part.batch.input_ids.shape, part.batch.weight)
+    size = (part.batch.input_ids.shape, part.batch.weight, getattr(part.batch, "tree", None))
     loss = getattr(part.forward, "__code__", part.forward)  # every plan makes its own closure of a loss
     key = (model.module, loss, size, num_passes, model.zero_stage >= 2, on_gpu)
     is_own = isinstance(part.batch, Batch) and getattr(part.forward, "__module__", "").startswith("raft.")

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from raft.data.tokens.batching import padded
+from raft.data.tokens.batching import Batching, padded
 from raft.data.tokens.encoding import TokenRow
 from raft.models._rope_batching import split_at_rope_switch
 from raft.models.logprobs import policy_statistics
@@ -16,7 +16,14 @@ from raft.rollout.parameters import SamplingParams
 
 
 def sampled_kl(
-    policy: Any, reference: Any | None, prompts: Sequence[Sequence[int]], tokenizer: Any, *, max_tokens: int, seed: int
+    policy: Any,
+    reference: Any | None,
+    prompts: Sequence[Sequence[int]],
+    tokenizer: Any,
+    *,
+    max_tokens: int,
+    seed: int,
+    batching: Batching | None = None,
 ) -> dict[str, float]:
     """Sample a response to each prompt at temperature 1, and compare the policies at its tokens; on this rank only.
 
@@ -25,6 +32,7 @@ def sampled_kl(
         prompts: token IDs.
         max_tokens: maximum response length.
         seed: the same one samples with the same random numbers.
+        batching: of the rows that are compared; None: padded.
 
     Returns:
         ``kl``, ``kl_response`` and ``entropy``: see :func:`raft.models.logprobs.policy_statistics`.
@@ -36,5 +44,5 @@ def sampled_kl(
         TokenRow([*prompt, *response.tokens], [False] * len(prompt) + [True] * len(response.tokens))
         for prompt, response in zip(prompts, responses, strict=True)
     ]
-    batching = split_at_rope_switch(padded(0), policy)
+    batching = batching or split_at_rope_switch(padded(0), policy)
     return policy_statistics(policy, reference, rows, batching=batching, batch_size=len(rows))

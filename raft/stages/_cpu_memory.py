@@ -13,6 +13,7 @@ from raft.core import distributed
 from raft.core.errors import UserError, reason_of
 from raft.core.terminal import warn_once
 from raft.data.rows import Row
+from raft.data.tokens._token_limit import SoftLimit
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.settings import deepspeed_config
@@ -59,7 +60,7 @@ def chosen_on_cpus(config: Any, data: Any = None) -> dict[str, Any]:
     limit = _BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / (4 * per_token * _BUSY_TOKENS)))
     longest = _longest(config, data) if data else config.data.max_length
     saves_much = config.training.per_device_train_batch_size * longest > 2 * limit  # else the passes cost more
-    return {"micro_batch_tokens": limit} if saves_much else {}
+    return {"micro_batch_tokens": SoftLimit(limit)} if saves_much else {}
 
 
 def _rough_bytes(config: Any, data: Any) -> int:

@@ -23,11 +23,12 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
 from raft.data.loading import Dataset
 from raft.data.rows import Row
-from raft.data.tokens.batching import padded
+from raft.data.tokens._earlier import shares_beginnings
+from raft.data.tokens.batching import PACKED, Batching, padded
 from raft.data.tokens.encoding import refuse_unknown_ids
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
 from raft.engine._keeping import with_first_claim
-from raft.engine.build import Tokens, build_policy, load_frozen, num_embeddings
+from raft.engine.build import Tokens, build_policy, load_frozen, num_embeddings, reads_trees
 from raft.engine.engine import Engine
 from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps
@@ -121,6 +122,12 @@ def main(config: DPOConfig) -> Path:
     return run.path
 
 
+def _row_batching(config: DPOConfig, engine: Engine) -> Batching:
+    """Batch the single responses of a measurement: as a tree, if pairs are. On all ranks together."""
+    is_tree = shares_beginnings() and config.data.share_prompts and reads_trees(engine)
+    return split_at_rope_switch(PACKED if is_tree else padded(0), engine.module)
+
+
 def _check_of_writing(
     config: DPOConfig,
     checks: Checks,
@@ -128,7 +135,7 @@ def _check_of_writing(
     train: Sequence[PreferencePair],
     held_out: Sequence[PreferencePair],
 ) -> WritingCheck:
-    batching = split_at_rope_switch(padded(0), checks.engine.module)
+    batching = _row_batching(config, checks.engine)
     trained, evaluated = ([pair.chosen for pair in pairs] for pairs in (train, held_out))
     rows = [pair.row for pair in held_out or train if pair.row]
     limit = config.kl.output_max_length
@@ -210,6 +217,7 @@ def kl_metrics(
         reference = load_frozen(config.model, config.training)
 
     is_asked = given_settings(config).is_choice("kl_num_responses")
+    compare = partial(sampled_kl, max_tokens=max_tokens, seed=config.run.seed, batching=_row_batching(config, engine))
 
     def measure() -> Sums:
         is_whole, found = fits_whole(engine), {}
@@ -223,7 +231,7 @@ def kl_metrics(
             failing_together(),
         ):
             if distributed.is_main():  # a few rows would not keep several ranks busy
-                found = sampled_kl(policy, reference, prompts, tokenizer, max_tokens=max_tokens, seed=config.run.seed)
+                found = compare(policy, reference, prompts, tokenizer)
         return distributed.broadcast(found)
 
     return measure

@@ -9,6 +9,7 @@ import heapq
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,9 @@ from raft.core.precision import resolve_dtype
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
+from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens._packed_chats import packed_chats
+from raft.data.tokens._token_limit import LONG_BEGINNING
 from raft.data.tokens.batching import (
     PACKED,
     Batch,
@@ -70,6 +73,7 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Prompt
+from raft.stages._largest_batch import common_length, largest_batch
 from raft.stages._offline.check_plan import with_checks
 from raft.stages._offline.data_set import load_data_set
 from raft.stages._reward.spoiled_pairs import with_spoiled
@@ -114,7 +118,9 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
         single = encode_rows(rows, _template(config), train_on=data.train_on, **options).rows
         return packed_chats(single, data.max_length) if data.packing and data.pack_conversations else single
 
-    batch = _micro_batch(encoded or remembered(("rows", data.max_length), encode), policy, machine)
+    rows = encoded or remembered(("rows", data.max_length), encode)
+    num_common = remembered(("common", data.max_length), lambda: common_length(rows, PACKED))
+    batch = _micro_batch(rows, policy, machine, num_common)
     passes = [Pass("training", "policy", batch, next_token_loss, trains=True)]
     return RunParts([policy], passes, training_disk(config, policy.module, with_extras=True))
 
@@ -127,14 +133,15 @@ def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[
     reader = remembered("reader", lambda: pair_reader(config, needs_weights=False))
     data = _with_its_length(config, reader).data.within(context_length(model.module.classifier))
 
-    def encode() -> list[PreferencePair]:
+    def encode() -> tuple[list[PreferencePair], int]:
         read = rows or load_data_set(config, {"preference"}).rows
         pairs, _ = reader.encode(read, max_length=data.max_length, overlong=data.overlong, compact=True)
         return _longest_pairs(with_spoiled(pairs, reader, data, config.run.seed)[0], model)
 
-    pairs = remembered(("pairs", data.max_length), encode)
+    pairs, num_common = remembered(("pairs", data.max_length), encode)
     may_share = data.share_prompts and has_score_head(model.module.classifier)
-    batch = _longest(pairs, of_pairs(_batching(model.module.classifier, machine, may_share)), model)
+    batching = of_pairs(_batching(model.module.classifier, machine, may_share))
+    batch = largest_batch(pairs, batching, config.training, num_common)
     passes = [Pass("training", "reward model", batch, score, trains=True)]
     return RunParts([model], passes, training_disk(config, model.module, with_extras=True))
 
@@ -147,9 +154,11 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
         rows = load_data_set(config, {"preference"}).rows
         return encode_preferences(rows, _template(config), max_length=data.max_length, overlong=data.overlong)[0]
 
-    pairs = remembered(("pairs", data.max_length), lambda: _longest_pairs(encoded or encode(), policy))
+    pairs, num_common = remembered(("pairs", data.max_length), lambda: _longest_pairs(encoded or encode(), policy))
     models = [policy]
-    passes = [_preference_pass(pairs, config.loss, policy, machine, share_prompts=data.share_prompts)]
+    passes = [
+        _preference_pass(pairs, config.loss, policy, machine, share_prompts=data.share_prompts, num_common=num_common)
+    ]
     measures_kl = config.kl.kl_num_responses and (data.eval_dataset_path or data.validation_split_percentage)
     if measures_kl and not (config.lora.use_lora or config.loss.reference_free):
         reference = Model("reference policy", language_model(config.model), is_offloaded=True, is_streamed=True)
@@ -158,11 +167,12 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
     return RunParts(models, passes, training_disk(config, policy.module, with_extras=True))
 
 
-def _longest_pairs(pairs: Sequence[PreferencePair], model: Model) -> list[PreferencePair]:
-    """Keep enough of the longest pairs to fill a micro-batch."""
+def _longest_pairs(pairs: Sequence[PreferencePair], model: Model) -> tuple[list[PreferencePair], int]:
+    """Keep enough of the longest pairs to fill a micro-batch, and count the tokens that all pairs share."""
     assert model.training is not None
     size = model.training.per_device_train_batch_size
-    return heapq.nlargest(size, pairs, key=lambda pair: sum(map(row_length, pair.all_rows)))
+    longest = heapq.nlargest(size, pairs, key=lambda pair: sum(map(row_length, pair.all_rows)))
+    return longest, common_length(pairs, of_pairs(PACKED))
 
 
 def _preference_pass(
@@ -172,10 +182,13 @@ def _preference_pass(
     machine: Machine,
     *,
     share_prompts: bool = True,
+    num_common: int = 0,
 ) -> Pass:
     """Training on the longest preference pairs."""
     pairs = [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]
-    batch = _longest(pairs, of_pairs(_batching(policy.module, machine, share_prompts)), policy)
+    assert policy.training is not None
+    batching = of_pairs(_batching(policy.module, machine, share_prompts))
+    batch = largest_batch(pairs, batching, policy.training, num_common)
     return Pass("training", "policy", batch, preference_loss(loss), trains=True)
 
 
@@ -196,8 +209,9 @@ def ppo_parts(
     """The parts of ``raft align``, and a critic that is trained on the same batches."""
     critic = _critic(config)
     parts = _on_policy_parts(config, Ppo(config), machine, prompt_length, [critic], only_training=only_training)
-    batch = next(one.batch for one in parts.passes if one.trains)
-    return replace(parts, passes=[*parts.passes, Pass("training", "critic", batch, score, trains=True)])
+    batches = [one.batch for one in parts.passes if one.trains and one.forward is not next_token_loss]  # not the replay
+    of_critic = [Pass("training", "critic", batch, score, trains=True) for batch in batches]
+    return replace(parts, passes=[*parts.passes, *of_critic])
 
 
 def _critic(config: PpoRunConfig) -> Model:
@@ -317,13 +331,17 @@ def _training(config: OnPolicyConfig, policy: Model, length: int, num_rows: int,
     """The longest micro-batch under each loss that the run trains with."""
     training, max_new_tokens = config.training, config.sampling.output_max_length
     num_rows, longest = min(num_rows, training.per_device_train_batch_size), length + max_new_tokens
-    rows = _rows(num_rows, length, max_new_tokens)
+    batches = [_rows(num_rows, length, max_new_tokens)]
     if training.micro_batch_tokens:  # more rows with shorter prompts fit the same limit, and need more logits
         num_longest = min(num_rows, max(1, training.micro_batch_tokens // longest))
         num_targets = min(longest - 1, max_new_tokens * num_rows // num_longest)
-        rows = _rows(num_rows, longest - num_targets, num_targets)
+        batches = [_rows(num_rows, longest - num_targets, num_targets)]
+        has_room = num_longest < num_rows and training.micro_batch_tokens > longest
+        if has_room and length > LONG_BEGINNING and shares_beginnings():  # so do more rows that share their prompt
+            mask = [False] * length + [True] * max_new_tokens
+            batches.append([TokenRow([0] * length + [i] * max_new_tokens, mask) for i in range(num_rows)])
 
-    for needs in config.needs_of_phases:
+    for rows, needs in product(batches, config.needs_of_phases):
         if needs.pairs and isinstance(config, AlignConfig):
             yield _preference_pass([PreferencePair(row, row) for row in rows], config.dpo, policy, machine)
         elif needs.ratios:
@@ -400,18 +418,9 @@ def _batching(module: Any, machine: Machine, may_share: bool = True) -> Batching
     return PACKED if may_share and has_kernel and may_pack(module.config) else padded(0)
 
 
-def _longest(rows: Sequence[Any], batching: Batching, model: Model) -> Batch:
-    """Collate the largest micro-batch that the limits on rows and tokens allow."""
-    assert model.training is not None
-    longest = heapq.nlargest(model.training.per_device_train_batch_size, rows, key=batching.length)
-    if limit := model.training.micro_batch_tokens:  # shorter rows can fill it, so the plan rounds up
-        while len(longest) > 1 and batching.size(longest[:-1]) >= limit:
-            longest.pop()
-    return batching.collate(longest)
-
-
-def _micro_batch(rows: Sequence[TokenRow], policy: Model, machine: Machine) -> Batch:
-    """The longest rows, as if they had nothing in common."""
+def _micro_batch(rows: Sequence[TokenRow], policy: Model, machine: Machine, num_common: int = 0) -> Batch:
+    """The longest rows, as if they had nothing in common but a long beginning."""
+    assert policy.training is not None
     batching = _batching(policy.module, machine)
-    separate = replace(batching, collate=partial(collate_packed, sharing=False))
-    return _longest(rows, separate if batching is PACKED else batching, policy)
+    apart = replace(batching, collate=partial(collate_packed, sharing=False), beginnings=None)
+    return largest_batch(rows, batching, policy.training, num_common, apart=apart if batching is PACKED else None)

@@ -172,7 +172,7 @@ def test_a_resumed_run_names_every_rule_that_changes_more_than_speed_or_memory()
     assert {*Since.__members__} - {name for *_, names in CORRECTIONS for name in names.split()} == {
         *("SMALL_CPU_BATCHES", "FUSED_ADAPTERS", "DIVIDED_SCORING", "TREES_ON_GPUS", "SLOTS", "EPISODES_IN_SLOTS"),
         *("SCORED_ONCE", "VLLM_SCHEDULES", "BOUNDED_DIVERSITY", "CHOSEN_MEMORY", "RARE_EVALUATIONS"),
-        *("SAMPLED_WINDOWS", "SEEN_ANSWERS"),
+        *("SAMPLED_WINDOWS", "SEEN_ANSWERS", "SHARED_BEGINNINGS"),
     }
 
 

@@ -9,13 +9,14 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 import torch
 
+from raft.data.tokens._token_limit import fill_to_limits, num_tokens
 from raft.data.tokens.encoding import TokenRow, unpack
 from raft.data.tokens.preferences import PreferencePair
 from raft.data.tokens.prefix_tree import Segment, common_prefix_length, prefix_tree
@@ -33,6 +34,7 @@ class Batching:
         order: sort key of a row, if rows that start alike form a micro-batch instead.
         count_tokens: replaces the sum of the lengths in :meth:`size`, such as for padded rows.
         is_long: marks the rows that never share a batch with unmarked ones.
+        beginnings: lists the tokens that each sequence of a row can share, if ``collate`` encodes these once.
     """
 
     length: Callable[[Any], int]
@@ -40,6 +42,7 @@ class Batching:
     order: Callable[[Any], Any] | None = None
     count_tokens: Callable[[Sequence[Any]], int] | None = None
     is_long: Callable[[Any], bool] | None = None
+    beginnings: Callable[[Any], list[list[int]]] | None = None
 
     def size(self, rows: Sequence[Any]) -> int:
         """Count the most tokens that the batch of these rows can have, including padding."""
@@ -184,7 +187,7 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
     """
     owned = [(i, document) for i, row in enumerate(rows) for document in unpack([row])]
     owner, documents = zip(*(sorted(owned, key=lambda one: one[1].tokens) if sharing else owned), strict=True)
-    shareable = [_first_target(row) - 1 if sharing else 0 for row in documents]
+    shareable = [_num_shareable(row) if sharing else 0 for row in documents]
     pieces = prefix_tree([row.tokens for row in documents], shareable)
     assert all(row.values.keys() == rows[0].values.keys() for row in rows), "all rows need the same values per token"
     weights = [row.weight for row in rows if row.weight is not None]
@@ -211,9 +214,11 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
     )
 
 
-def _first_target(row: TokenRow) -> int:
-    """Index of the first token with a loss, at least 1: the first token is never predicted."""
-    return row.loss_mask.index(True, 1) if any(row.loss_mask[1:]) else len(row.tokens)
+def _num_shareable(row: TokenRow) -> int:
+    """Count the tokens before the one that predicts the first target, or before the last one if there is none."""
+    mask = row.loss_mask
+    first_target = mask.index(True, 1) if True in mask[1:] else len(mask)  # the first token is never predicted
+    return first_target - 1
 
 
 def row_length(row: TokenRow) -> int:
@@ -226,7 +231,11 @@ def row_tokens(row: TokenRow) -> list[int]:
     return row.tokens
 
 
-PACKED = Batching(row_length, collate_packed, row_tokens)
+def _beginnings(row: TokenRow) -> list[list[int]]:
+    return [document.tokens[: _num_shareable(document)] for document in unpack([row])]
+
+
+PACKED = Batching(row_length, collate_packed, row_tokens, beginnings=_beginnings)
 """Rows packed as a tree, for models that pass ``raft.models.packed_attention.supports_packed_attention``."""
 
 
@@ -260,7 +269,9 @@ def of_pairs(batching: Batching) -> Batching:
 
     order, is_long = (lambda pair: pair.rows[0].tokens) if batching.order else None, batching.is_long
     has_long_row = (lambda pair: any(map(is_long, pair.all_rows))) if is_long else None
-    return Batching(length, collate_both, order, count_tokens, has_long_row)
+    of_row = batching.beginnings
+    beginnings = (lambda pair: [tokens for row in pair.all_rows for tokens in of_row(row)]) if of_row else None
+    return Batching(length, collate_both, order, count_tokens, has_long_row, beginnings)
 
 
 def as_batch(batch: Any) -> Batch:
@@ -321,7 +332,7 @@ def shard_rows(
     Args:
         rows, step: all rows, and the indices of those in the step.
         pass_cost: see :func:`shard_step`.
-        max_tokens: of a micro-batch with several rows; None or 0: no limit.
+        max_tokens: of a micro-batch with several rows, in which a shared beginning counts once; None or 0: no limit.
     """
     options = {"micro_batch_size": micro_batch_size, "rank": rank, "world_size": world_size}
     if len(sides := batching.sides(rows, step)) > 1:
@@ -330,8 +341,9 @@ def shard_rows(
         )
         return [*itertools.chain(*shards)]
     if max_tokens:
-        groups = _fill_to_limits(rows, step, batching, micro_batch_size, max_tokens)
-        return _deal(groups, lambda group: batching.size([rows[i] for i in group]), world_size)[rank]
+        groups = fill_to_limits(rows, step, batching, micro_batch_size, max_tokens)
+        size = cache(lambda *group: num_tokens([rows[i] for i in group], batching))
+        return _deal(groups, lambda group: size(*group), world_size)[rank]
     if batching.order is None:
         return shard_step(step, lambda i: batching.length(rows[i]), **options, pass_cost=pass_cost)
     order, sizes = batching.arranged(rows, step), {"micro_batch_size": micro_batch_size, "world_size": world_size}
@@ -348,21 +360,6 @@ def shard_rows(
     # Neighbours share more tokens, but ranks wait for the one with most.
     plans = neighbours, [even[one::world_size] for one in range(world_size)]
     return min(plans, key=lambda plan: sum(max(map(positions, parts)) for parts in zip(*plan, strict=True)))[rank]
-
-
-def _fill_to_limits(
-    rows: Sequence[Any], step: Sequence[int], batching: Batching, max_rows: int, max_tokens: int
-) -> list[list[int]]:
-    """Group neighbouring rows into micro-batches within both limits. A longer row gets one of its own."""
-    first, *others = batching.arranged(rows, step)
-    groups = [[first]]
-    for index in others:
-        extended = [*groups[-1], index]
-        if len(extended) <= max_rows and batching.size([rows[i] for i in extended]) <= max_tokens:
-            groups[-1] = extended
-        else:
-            groups.append([index])
-    return groups
 
 
 def _deal(groups: Sequence[list[int]], size: Callable[[list[int]], int], world_size: int) -> list[list[list[int]]]:

@@ -19,6 +19,7 @@ from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.core.precision import Dtype, resolve_dtype
 from raft.core.terminal import visible, warn_once
 from raft.core.versions import rules
+from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens.batching import collate_packed, pad_left, pad_right
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.prefix_tree import PrefixBatch, plan_batches
@@ -28,6 +29,7 @@ from raft.models.adapter_settings import adapter_base, recorded_original
 from raft.models.auto import load_classifier
 from raft.models.classes import is_classifier
 from raft.models.forward import row_scores
+from raft.models.kv_cache import rope_switch
 from raft.models.loading import DTYPES, Tokenizer, fingerprint, moved_to
 from raft.models.lora import ADAPTER_WEIGHTS, load_adapter, merge, num_labels, refuse_headless_adapter
 from raft.models.pretrained import is_adapter, load_config
@@ -101,24 +103,31 @@ class RewardModel(RewardSource):
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> list[float]:
         """Score candidates on all ranks together: see :class:`raft.rewards.source.RewardSource`."""
         rows = self._encode(candidates)
-        distinct = {id(candidate.messages): candidate.messages for candidate in candidates}
-        texts = {key: json.dumps(messages) for key, messages in distinct.items()}
-        prompts = [texts[id(candidate.messages)] for candidate in candidates]
         batch_size = unit_size(name, len(rows), self.batch_size) if self.divides_batches else self.batch_size
         with (
             layer_by_layer(self.model),
             moved_to(self.model, distributed.device()),
             packed_weights(self.model, sum(map(len, rows))),
         ):
-            plan = plan_batches(rows, prompts, batch_size=batch_size, sharing=self.shares_prompts)
+            batches = self._batches(candidates, rows, batch_size)
             scores = map_batches(
                 name,
-                plan.batches,
+                batches,
                 lambda batch: self._score_batch([rows[i] for i in batch]),
                 key=lambda batch: [rows[i] for i in batch],
                 progress=progress,
             )
-        return flatten_units(plan.batches, scores)
+        return flatten_units(batches, scores)
+
+    def _batches(self, candidates: Sequence[Candidate], rows: Sequence[list[int]], batch_size: int) -> list[list[int]]:
+        """Group rows by their beginnings for a tree. Padding and LongRoPE need rows of similar length instead."""
+        if self.shares_prompts and shares_beginnings() and rope_switch(self.model.classifier.config) is None:
+            order = sorted(range(len(rows)), key=rows.__getitem__)
+            return [order[at : at + batch_size] for at in range(0, len(order), batch_size)]
+        distinct = {id(candidate.messages): candidate.messages for candidate in candidates}
+        texts = {key: json.dumps(messages) for key, messages in distinct.items()}
+        prompts = [texts[id(candidate.messages)] for candidate in candidates]
+        return plan_batches(rows, prompts, batch_size=batch_size, sharing=self.shares_prompts).batches
 
     def identify(self, spec: RewardSpec, scale: Scale | None) -> str | None:
         """Digest the contract, the weights and the scale, wherever the model is stored."""
