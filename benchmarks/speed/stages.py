@@ -1,10 +1,11 @@
 """SFT and reward modelling with LoRA against TRL: the CPU seconds of their steps, and their peak memory.
 
     .venv-benchmarks/bin/python benchmarks/speed/stages.py --dialogues helpful-base.jsonl.gz
+    .venv-benchmarks/bin/python benchmarks/speed/stages.py --calls snips/train.jsonl
 
 A run is a tool, a stage, and either flags of raft or TRL's rows per micro-batch. Each has its own process. The clock
 runs from the first step to the last, so start-up does not count. `start N` times what precedes the first step on N
-short chats, in a new run and in a resumed one.
+short chats, in a new run and in a resumed one. The stage `calls` is SFT on function calls with a list of tools.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ from raft.runs.files import write_jsonl
 
 RUNS = ["raft sft", "trl sft 1", "trl sft 2", "raft reward", "raft reward --spoiled_pairs=false", "trl reward 1"]
 RUNS += ["start 200000"]
+RUNS_OF_CALLS = ["raft calls", "raft calls --micro_batch_tokens=1", "trl calls 1"]
 ROWS_PER_STEP = 8
+GRANITE = "ibm-granite/granite-4.0-350m"  # its chat template has tools
 
 
 def cpu_seconds() -> float:
@@ -68,7 +71,7 @@ def steps_of_raft(stage: str, flags: Sequence[str], folder: Path) -> list[float]
     return times
 
 
-def steps_of_trl(stage: str, size: int, rows: Rows, folder: Path) -> list[float]:
+def steps_of_trl(stage: str, size: int, rows: Rows, folder: Path, model: str = SMOL_135M) -> list[float]:
     """Do the same with TRL, without its default gradient checkpointing, which would slow it down."""
     import trl
     from datasets import Dataset
@@ -81,7 +84,7 @@ def steps_of_trl(stage: str, size: int, rows: Rows, folder: Path) -> list[float]
     task = "CAUSAL_LM" if stage == "sft" else "SEQ_CLS"
     lora = LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type=task)
     with silence(), timing(kind, "training_step") as times:
-        kind(SMOL_135M, args=settings, train_dataset=Dataset.from_list(rows), peft_config=lora).train()
+        kind(model, args=settings, train_dataset=Dataset.from_list(rows), peft_config=lora).train()
     return times
 
 
@@ -97,10 +100,35 @@ def waits(pairs: Rows, count: int, folder: Path) -> Result:
     return result
 
 
-def measured(name: str, dialogues: str, count: int, folder: Path) -> Result:
+def chat_with_calls(row: dict[str, Any]) -> dict[str, Any]:
+    """Convert a row of query, tools and answers to OpenAI's layout."""
+    calls = [{"type": "function", "function": call} for call in row["answers"]]
+    answer = {"role": "assistant", "content": "", "tool_calls": calls}
+    return {"messages": [{"role": "user", "content": row["query"]}, answer], "tools": row["tools"]}
+
+
+def steps_on_calls(tool: str, flags: Sequence[str], file: str, count: int, folder: Path) -> list[float]:
+    """Time SFT on the first rows that have a call."""
+    from transformers import AutoTokenizer
+
+    raw: Iterator[Any] = (row for _, row in iter_values(file))
+    rows = [*islice((chat_with_calls(row) for row in raw if row["answers"]), count)]
+    if tool == "raft":
+        write_jsonl(folder / "rows.jsonl", rows)
+        return steps_of_raft("sft", [f"--model_name_or_path={GRANITE}", "--skip", "checks", *flags], folder)
+    # TRL gets token IDs, because a Dataset would give every tool the parameters of all others.
+    encode = AutoTokenizer.from_pretrained(GRANITE).apply_chat_template
+    encoded = [{"input_ids": encode(row["messages"], tools=row["tools"], return_dict=False)} for row in rows]
+    return steps_of_trl("sft", int(flags[0]), encoded, folder, GRANITE)
+
+
+def measured(name: str, file: str, count: int, folder: Path) -> Result:
     """Do one run in this process."""
     tool, stage, *flags = name.split()
-    raw: Iterator[Any] = (row for _, row in iter_values(dialogues))
+    if stage == "calls":
+        times = steps_on_calls(tool, flags, file, count, folder)
+        return {"seconds": round(times[-1] - times[0], 1)}
+    raw: Iterator[Any] = (row for _, row in iter_values(file))
     pairs = [pair for pair in map(dialogue, raw) if is_usable(pair, 3000)]
     if tool == "start":
         return waits(pairs, int(stage), folder)
@@ -116,20 +144,23 @@ def measured(name: str, dialogues: str, count: int, folder: Path) -> Result:
 def main() -> None:
     """Print a table of all runs."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("runs", nargs="*", default=RUNS)
-    parser.add_argument("--dialogues", required=True, help="a file of HH-RLHF")
+    parser.add_argument("runs", nargs="*")
+    data = parser.add_mutually_exclusive_group(required=True)
+    data.add_argument("--dialogues", help="a file of HH-RLHF")
+    data.add_argument("--calls", help="a file with the columns query, tools and answers")
     parser.add_argument("--num_rows", type=int, default=40)
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
         with TemporaryDirectory() as folder:
-            result = measured(options.runs[0], options.dialogues, options.num_rows, Path(folder))
+            result = measured(options.runs[0], options.dialogues or options.calls, options.num_rows, Path(folder))
         print(json.dumps(result | {"GiB": round(peak_rss_mib() / 1024, 2)}))
         return
     set_defaults()  # for the workers, so that TRL gets the same memory pages
-    command = [sys.executable, __file__, f"--dialogues={options.dialogues}", f"--num_rows={options.num_rows}"]
+    file = f"--calls={options.calls}" if options.calls else f"--dialogues={options.dialogues}"
+    command = [sys.executable, __file__, file, f"--num_rows={options.num_rows}"]
     columns, table = ("seconds", "resumed", "GiB"), []
-    for name in options.runs:
+    for name in options.runs or (RUNS_OF_CALLS if options.calls else RUNS):
         print(f"measuring {name}", flush=True)
         result = json.loads(subprocess.check_output([*command, "--worker", name]).splitlines()[-1])
         table.append((name, *(result.get(column, "") for column in columns)))
