@@ -39,7 +39,6 @@ class Task:
         advice: a longer system message to try.
         grpo_rates: that TRL tries. Without any, the task has no race.
         natural_text: gives a sentence of the data for a row, if a response must be as fluent as those.
-        sft_flags: that change only the speed.
     """
 
     title: str
@@ -53,7 +52,6 @@ class Task:
     grpo_rates: tuple[float, ...] = ()
     natural_text: Callable[[Row], str] | None = None
     pipeline: Pipeline | None = None
-    sft_flags: tuple[str, ...] = ()
 
     @property
     def digest(self) -> str:
@@ -164,7 +162,6 @@ TASKS = {
         num_prompts=128,
         reference=_calls,
         advice="Call a tool only if one fits. Copy each argument exactly from the request, and omit all others.",
-        sft_flags=("--micro_batch_tokens=0",),
     ),
     "reviews": _REVIEWS,
     "reviews-distilgpt2": replace(_REVIEWS, model="distilbert/distilgpt2"),

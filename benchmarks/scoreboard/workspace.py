@@ -108,7 +108,7 @@ class Workspace:
 
     def supervised(self, cell: Cell) -> Result:
         """Train with SFT on the references."""
-        flags = ["--dataset_path=references.jsonl", "--skip", "checks", "report", *self.task.sft_flags]
+        flags = ["--dataset_path=references.jsonl", "--skip", "checks", "report"]
         return {"minutes": self._train("sft", cell, *flags)}
 
     def aligned(self, cell: Cell) -> Result:
