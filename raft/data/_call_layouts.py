@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -15,7 +16,7 @@ from raft.data._tool_schemas import as_json_schema
 from raft.data.chat.tool_calls import OPENER, Call, Schema, objects_in, schemas_of, split_calls, with_calls, with_tools
 from raft.data.chat.tool_syntax import properties_of
 from raft.data.columns import REPLIES, plain_name
-from raft.data.dialogues import FLAG_COLUMNS, ROLES, Message, assistant, is_blank, raise_field_error
+from raft.data.dialogues import FLAG_COLUMNS, ROLES, Message, is_blank, raise_field_error
 from raft.data.rows import Row
 from raft.data.tally import Tally, listed
 
@@ -25,6 +26,8 @@ REFERENCES = (COLUMN, "answers", "ground_truth", "tool_calls", "answer")
 DECLINE = "None of my tools can do that."
 DECLINED = f'row that expects no call, and has no response: trained on "{DECLINE}"'
 AS_JSON = "calls read as plain JSON, and not in the template's form, because --reference_columns marks their column"
+ONLY_WORDS = "response without the calls that its reference has: trained as it is"
+_LIKE_CALLS = re.compile(r"""\s*[\[{][\s\[{]*["'](name|function|arguments|tool_calls)["']\s*:""")
 
 # ---------------------------------------------------------------- before a row is parsed
 
@@ -93,19 +96,20 @@ class Reference:
     @classmethod
     def find(cls, row: Columns, names: Sequence[str]) -> Reference | None:
         """Take the first of these columns that has calls, in a row with tools."""
-        if not (tools := [tool["name"] for tool in tools_of(row)]):
-            return None
-        columns = {plain_name(str(name)): name for name in row}
+        tools, columns = [tool["name"] for tool in tools_of(row)], {plain_name(str(name)): name for name in row}
         for name in (columns[name] for name in names if name in columns):
-            is_turn = plain_name(name) in (*REPLIES, *CANDIDATES) and _has_words(row[name])
-            if not is_turn and (expected := expected_in(row[name], tools)) is not None:
+            cell, is_reply = row[name], plain_name(name) in (*REPLIES, *CANDIDATES)
+            expected = None if is_reply and _has_words(cell) else expected_in(cell, tools)
+            if expected is None and plain_name(name) in REFERENCES and isinstance(structured(cell), str):
+                expected = [Expected("", cell)] if _LIKE_CALLS.match(cell) else None
+            if expected is not None and (tools or not (expected or is_reply)):
                 return cls(name, expected)
         return None
 
-    @property
-    def reply(self) -> Message:
-        """The response that it stands for."""
-        return assistant(response_for(self.expected))
+    def reply(self, words: str = "") -> Columns:
+        """Write the message that it stands for. The parser then removes what a typed table has added to its calls."""
+        calls = [vars(one.example()) for one in self.expected]
+        return {"role": "assistant", "content": words or DECLINE * (not calls), "tool_calls": calls or None}
 
 
 def response_for(expected: Sequence[Expected]) -> str:
@@ -140,24 +144,22 @@ def with_expected(row: Row, expected: Sequence[Expected]) -> Row:
 def as_prompt(row: Row, columns: Columns) -> Row:
     """Cut a row with tools before the answer that the model must give, and make that answer its reference.
 
-    That is the answer after the column of the prompt. In a whole conversation, it is the last one with calls after the
-    user's last turn, or else the first one after that turn. ``columns`` are those that the row was parsed from.
+    That is the answer after the column of the prompt, or the call with which a conversation ends. Any other
+    conversation is cut after the user's last turn. ``columns`` are those that the row was parsed from.
     """
-    if row.kind in ("prompt", "text"):
+    if row.kind in ("prompt", "text") or row.prefill:
         return row.as_prompt()
-    whole = row.as_chosen() if row.kind == "preference" else row
-    messages, prompt = whole.messages, row.as_prompt()
+    messages, prompt = (row.as_chosen() if row.kind == "preference" else row).messages, row.as_prompt()
     num_given = _num_given(row, columns)
-    answers = [i for i in range(max(len(prompt.messages), num_given), len(messages)) if _is_answer(messages[i])]
-    calling = [] if num_given else [i for i in answers if _calls_of(messages[i])]
-    end = max(calling) if calling else answers[0]
+    first = max(len(prompt.messages), num_given or (len(messages) - 1 if _calls_of(messages[-1]) else 0))
+    end = next(i for i in range(first, len(messages)) if _is_answer(messages[i]))
     if end > len(prompt.messages) and messages[end - 1]["role"] == "tool":
         prompt = replace(prompt, messages=messages[:end])
     is_final_answer = row.columns[-1:] == ("answer",) and not _calls_of(messages[end])  # such as 42, after calls
     if COLUMN in row.extra or is_final_answer:
         return prompt
-    earlier = [] if num_given else [i for i in range(1, end) if _is_step(messages, i) and i not in row.no_loss]
-    prompt = replace(prompt, _steps=tuple(i - len(prompt.messages) for i in earlier))
+    steps = [] if num_given else [i for i in range(1, len(messages)) if _is_step(messages, i) and i not in row.no_loss]
+    prompt = replace(prompt, _later=messages[len(prompt.messages) :], _steps=tuple(i - len(messages) for i in steps))
     return with_expected(prompt, of_calls(_calls_of(messages[end])))
 
 
@@ -172,13 +174,14 @@ def _num_given(row: Row, columns: Columns) -> int:
 
 
 def steps_of(prompt: Row) -> Iterator[Row]:
-    """Yield a prompt for each earlier answer of a conversation that SFT would train on, and then the prompt itself."""
-    name = prompt.extra.get("prompt_id", prompt.source)
+    """Yield a prompt for each decision of a whole conversation that SFT would train on, and any other as it is."""
+    messages, name = (*prompt.messages, *prompt._later), prompt.extra.get("prompt_id", prompt.source)
+    if not prompt._steps:
+        yield prompt
     for number, place in enumerate(prompt._steps, 1):
-        extra = {**prompt.extra, "prompt_id": f"{name}#{number}"}
-        step = replace(prompt, messages=prompt.messages[:place], extra=extra, _steps=())
-        yield with_expected(step, of_calls(_calls_of(prompt.messages[place])))
-    yield replace(prompt, _steps=()) if prompt._steps else prompt
+        extra = {**prompt.extra, "prompt_id": f"{name}#{number}"} if prompt._steps[1:] else prompt.extra
+        step = replace(prompt, messages=messages[:place], extra=extra, _later=(), _steps=())
+        yield with_expected(step, of_calls(_calls_of(messages[place])))
 
 
 def _is_answer(message: Message) -> bool:

@@ -77,10 +77,11 @@ def _one_call(item: dict[str, Any], tools: Collection[str]) -> list[Expected] | 
     if len(item) != 1:
         return None
     [(name, arguments)] = item.items()
-    if not (name in tools and isinstance(arguments, dict)):
+    if not isinstance(arguments, dict):
         return None
     accepted = {key: values for key, values in arguments.items() if values is not None}
-    return [Expected(name, accepted, has_choices=all(isinstance(values, list) for values in accepted.values()))]
+    has_choices = all(isinstance(values, list) for values in accepted.values())
+    return [Expected(name, accepted, has_choices)] if name in tools or (accepted and has_choices) else None
 
 
 def choices_in(values: Any) -> list[Any]:

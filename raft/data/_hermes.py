@@ -18,6 +18,7 @@ Raw = dict[str, Any]
 _TOOLS = re.compile(r"<tools>((?:(?!</?tools>).)*)</tools>", re.DOTALL)
 _CALL = re.compile(r"\s*<tool_call>((?:(?!</?tool_call>).)*)</tool_call>", re.DOTALL)
 _RESULT = re.compile(r"<tool_response>((?:(?!</?tool_response>).)*)</tool_response>", re.DOTALL)
+_TAG = re.compile(r"</?(tools|tool_call|tool_response)>")
 _SENTENCE_END = re.compile(r"((?<=[.!?])\s+|(?<=<tool_call>)\n\s*|\n\n\s*)")
 _PADDING = re.compile(r"\A(?:\s|\\n)+")  # some files spell the line breaks around their JSON
 
@@ -37,7 +38,7 @@ def without_tools(system: str) -> str:
     marked = _CALL.sub(" <tool_call>", _TOOLS.sub("<tools>", system))
     parts = _SENTENCE_END.split(marked)
     sentences = zip(parts[::2], [*parts[1::2], ""], strict=True)
-    return "".join(text + space for text, space in sentences if "<tool" not in text).strip()
+    return "".join(text + space for text, space in sentences if not _TAG.search(text)).strip()
 
 
 def untagged(turn: Raw, role: str, key: str, tools: Sequence[str]) -> list[Raw]:

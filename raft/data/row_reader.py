@@ -17,7 +17,7 @@ from raft.data._leftovers import warn_of_scores, without_leftovers
 from raft.data._plain import changed
 from raft.data._readers import NO_READERS, Readers
 from raft.data._votes import SKIPPED_NO_WINNER, Ballot, advice_on_chosen, ballot_of, thumb_of, warn_of_thumbs
-from raft.data.chat.tool_calls import Schema, schemas_of
+from raft.data.chat.tool_calls import OPENER, Schema, schemas_of
 from raft.data.columns import ASKING, REPLIES, RESPONSES, ColumnFormat, format_of, plain_name
 from raft.data.dialects import SCALARS, standardized
 from raft.data.dialogues import OWN_PROMPT, assistant, raise_field_error, user
@@ -205,8 +205,9 @@ class RowReader:
             extra |= {name: kept[old] for name in extra if (old := origins.get(name, name)) in as_json}
             parsed = changed(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
             parsed = self.other_columns.completed(parsed, row, origins, self.reading)
+            if expecting:
+                self.other_columns.unused.pop(expecting.column, None)
             if tools:
-                self.other_columns.unused.pop(expecting.column if expecting else "", None)
                 parsed = self._with_calls(parsed, tools, expecting, columns)
             missing = self._asked_for(row, in_file, parsed.extra)
             rows.append(replace(parsed, extra={**parsed.extra, **missing}) if missing else parsed)
@@ -215,21 +216,36 @@ class RowReader:
     def _with_calls_settled(self, row: Columns, source: str) -> tuple[Columns, calls.Reference | None]:
         """Find the calls that a row with tools expects. To train on them, make a response of each list of calls."""
         row = calls.in_one_layout(row, source)
-        if not calls.tools_of(row):
+        if "tools" not in row and "functions" not in row:
             return row, None
         reference = calls.Reference.find(row, (*calls.REFERENCES, *(RESPONSES if self._only_prompts else ())))
-        replies = {name: calls.Reference.find(row, [name]) for name in (*CANDIDATES, *(RESPONSES * self.trains))}
-        others = {plain_name(str(name)): value for name, value in row.items() if not _is_missing(value)}
+        for name in (*CANDIDATES, *(RESPONSES if self.trains else ())):
+            if found := calls.Reference.find(row, [name]):
+                row = self._with_reply(row, found.column, found, source)
         if reference and self.trains:
-            others.pop(plain_name(reference.column), None)
-            replies |= {} if _has_reply(others) or "chosen" in others else {"response": reference}
-        for name, found in replies.items():
-            if found and self.reading.holds_json(found.column):
-                self.skipped.remark(calls.AS_JSON, source=source)
-            elif found:
-                row = row | {name if found is reference else found.column: found.reply}
-                self.skipped.remark(*[calls.DECLINED] * (self.trains and not found.expected), source=source)
+            row = self._answered_by(reference, row, source)
         return row, reference
+
+    def _answered_by(self, reference: calls.Reference, row: Columns, source: str) -> Columns:
+        """Train on the reference, unless the row has a response. A column ``tool_calls`` completes that response."""
+        filled = {name: value for name, value in row.items() if name != reference.column and not _is_missing(value)}
+        others = {plain_name(str(name)): value for name, value in filled.items()}
+        if not (_has_reply(others) or "chosen" in others):
+            return self._with_reply(row, "response", reference, source)
+        name = next((name for name in filled if plain_name(str(name)) in RESPONSES), None)
+        if name and reference.expected and isinstance(row[name], str) and not OPENER.search(row[name]):
+            if plain_name(reference.column) == "tool_calls":
+                return row | {name: reference.reply(row[name])}
+            self.skipped.remark(*[calls.ONLY_WORDS] * ("sample_id" not in row), source=source)
+        return row
+
+    def _with_reply(self, row: Columns, name: str, found: calls.Reference, source: str) -> Columns:
+        if self.reading.holds_json(found.column):
+            self.skipped.remark(calls.AS_JSON, source=source)
+            return row
+        if self.trains and not found.expected:
+            self.skipped.remark(calls.DECLINED, source=source)
+        return row | {name: found.reply()}
 
     def _is_apart(self, reference: calls.Reference, row: Columns) -> bool:
         """Whether the parser must not see the column. It can read a text, and JSON that the user has declared."""

@@ -37,7 +37,8 @@ class Row:
     prefill: str = ""  # the start of an answer with which the prompt column ends
     number: int | None = field(default=None, compare=False)  # among all rows that were read, skipped ones included
     _typed_ends: tuple[str, ...] = ()  # that raft.data._leftovers has removed from the answers
-    _steps: tuple[int, ...] = ()  # a prompt's earlier answers that are references for calls, counted from its end
+    _later: tuple[Message, ...] = ()  # the turns of a conversation with tools that follow its prompt
+    _steps: tuple[int, ...] = ()  # its answers that are references for calls, counted from the end of those turns
 
     def sides(self) -> list[tuple[tuple[Message, ...], str]]:
         """Return a pair's chosen and rejected reply, each after all the turns before it."""

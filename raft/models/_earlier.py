@@ -47,3 +47,8 @@ def anchor_groups(rows: Sequence[TokenRow], batching: Batching, max_rows: int) -
 
 def _rows_per_pass(rows: Sequence[TokenRow]) -> int:
     return max(1, 1024 // max(len(row.tokens) for row in rows))
+
+
+def reads_scaled_context() -> bool:
+    """Whether a factor of RoPE scaling extends the context. Up to format 10, only its stated length counted."""
+    return Since.SCALED_CONTEXT.applies()

@@ -80,6 +80,8 @@ def _position_faults(trained: Mapping[str, Any], saved: Mapping[str, Any]) -> It
     """Compare the scaling in the keys of transformers 4, which most servers read, with that of training."""
     as_published = {"rope_scaling": text_part(saved).get("rope_scaling", text_part(saved).get("rope_parameters"))}
     wanted, found = scaling_of(trained), scaling_of(as_published)
+    if wanted.get("rope_type") == "longrope" and found.get("rope_type") in ("su", "yarn"):  # older names in Phi-3
+        found["rope_type"] = "longrope"
     if any(wanted.get(key) != found.get(key) for key in ("rope_type", "factor")):
         yield f"config.json has the RoPE scaling {found or 'none'}, and training had {wanted or 'none'}"
     elif context_in(saved) != context_in(trained):
@@ -90,7 +92,8 @@ def _tensor_faults(model: Any, base: Shapes, saved: Shapes, new_vocabulary: int 
     """``new_vocabulary`` is the number of tokens, if the run has changed it."""
     if not base:
         return
-    if unknown := [name for name in saved if name not in base and not _is_new(name, model)]:
+    known = {*base, *_tied_names(model)}  # a file may have tied weights under any of their names
+    if unknown := [name for name in saved if name not in known and not _is_new(name, model)]:
         yield f"{len(unknown)} of its {len(saved)} tensors have names that the base lacks, such as {min(unknown)}"
     elif model.can_generate() and (lost := _lost(model, base, saved)):
         yield f"it lacks {len(lost)} tensors of the base, such as {min(lost)}"
@@ -116,6 +119,11 @@ def _lost(model: Any, base: Shapes, saved: Shapes) -> list[str]:
         return not (name in tied or name.endswith(CONSTANTS) or is_skipped(name) or is_skipped(prefix + name))
 
     return [name for name in base if name not in saved and is_needed(name)]
+
+
+def _tied_names(model: Any) -> set[str]:
+    pairs = getattr(model, "all_tied_weights_keys", {}).items()
+    return {_bare(name, model) for pair in pairs for name in pair}
 
 
 def _is_new(name: str, model: Any) -> bool:

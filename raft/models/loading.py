@@ -28,7 +28,7 @@ from raft.internals.of_transformers import (
     is_stateful,
     keep_grouped_experts,
 )
-from raft.models._earlier import samples_windows_fast
+from raft.models._earlier import reads_scaled_context, samples_windows_fast
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models._positions import context_in, describe_positions, trained_positions
 from raft.models._quantized_layer import keep_4bit_layout
@@ -73,7 +73,8 @@ def load_full_model(
         raise _adapter_on_hub(flag, name)
     narrows = dtype.itemsize == 2 and is_stored_in_fp32(config, flag=flag)  # transformers rounds to nearest
     settings = load_config(config.model_name_or_path, trust_remote_code=config.trust_remote_code, flag=flag)
-    if (adapter := options.pop("base_of", None)) and (positions := trained_positions(settings, adapter)):
+    adapter = options.pop("base_of", None)
+    if positions := trained_positions(settings, adapter) if adapter else {}:
         warn_once(f"{name} gets the settings with which {adapter} was trained: {describe_positions(positions)}")
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
     stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)
@@ -97,6 +98,7 @@ def load_full_model(
     if auto_class is AutoModelForCausalLM and any("SequenceClassification" in kind for kind in kinds):
         raise reward_model_error(flag, config.model_name_or_path)  # with tied embeddings, no weight would be missing
     _prepare(model, report, config.model_name_or_path)
+    model.raft_has_trained_positions = bool(positions)
     if narrows:
         cast(model, dtype)
     if returns_report:
@@ -215,7 +217,7 @@ def moved_to(model: nn.Module, device: torch.device) -> Iterator[None]:
 def max_context_length(config: Any) -> int:
     """Maximum number of tokens that a model supports, from its transformers configuration."""
     text = config.get_text_config()
-    names = ("model_type", "max_position_embeddings", "rope_parameters")
+    names = ("model_type", "max_position_embeddings", *["rope_parameters"] * reads_scaled_context())
     return context_in({name: getattr(text, name, None) for name in names}) or 10**9
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import hub
-from raft.models._positions import LENGTH, ORIGINAL, ROPE, context_in, scaling_of
+from raft.models._positions import LENGTH, ORIGINAL, ROPE, context_in, scaling_of, text_part
 
 NOT_INHERITED = {"_name_or_path", "quantization_config", "id2label", "label2id", "num_labels", "value_head_prefix"}
 GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
@@ -22,6 +22,8 @@ def complete_config(model: Any, directory: Path) -> None:
     saved, original = (
         json.loads(one.read_bytes(), object_hook=_number) if one.is_file() else {} for one in (file, source)
     )
+    if getattr(model, "raft_has_trained_positions", False):  # they replace those of the original
+        text_part(original).update({"rope_scaling": None} | _rope(text_part(saved)))
     _complete(saved, original if original.get("model_type") == saved.get("model_type") else {}, model.config)
     if getattr(model, "raft_has_router_loss", False):
         saved.get("text_config", saved)["output_router_logits"] = True
@@ -38,26 +40,18 @@ def _complete(saved: dict[str, Any], original: dict[str, Any], config: Any) -> N
         if isinstance(saved.get(name), dict):
             _complete(saved[name], original.get(name) or {}, getattr(config, name))
     aliases = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
-    rope = _rope(saved)
-    if "rope_theta" in rope and (scaling_of(saved), rope["rope_theta"]) != _published_rope(original, rope):
-        original = original | {"rope_scaling": None} | rope  # those of an adapter's training
-    for key, value in (aliases | rope | original).items():
+    for key, value in (aliases | _rope(saved) | original).items():
         if key in AS_PUBLISHED or (key not in saved and key not in NOT_INHERITED):
             saved[key] = value
     if "tie_word_embeddings" in saved and saved.get("text_config"):
         saved["text_config"]["tie_word_embeddings"] = saved["tie_word_embeddings"]
     if saved.get("model_type") == "granitemoehybrid" and saved.get("layer_types"):
         saved["layer_types"] = [GRANITE_LAYERS.get(name, name) for name in saved["layer_types"]]
-    if scaling_of(saved).get("rope_type") == "yarn" and ORIGINAL in saved.get(ROPE, ()):
+    is_yarn = scaling_of(saved).get("rope_type") == "yarn" and ORIGINAL in (saved.get(ROPE) or ())
+    if is_yarn and context_in(saved) != saved.get(LENGTH):
         _declare_extended_context(saved)
     if "dtype" in saved:
         saved["torch_dtype"] = saved["dtype"]
-
-
-def _published_rope(original: dict[str, Any], derived: dict[str, Any]) -> tuple[dict[str, Any], Any]:
-    """Return the scaling and the base frequency of the original file, with the defaults that loading has added."""
-    scaling = scaling_of(original)
-    return scaling and scaling_of(derived) | scaling, original.get("rope_theta", derived["rope_theta"])
 
 
 def _declare_extended_context(saved: dict[str, Any]) -> None:

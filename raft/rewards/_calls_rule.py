@@ -76,6 +76,8 @@ class CallsRule:
         """Return the expected calls, None if the row has none, or why they cannot be used."""
         column, names = self.column or COLUMN, [tool["name"] for tool in schemas_of(candidate.messages)]
         cell = candidate.column(column)
+        if (cell is None or cell == "") and not names:  # without tools, no call is right
+            return []
         if cell is None or cell == "":
             return NoScore(f"was given no {column}", "write [] if no call is right") if self.column else None
         expected = expected_in(cell, names)

@@ -121,10 +121,10 @@ def test_every_layout_gives_the_same_target_and_prompt(layout, suffix):
 def test_hermes_keeps_other_instructions_and_gets_a_message_for_each_result():
     results = "<tool_response>\n1\n</tool_response>\n<tool_response>\n2\n</tool_response>\n"
     system, *turns = LAYOUTS["hermes"]["conversations"]
-    system = system | {"value": f"You are a pilot. {SYSTEM_OF_HERMES}Be brief."}
+    system = system | {"value": f"You are a pilot. {SYSTEM_OF_HERMES}Use <toolbar>."}
     (row,) = loaded([{"conversations": [system, *turns, *sharegpt(tool=results, gpt="High.")], "tools": [TIDE]}])
     assert roles(row) == "suatta"
-    assert [row.messages[i]["content"] for i in (0, 3, 4)] == ["You are a pilot. Be brief.", "1", "2"]
+    assert [row.messages[i]["content"] for i in (0, 3, 4)] == ["You are a pilot. Use <toolbar>.", "1", "2"]
 
 
 def test_a_row_that_expects_no_call_teaches_to_decline():
@@ -149,6 +149,7 @@ def test_the_sides_of_a_pair_may_be_lists_of_calls():
         ({"prompt": [ASKED, calling(AYR), RESULT], "chosen": [calling(RYE)], "rejected": [SAID]}, "uat", [RYE]),
         ({"messages": [ASKED, calling(AYR), RESULT, calling(RYE)]}, "uat", [RYE]),
         ({"messages": [ASKED, calling(AYR), RESULT, SAID]}, "u", [AYR]),
+        ({"messages": [ASKED, calling(AYR), RESULT, calling(RYE), RESULT, SAID]}, "u", [AYR]),
     ],
 )
 def test_a_prompt_keeps_the_turns_before_its_reference(row, kept, reference):
@@ -192,3 +193,38 @@ def test_the_rules_of_the_last_release_read_rows_as_it_did():
     assert schemas_of(row.messages)[0]["parameters"] == OF_XLAM
     step = {"prompt": [ASKED, calling(AYR), RESULT], "completion": [calling(RYE)], "tools": [TIDE]}
     assert roles(loaded([step], "prompt", data_rules=10)[0]) == "u"
+
+
+def test_each_call_after_the_last_question_is_a_prompt_for_the_checker():
+    steps = prompts([{"messages": [ASKED, calling(AYR), RESULT, calling(RYE), RESULT, SAID], "tools": [TIDE]}])
+    assert [(roles(step), expected(step)) for step in steps] == [("u", [AYR]), ("uat", [RYE])]
+
+
+def test_a_typed_table_adds_no_arguments_to_a_target():
+    rows = [{"query": "Ayr?", "tools": [TIDE], "answers": [AYR | {"arguments": {"port": "Ayr"}}]}]
+    row, _ = loaded([*rows, rows[0] | {"answers": [RYE]}], suffix="parquet")
+    assert split_calls(row.messages[-1]["content"])[1][0].arguments == {"port": "Ayr"}
+
+
+def test_words_beside_calls_are_joined_or_noted():
+    row = {"query": "Ayr?", "tools": [TIDE], "response": "Sure."}
+    data = load_rows(saved([row | {"tool_calls": [AYR]}, row | {"answers": [AYR]}]), kinds={"conversation"})
+    assert [len(split_calls(one.messages[-1]["content"])[1]) for one in data.rows] == [1, 0]
+    assert data.skipped.remarks == {"response without the calls that its reference has: trained as it is": 1}
+
+
+@pytest.mark.parametrize("cell", ['[{"name": "tide", "arguments": {"port": "Ayr"}', [{"rain": {"port": ["Ayr"]}}]])
+def test_a_reference_that_cannot_be_used_is_not_taken_for_none(cell):
+    (row,) = loaded([{"query": "Ayr?", "tools": [TIDE], "answers": cell}], "prompt", notes=(notes := []))
+    assert expected(row)
+    assert notes[0].startswith("warning: rows with broken calls: 1 x")
+
+
+def test_a_row_without_any_tool_teaches_to_decline():
+    (row,) = loaded([{"query": "Ayr?", "tools": [], "answers": []}])
+    assert row.messages[-1]["content"] == "None of my tools can do that."
+
+
+def test_the_start_of_an_answer_is_no_reference():
+    (prompt,) = prompts([{"prompt": [ASKED, SAID], "tools": [TIDE]}])
+    assert "expected_calls" not in prompt.extra

@@ -246,3 +246,21 @@ def test_other_scalings_reach_their_factor(long_rows, scaling, context, capsys):
     write_jsonl(Path("long.jsonl"), [{"prompt": "7 " * 900, "response": "yes"}])
     assert main([*line.split(), "--output_dir", "run"])
     assert f"the model's context is {context}" in capsys.readouterr().err
+
+
+def test_a_scaling_keeps_the_keys_that_it_was_published_with():
+    families.build("Phi-3", Path("base"))
+    published = {"type": "su", "short_factor": [1.0] * 4, "long_factor": [2.0] * 4}
+    as_published("base", rope_scaling=published, original_max_position_embeddings=128)
+    sft("--model_name_or_path base")
+    assert settings("run/final")["rope_scaling"] == published
+    assert not [*Path().rglob(FILE)]
+
+
+def test_tied_weights_may_have_either_name_in_the_base():
+    families.build("Llama", Path("base"), tie_word_embeddings=True)
+    tensors = load_file("base/model.safetensors")
+    tensors["lm_head.weight"] = tensors.pop("model.embed_tokens.weight")
+    save_file(tensors, "base/model.safetensors", {"format": "pt"})
+    sft("--model_name_or_path base")
+    assert not [*Path().rglob(FILE)]

@@ -169,3 +169,9 @@ def test_data_that_cannot_be_checked_is_refused():
         reasons([call("rain")], "No.")
     with pytest.raises(UserError, match="not a list of calls"):
         reasons(None, "No.", rule="rule:calls,column=gold", gold="Ayr")
+
+
+def test_without_any_tool_no_call_is_right():
+    rows = [{"query": "Tide?", "tools": [], "response": text} for text in ("I cannot.", tagged(AYR))]
+    scored = raft.score([*rows, rows[1] | {"tools": TOOLS}], reward="rule:calls")
+    assert [row["verdict"] for row in scored] == ["correct", "wrong", "correct"]
