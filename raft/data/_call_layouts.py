@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 from raft.data import _hermes
+from raft.data._broken_calls import calls_of
 from raft.data._cells import CANDIDATES, DIALOGUES, role_of
 from raft.data._expected_calls import COLUMN, Expected, as_cell, expected_in, of_calls
 from raft.data._printed import structured
 from raft.data._tool_schemas import as_json_schema
-from raft.data.chat.tool_calls import OPENER, Call, Schema, objects_in, schemas_of, split_calls, with_calls, with_tools
-from raft.data.chat.tool_syntax import properties_of
+from raft.data.chat.call_reading import read_calls
+from raft.data.chat.tool_calls import (
+    UNREADABLE,
+    Call,
+    Schema,
+    as_arguments,
+    objects_in,
+    schemas_of,
+    split_calls,
+    with_calls,
+    with_tools,
+)
 from raft.data.columns import REPLIES, plain_name
-from raft.data.dialogues import FLAG_COLUMNS, ROLES, Message, is_blank, raise_field_error
+from raft.data.dialogues import FLAG_COLUMNS, ROLES, Message, is_blank, quote, raise_field_error
 from raft.data.rows import Row
-from raft.data.tally import Tally, listed
 
 Columns = dict[str, Any]
 REFERENCES = (COLUMN, "answers", "ground_truth", "tool_calls", "answer")
@@ -33,14 +44,46 @@ _LIKE_CALLS = re.compile(r"""\s*[\[{][\s\[{]*["'](name|function|arguments|tool_c
 
 
 def in_one_layout(row: Columns, source: str) -> Columns:
-    """Give a row of BFCL or Hermes its messages and the column ``tools``. Other rows stay as they are."""
+    """Give a row of BFCL, Hermes or OLMo its messages and the column ``tools``. Other rows stay as they are."""
     if "function" in row and "question" in row and is_blank(row.get("tools")):
         row = _of_bfcl(row, source)
     for name in (*DIALOGUES, "prompt"):
         turns = row.get(name)
-        if "<tool" in str(turns[:1] if isinstance(turns, list) and "tools" not in row else turns):
+        text = str(turns[:1] if isinstance(turns, list) and "tools" not in row else turns)
+        if "<tool" in text:
             row = _of_hermes(row, name)
+        if "functions" in text:
+            row = _of_olmo(row, name, source)
     return row
+
+
+def _of_olmo(row: Columns, name: str, source: str) -> Columns:
+    """Its first message has ``functions``, an answer has lines of Python, and results come from ``environment``."""
+    turns = _turns_in(row[name])
+    tools = tools_of({"tools": turns[0].get("functions")}) if turns else []
+    if not tools:
+        return row
+    converted = []
+    for number, turn in enumerate(turns):
+        new = {key: value for key, value in turn.items() if key not in ("functions", "function_calls")}
+        if not is_blank(written := turn.get("function_calls")):
+            new["tool_calls"] = _python_calls(written, tools, source, f"{name}[{number}].function_calls")
+        converted.append(new | {"role": "tool"} if new.get("role") == "environment" else new)
+    return row | {name: converted, "tools": tools_of(row) or tools}
+
+
+def _turns_in(cell: Any) -> list[Columns]:
+    turns = structured(cell)
+    return turns if isinstance(turns, list) and all(isinstance(turn, dict) for turn in turns) else []
+
+
+def _python_calls(written: Any, tools: Sequence[Schema], source: str, field: str) -> Any:
+    if not isinstance(written, str):
+        return written
+    calls = read_calls("<|python_tag|>[{}]".format(re.sub(r"\)\s*\n", "),", written.strip())), tools, None)[1]
+    if any(call.name == UNREADABLE for call in calls):
+        raise_field_error(source, field, quote(written), "a call on each line, such as tide(port='Ayr')")
+    return [vars(call) for call in calls]
 
 
 def _of_bfcl(row: Columns, source: str) -> Columns:
@@ -57,10 +100,9 @@ def _of_bfcl(row: Columns, source: str) -> Columns:
 
 
 def _of_hermes(row: Columns, name: str) -> Columns:
-    turns = structured(row[name])
-    if not (isinstance(turns, list) and all(isinstance(turn, dict) for turn in turns)):
+    if not (turns := _turns_in(row[name])):
         return row
-    roles = [ROLES.get(str(turn.get("role") or turn.get("from")).lower(), "tool") for turn in turns]
+    roles = [ROLES.get(str(turn.get("role") or turn.get("from")).strip().lower(), "tool") for turn in turns]
     keys = ["value" if isinstance(turn.get("value"), str) else "content" for turn in turns]
     system = turns[0].get(keys[0]) if roles[0] == "system" else None
     in_system = _hermes.tools_in_system(system) if isinstance(system, str) else []
@@ -136,6 +178,24 @@ def with_json_schemas(row: Row, tools: Sequence[Schema]) -> Row:
     return replace(row, messages=tuple(with_tools([*others], converted)))
 
 
+def with_decoded_arguments(row: Row) -> Row:
+    """Mend arguments that were written as JSON text twice."""
+
+    def mended(message: Message) -> Message:
+        text, calls = split_calls(message["content"]) if _is_answer(message) else ("", [])
+        decoded = [*map(_decoded, calls)]
+        return message if decoded == calls else message | {"content": with_calls(text, decoded)}
+
+    return replace(row, messages=tuple(map(mended, row.messages)))
+
+
+def _decoded(call: Call) -> Call:
+    with suppress(ValueError, RecursionError):
+        if isinstance(call.arguments, str) and isinstance(inner := as_arguments(json.loads(call.arguments)), dict):
+            return Call(call.name, inner)
+    return call
+
+
 def with_expected(row: Row, expected: Sequence[Expected]) -> Row:
     """Give rewards the reference."""
     return replace(row, extra={**row.extra, COLUMN: as_cell(expected)})
@@ -147,20 +207,24 @@ def as_prompt(row: Row, columns: Columns) -> Row:
     That is the answer after the column of the prompt, or the call with which a conversation ends. Any other
     conversation is cut after the user's last turn. ``columns`` are those that the row was parsed from.
     """
+    tools = schemas_of(row.messages)
     if row.kind in ("prompt", "text") or row.prefill:
-        return row.as_prompt()
+        is_closed_by_user = row.is_dialogue and row.messages[-1]["role"] == "user" and COLUMN not in row.extra
+        has_calls = is_closed_by_user and any(calls_of(turn, tools) for turn in filter(_is_answer, row.messages))
+        return replace(row, _steps=_steps_in(row.messages, row)) if has_calls else row.as_prompt()
     messages, prompt = (row.as_chosen() if row.kind == "preference" else row).messages, row.as_prompt()
     num_given = _num_given(row, columns)
-    first = max(len(prompt.messages), num_given or (len(messages) - 1 if _calls_of(messages[-1]) else 0))
+    first = max(len(prompt.messages), num_given or (len(messages) - 1 if calls_of(messages[-1], tools) else 0))
     end = next(i for i in range(first, len(messages)) if _is_answer(messages[i]))
     if end > len(prompt.messages) and messages[end - 1]["role"] == "tool":
         prompt = replace(prompt, messages=messages[:end])
-    is_final_answer = row.columns[-1:] == ("answer",) and not _calls_of(messages[end])  # such as 42, after calls
+    is_final_answer = row.columns[-1:] == ("answer",) and not calls_of(messages[end], tools)  # such as 42, after calls
     if COLUMN in row.extra or is_final_answer:
         return prompt
-    steps = [] if num_given else [i for i in range(1, len(messages)) if _is_step(messages, i) and i not in row.no_loss]
-    prompt = replace(prompt, _later=messages[len(prompt.messages) :], _steps=tuple(i - len(messages) for i in steps))
-    return with_expected(prompt, of_calls(_calls_of(messages[end])))
+    prompt = replace(
+        prompt, _later=messages[len(prompt.messages) :], _steps=() if num_given else _steps_in(messages, row)
+    )
+    return with_expected(prompt, of_calls(calls_of(messages[end], tools)))
 
 
 def _num_given(row: Row, columns: Columns) -> int:
@@ -181,50 +245,20 @@ def steps_of(prompt: Row) -> Iterator[Row]:
     for number, place in enumerate(prompt._steps, 1):
         extra = {**prompt.extra, "prompt_id": f"{name}#{number}"} if prompt._steps[1:] else prompt.extra
         step = replace(prompt, messages=messages[:place], extra=extra, _later=(), _steps=())
-        yield with_expected(step, of_calls(_calls_of(messages[place])))
+        yield with_expected(step, of_calls(calls_of(messages[place], schemas_of(messages))))
 
 
 def _is_answer(message: Message) -> bool:
     return message["role"] == "assistant"
 
 
-def _is_step(messages: Sequence[Message], i: int) -> bool:
-    """Whether a turn decides about calls. Words about a result do not, and no checker of calls could judge them."""
-    before = messages[i - 1]["role"]
-    return _is_answer(messages[i]) and (before == "user" or (before == "tool" and bool(_calls_of(messages[i]))))
+def _steps_in(messages: Sequence[Message], row: Row) -> tuple[int, ...]:
+    """Find the turns that decide about calls. Words about a result do not, and no checker of calls could judge them."""
+    tools = schemas_of(row.messages)
 
+    def is_step(i: int) -> bool:
+        before = messages[i - 1]["role"]
+        return before == "user" or (before == "tool" and bool(calls_of(messages[i], tools)))
 
-def _calls_of(message: Message) -> list[Call]:
-    """List the calls of an answer. Markup that is left over stands for a call whose arguments cannot be read."""
-    text, calls = split_calls(message["content"])
-    unread = OPENER.search(text.rpartition("</think>")[2])
-    return [*calls, Call("", text[unread.start() :])] if unread else calls
-
-
-# ---------------------------------------------------------------- broken calls
-
-
-def describe_broken(rows: Collection[Row]) -> str:
-    """Count the rows whose calls no model should learn; "" if there are none."""
-    counts = Tally()
-    for row in rows:
-        if tools := schemas_of(row.messages):
-            answers = filter(_is_answer, (row.as_chosen() if row.kind == "preference" else row).messages)
-            calls = [call for message in answers for call in _calls_of(message)]
-            names = [tool["name"] for tool in tools]
-            calls += [one.example() for one in expected_in(row.extra.get(COLUMN), names) or ()]
-            for fault in dict.fromkeys(filter(None, (_fault_of(call, tools) for call in calls))):
-                counts.add(fault, row.source)
-    if not counts:
-        return ""
-    return f"warning: rows with broken calls: {listed(counts)}. The first is {next(iter(counts.first.values()))}"
-
-
-def _fault_of(call: Call, tools: Sequence[Schema]) -> str:
-    if isinstance(call.arguments, str):
-        return "arguments that are not a JSON object"
-    tool = next((tool for tool in tools if tool["name"] == call.name), None)
-    if tool is None:
-        return "a tool that the row does not offer"
-    known = properties_of(tools, call.name)
-    return "an argument that the tool lacks" if known and call.arguments.keys() - known.keys() else ""
+    answers = (i for i in range(1, len(messages)) if _is_answer(messages[i]) and i not in row.no_loss)
+    return tuple(i - len(messages) for i in answers if is_step(i))

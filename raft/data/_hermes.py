@@ -28,7 +28,8 @@ def tools_in_system(text: str) -> list[Schema]:
     for block in _TOOLS.findall(text):
         for parts in ([block], block.splitlines()):
             with suppress(ValueError, RecursionError):
-                if tools := [tool for part in parts if part.strip() for tool in objects_in(_value_of(part))]:
+                tools = [tool for part in parts if part.strip() for tool in objects_in(_value_of(part))]
+                if any(tool.keys() & {"parameters", "description"} for tool in tools):
                     return tools
     return []
 

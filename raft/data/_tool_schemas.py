@@ -9,6 +9,7 @@ import re
 from typing import Any
 
 from raft.data.chat.tool_calls import Schema
+from raft.data.chat.typed_values import typed
 
 _OF_JSON = ("string", "integer", "number", "boolean", "array", "object", "null")
 _TYPES = {
@@ -21,6 +22,7 @@ _TYPES = {
     "bool": "boolean",
 }
 _ANNOTATION = re.compile(r"\s*(\w*)\s*(?:\[(.*)\])?", re.DOTALL)
+_DEFAULT = re.compile(r"\bdefault\s*=(.+)", re.IGNORECASE)
 _OPTIONAL = re.compile(r"optional|default", re.IGNORECASE)
 
 
@@ -58,6 +60,8 @@ def _with_json_types(schema: Any) -> Any:
     converted = dict(schema)
     if isinstance(schema.get("type"), str) and schema["type"] not in _OF_JSON:
         of_annotation = _of_annotation(schema["type"])
+        if default := _DEFAULT.search(schema["type"]):
+            of_annotation["default"] = typed(default[1].strip(" '\""), of_annotation)
         converted = of_annotation | {key: value for key, value in schema.items() if key != "type"}
     if "items" in schema:
         converted["items"] = _with_json_types(schema["items"])

@@ -11,6 +11,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.data import _call_layouts as calls
+from raft.data._broken_calls import describe_broken
 from raft.data._cells import CANDIDATES, DIALOGUES, Cells, messages_in, role_of
 from raft.data._json_values import json_text
 from raft.data._leftovers import warn_of_scores, without_leftovers
@@ -255,13 +256,13 @@ class RowReader:
         self, row: Row, tools: Sequence[Schema], reference: calls.Reference | None, columns: Columns
     ) -> Row:
         """Complete a parsed row with tools."""
-        row = calls.with_json_schemas(row, tools)
+        row = calls.with_decoded_arguments(calls.with_json_schemas(row, tools))
         if reference:
             row = calls.with_expected(row, reference.expected)
         return calls.as_prompt(row, columns) if self._only_prompts else row
 
     def _warn_of_calls(self, rows: Sequence[Row], say: Callable[[str], object]) -> None:
-        if (self.trains or self._only_prompts) and (warning := calls.describe_broken(rows)):
+        if (self.trains or self._only_prompts) and (warning := describe_broken(rows)):
             say(warning)
 
     def _named_winner(self, in_file: Columns) -> Columns:

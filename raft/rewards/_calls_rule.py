@@ -6,19 +6,22 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from typing import Any, ClassVar
 
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data._expected_calls import COLUMN, OMITTED, Expected, choices_in, expected_in
-from raft.data.chat.call_reading import fitted
+from raft.data.chat.call_reading import OTHER_TYPES
 from raft.data.chat.tool_calls import UNREADABLE, Call, Schema, calls_in, schemas_of
 from raft.data.chat.tool_syntax import properties_of
+from raft.data.chat.typed_values import typed
 from raft.functional._unicode import composed, folded, words_of
 from raft.rewards.source import Candidate, NoScore, Wrong
 
 MALFORMED, MISSING, NEEDLESS = "malformed call", "missing call", "needless call"
 WRONG_TOOL, WRONG_ARGUMENT = "wrong tool", "wrong argument"
+_MAX_LINKS = 8  # a schema may refer to itself
 _IGNORED_BY_BFCL = re.compile(r"[ ,./_*^-]")
 
 
@@ -82,7 +85,8 @@ class CallsRule:
             return NoScore(f"was given no {column}", "write [] if no call is right") if self.column else None
         expected = expected_in(cell, names)
         if expected is None or any(isinstance(one.arguments, str) for one in expected):
-            return NoScore("was given a reference that is not a list of calls", f"found {brief(cell)}")
+            found = next((one.arguments for one in expected or () if isinstance(one.arguments, str)), cell)
+            return NoScore("was given a reference that is not a list of calls", f"found {brief(found)}")
         if unknown := [one.name for one in expected if one.name not in names]:
             return NoScore("was given a reference to a tool that it does not offer", f"found {brief(unknown[0])}")
         return expected
@@ -105,26 +109,24 @@ class CallsRule:
 
     def _difference(self, call: Call, wanted: Expected, tools: Sequence[Schema]) -> str:
         """Describe the first argument that differs; "" if none does."""
-        arguments: Any = wanted.arguments
-        if not wanted.has_choices:  # the reference may spell a number as text, too
-            arguments = fitted(Call(wanted.name, arguments), tools).arguments
-        values = _Values(wanted.has_choices, self.match_case)
-        return values.difference(_arguments(call), arguments, _parameters(tools, call.name))
+        schema = _parameters(tools, call.name)
+        values = _Values(wanted.has_choices, self.match_case, schema)
+        return values.difference(_arguments(call), _arguments(wanted), schema)
 
 
 @dataclass(frozen=True)
 class _Values:
-    """Compares values with those of one reference."""
+    """Compares values with those of one reference. ``root`` is the schema of all arguments."""
 
     has_choices: bool
     match_case: bool
+    root: Mapping[str, Any]
 
     def difference(self, given: Mapping[str, Any], wanted: Mapping[str, Any], schema: Mapping[str, Any]) -> str:
         """Compare two objects. A key that is null, or has its default, counts as missing on both sides."""
         for name in {**wanted, **given}:
-            kind, value = _within(_within(schema, "properties"), name), given.get(name)
-            accepted = self._accepted(wanted.get(name))
-            default = kind.get("default")
+            kind, value = self._followed(_within(_within(schema, "properties"), name)), given.get(name)
+            accepted, default = self._accepted(wanted.get(name)), _as_declared(kind.get("default"), kind)
             if value is None and name in _required(schema) and None not in accepted:
                 return f"{name} is missing"
             choices = (default if choice is None else choice for choice in accepted)
@@ -137,17 +139,29 @@ class _Values:
         """List the right values of a key; None stands for its absence."""
         if not self.has_choices or wanted is None:
             return [wanted]
-        choices = choices_in(wanted)
+        choices = choices_in(wanted) or [wanted]
         return [*choices, None] if OMITTED in choices else choices
 
+    def _followed(self, schema: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Add what ``$ref`` points to, and the only choice beside null: Pydantic writes models and options so."""
+        for _ in range(_MAX_LINKS):
+            key = next((key for key in ("$ref", "anyOf", "oneOf", "allOf") if key in schema), "")
+            link = schema.get(key)
+            if isinstance(link, str) and link.startswith("#/"):
+                link = [reduce(_within, link.split("/")[1:], self.root)]
+            choices = [one for one in link if one != {"type": "null"}] if isinstance(link, list) else []
+            if len(choices) != 1 or not isinstance(choices[0], dict):
+                break
+            schema = choices[0] | {name: value for name, value in schema.items() if name != key}
+        return schema
+
     def _equal(self, given: Any, wanted: Any, schema: Mapping[str, Any]) -> bool:
+        wanted = wanted if self.has_choices and isinstance(wanted, str) else _as_declared(wanted, schema)
         if isinstance(given, dict) and isinstance(wanted, dict):
             return given == wanted or not self.difference(given, wanted, schema)
         if isinstance(given, list) and isinstance(wanted, list):
-            pairs, items = zip(given, wanted, strict=False), _within(schema, "items")
+            pairs, items = zip(given, wanted, strict=False), self._followed(_within(schema, "items"))
             return len(given) == len(wanted) and all(self._equal(one, other, items) for one, other in pairs)
-        if isinstance(given, str) and schema.get("type") == "string" and type(wanted) in (int, float):
-            wanted = json.dumps(wanted)
         if isinstance(given, str) and isinstance(wanted, str):
             if not self.has_choices and isinstance(schema.get("enum"), list) and wanted in schema["enum"]:
                 return given == wanted
@@ -158,6 +172,13 @@ class _Values:
         if self.has_choices:
             text = _IGNORED_BY_BFCL.sub("", text).replace("'", '"')
         return (composed if self.match_case else folded)(text.strip())
+
+
+def _as_declared(value: Any, schema: Mapping[str, Any]) -> Any:
+    """Give a reference or a default the declared type: either may spell a number as text, or a text as a number."""
+    if schema.get("type") == "string":
+        return json.dumps(value) if type(value) in (int, float) else value
+    return typed(value, schema) if isinstance(value, str) and schema.get("type") in OTHER_TYPES else value
 
 
 def _calls_of(candidate: Candidate) -> list[Call]:
@@ -225,7 +246,7 @@ def _unmatched(
     return [call for i, call in enumerate(calls) if i not in owners], missing
 
 
-def _arguments(call: Call) -> dict[str, Any]:
+def _arguments(call: Call | Expected) -> dict[str, Any]:
     return call.arguments if isinstance(call.arguments, dict) else {}
 
 

@@ -58,6 +58,12 @@ LAYOUTS = {
             gpt=f"<tool_call>\n{AYR}\n</tool_call>\n<tool_call>\\n{json.dumps(RYE)}\\n</tool_call>\n",
         )
     },
+    "olmo": {
+        "messages": [
+            ASKED | {"functions": json.dumps([TIDE])},
+            {"role": "assistant", "function_calls": "tide(port='Ayr', days=[1, 2])\ntide(port='Rye', days=[1, 2])"},
+        ]
+    },
     "bfcl": {
         "id": "parallel_0",
         "question": [[ASKED]],
@@ -228,3 +234,47 @@ def test_a_row_without_any_tool_teaches_to_decline():
 def test_the_start_of_an_answer_is_no_reference():
     (prompt,) = prompts([{"prompt": [ASKED, SAID], "tools": [TIDE]}])
     assert "expected_calls" not in prompt.extra
+
+
+@pytest.mark.parametrize(
+    "text", ['[tide(port="Ayr", days=[1, 2])]', json.dumps([AYR]), f"<TOOLCALL>{json.dumps([AYR])}</TOOLCALL>"]
+)
+def test_a_call_as_text_is_a_reference_and_is_counted(text):
+    rows = [{"messages": [ASKED, {"role": "assistant", "content": text}], "tools": [TIDE]}]
+    assert [*map(expected, prompts(rows))] == [[AYR]]
+    assert loaded(rows, notes=(notes := []))[0].messages[-1]["content"] == text
+    assert "1 x a call as text in the answer" in notes[0]
+
+
+def test_arguments_that_were_encoded_twice_are_read():
+    twice = AYR | {"arguments": json.dumps(json.dumps(AYR["arguments"]))}
+    rows = [{"messages": [ASKED, calling(twice)], "tools": [TIDE]}]
+    assert [*map(expected, prompts(rows))] == [[AYR]]
+    assert vars(split_calls(loaded(rows)[0].messages[-1]["content"])[1][0]) == AYR
+
+
+def test_thanks_at_the_end_do_not_hide_the_references():
+    rows = [{"messages": [ASKED, calling(AYR), RESULT, calling(RYE), RESULT, SAID, ASKED], "tools": [TIDE]}]
+    assert [(roles(step), expected(step)) for step in prompts(rows)] == [("u", [AYR]), ("uat", [RYE])]
+    assert [*map(roles, prompts(rows, reward="rule:length,max=9"))] == ["uatatau"]
+    assert [*map(roles, prompts([rows[0] | {"answers": [AYR]}]))] == ["uatatau"]
+
+
+def test_a_list_of_things_in_tags_is_no_list_of_tools():
+    system = 'Name them in <tools> tags. We have <tools>[{"name": "saw"}]</tools>. Be brief.'
+    (row,) = loaded([{"messages": [{"role": "system", "content": system}, ASKED, SAID]}])
+    assert row.messages[0] == {"role": "system", "content": system}
+
+
+def test_olmo_gets_its_results_and_names_a_call_that_cannot_be_read():
+    asked, answer = LAYOUTS["olmo"]["messages"]
+    (row,) = loaded([{"messages": [asked, answer, {"role": "environment", "content": "High."}, SAID]}])
+    assert roles(row) == "uata"
+    with pytest.raises(UserError, match=r'"messages\[1\].function_calls": found "tide\(port="'):
+        loaded([{"messages": [asked, answer | {"function_calls": "tide(port="}]}])
+
+
+def test_calls_that_do_not_fit_their_schema_are_counted():
+    broken = [{"name": "tide", "arguments": one} for one in ({"days": [1]}, {"port": "Ayr", "days": "[1]"})]
+    loaded([{"messages": [ASKED, calling(one)], "tools": [TIDE]} for one in broken], notes=(notes := []))
+    assert "1 x a required argument that is missing, 1 x a value in quotes" in notes[0]

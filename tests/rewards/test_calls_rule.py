@@ -175,3 +175,29 @@ def test_without_any_tool_no_call_is_right():
     rows = [{"query": "Tide?", "tools": [], "response": text} for text in ("I cannot.", tagged(AYR))]
     scored = raft.score([*rows, rows[1] | {"tools": TOOLS}], reward="rule:calls")
     assert [row["verdict"] for row in scored] == ["correct", "wrong", "correct"]
+
+
+@pytest.mark.parametrize(
+    ("argument", "right", "wrong"),
+    [
+        ({"type": "integer", "default": "1"}, 1, 2),
+        ({"type": "string", "default": 9}, "9", "8"),
+        ({"type": "int, optional, default=100"}, 100, 10),
+    ],
+)
+def test_a_default_has_the_declared_type(argument, right, wrong):
+    tools = [{"name": "tide", "parameters": {"page": argument}}]
+    responses = tagged(call()), tagged(call(page=right)), tagged(call(page=wrong))
+    assert reasons([call()], *responses, tools=tools) == ["", "", "wrong argument"]
+    assert reasons([call(page=right)], *responses, tools=tools) == ["", "", "wrong argument"]
+
+
+def test_the_links_of_a_pydantic_schema_are_followed():
+    models = {"Unit": ARGUMENTS["unit"], "Boat": ARGUMENTS["boat"], "Loop": {"$ref": "#/$defs/Loop"}}
+    linked = {name.lower(): {"anyOf": [{"$ref": f"#/$defs/{name}"}, {"type": "null"}]} for name in models}
+    linked["days"] = {"type": "array", "items": {"type": "integer"}}
+    tools = [{"name": "tide", "parameters": {"type": "object", "properties": linked, "$defs": models}}]
+    right = {"unit": "m", "boat": {"draft": 2, "flag": "UK"}, "days": [5], "loop": 1}
+    responses = tagged(call(**right)), tagged(call(**right | {"unit": "M"}))
+    reference = [call(unit="m", boat={"draft": "2"}, days=["5"], loop=1)]
+    assert reasons(reference, *responses, tools=tools) == ["", "wrong argument"]
