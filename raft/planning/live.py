@@ -15,6 +15,8 @@ from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from raft.planning._batching import is_before_ampere
+
 RETURNED = 32 << 20
 """Bytes from which glibc returns a freed block to the system; smaller ones stay with the process (mallopt(3))."""
 _QUADRATIC = functional.scaled_dot_product_attention  # on the meta device
@@ -120,7 +122,7 @@ def _autocast(*arguments: Any, **options: Any) -> Any:
 @contextmanager
 def counting(*, on_gpu: bool = False) -> Iterator[LiveBytes]:
     """Count the tensors created in this block, with stand-ins for what the meta device lacks."""
-    is_old = on_gpu and torch.cuda.is_available() and torch.cuda.get_device_capability() < (8, 0)
+    is_old = on_gpu and is_before_ampere()
     stand_ins = (
         (functional, "scaled_dot_product_attention", _attention_before_ampere if is_old else _attention),
         (functional, "grouped_mm", _grouped_mm),

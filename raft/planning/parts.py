@@ -182,6 +182,7 @@ def sample(module: Any, batch: Batch, *, num_responses: int, sampling: SamplingP
     """Prefill P prompts and begin to decode R responses; the KV cache has capacity for all their tokens.
 
     Args:
+        batch: a row for each prompt. It has no attention mask if the run packs them, because it then builds none.
         beside: further bytes that sampling holds.
     """
     held = batch.input_ids.new_empty(beside, dtype=torch.uint8)
@@ -190,8 +191,8 @@ def sample(module: Any, batch: Batch, *, num_responses: int, sampling: SamplingP
 
 
 def _sample(module: Any, batch: Batch, num_responses: int, sampling: SamplingParams) -> None:
-    mask, positions = batch.attention_mask, batch.position_ids
-    assert mask is not None, "prompts are padded"
+    padding, positions = batch.attention_mask, batch.position_ids
+    mask = torch.ones_like(positions) if padding is None else padding
     if not has_kv_cache(module):
         size = num_responses * measured_cache_bytes(module, mask.shape[1] + sampling.max_tokens)
         states = mask.new_empty(size, dtype=torch.uint8)
@@ -200,7 +201,7 @@ def _sample(module: Any, batch: Batch, num_responses: int, sampling: SamplingPar
         return
     prompt_of = torch.arange(num_responses, device=mask.device) * len(mask) // num_responses
     output = module(
-        input_ids=batch.input_ids, attention_mask=mask, position_ids=positions, use_cache=True, logits_to_keep=1
+        input_ids=batch.input_ids, attention_mask=padding, position_ids=positions, use_cache=True, logits_to_keep=1
     )
     decoder = EagerDecoder(module, cache_of(output), prompt_of, mask, sampling.max_tokens)
     logits, uniforms = output.logits[prompt_of, -1], torch.zeros(num_responses, device=mask.device)

@@ -34,7 +34,6 @@ from raft.data.tokens.batching import (
     PACKED,
     Batch,
     Batching,
-    collate,
     collate_packed,
     of_pairs,
     padded,
@@ -52,7 +51,6 @@ from raft.models.adapter_settings import adapter_base
 from raft.models.forward import read, target_logits
 from raft.models.loading import check_context_length
 from raft.models.logprobs import PLAIN, TARGETS_AT_ONCE, in_slices
-from raft.models.packed_attention import may_pack
 from raft.models.pretrained import is_adapter, load_tokenizer
 from raft.models.scoring import has_score_head
 from raft.onpolicy import earlier
@@ -63,6 +61,7 @@ from raft.onpolicy.phases import Plan
 from raft.onpolicy.policy_metrics import ROWS_AT_ONCE
 from raft.onpolicy.setup import lends_base, micro_batches_per_step, needs_reference_copy
 from raft.planning._base import planned_base
+from raft.planning._batching import will_pack
 from raft.planning.disk import on_policy_disk, training_disk
 from raft.planning.machine import Machine
 from raft.planning.memo import remembered
@@ -84,6 +83,8 @@ from raft.stages.sampling_plan import _kept_copy, sampling_pass
 from raft.stages.sft_config import SFTConfig
 
 _SKETCH_WIDTH = 2 * NUM_COMPARED + 1
+_Forward = Callable[[Any, Batch], Any]
+_Collate = Callable[[Sequence[TokenRow]], Batch]
 
 
 def parts_of(config: Any, machine: Machine, data: Any = None, *, only_training: bool = False) -> RunParts:
@@ -163,7 +164,8 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
     if measures_kl and not (config.lora.use_lora or config.loss.reference_free):
         reference = Model("reference policy", language_model(config.model), is_offloaded=True, is_streamed=True)
         models.append(replace(reference, is_sharded=policy.zero_stage == 3))
-        passes.append(_halving("measuring", models[-1], _rows(1, 1, config.kl.output_max_length), _statistics))
+        stack = _batching(policy.module, machine, data.share_prompts).collate
+        passes.append(_halving("measuring", models[-1], _rows(1, 1, config.kl.output_max_length), _statistics, stack))
     return RunParts(models, passes, training_disk(config, policy.module, with_extras=True))
 
 
@@ -261,7 +263,7 @@ def _on_policy_parts(
         )
         passes.append(sampling_pass(config, models, length, num_held_out, machine))
         passes += _scoring(config, rewards, length, machine)
-        passes += _reading(config, [policy, *references], length, penalizes_kl=penalizes_kl)
+        passes += _reading(config, [policy, *references], length, machine, penalizes_kl=penalizes_kl)
     passes += _training(config, policy, length, -(-algorithm.num_rows // machine.num_processes), machine)
     trained = [model.module for model in (policy, *critics)]
     disk = on_policy_disk(config, *trained, num_held_out=num_held_out, num_rows=algorithm.num_rows)
@@ -286,34 +288,60 @@ def _scoring(config: OnPolicyConfig, rewards: Sequence[Model], length: int, mach
     if config.reward.reward_batch_size is None:
         num_samples = -(-num_samples // machine.num_processes)
     num_rows = min(config.reward.scoring_batch_size(on_gpu=machine.on_gpu), num_samples)
+    num_prompts = -(-num_rows // config.raft.samples_per_prompt)
     for model in rewards:
-        num_tokens = min(length + config.sampling.output_max_length, context_length(model.module.classifier) or 10**9)
-        yield _halving("scoring", model, _rows(num_rows, num_tokens), score)
+        classifier = model.module.classifier
+        num_tokens = min(length + config.sampling.output_max_length, context_length(classifier) or 10**9)
+        response_length = min(config.sampling.output_max_length, num_tokens - 1)
+        rows = _rows(num_rows, num_tokens - response_length, response_length)
+        packs = has_score_head(classifier) and will_pack(classifier, machine)
+        for stack in _collations(num_prompts, machine, packs=packs):
+            yield _halving("scoring", model, rows, score, stack)
 
 
-def _reading(config: OnPolicyConfig, policies: Sequence[Model], length: int, *, penalizes_kl: bool) -> Iterator[Pass]:
+def _reading(
+    config: OnPolicyConfig, policies: Sequence[Model], length: int, machine: Machine, *, penalizes_kl: bool
+) -> Iterator[Pass]:
     """Log-probabilities of the samples, and the KL between the policy and the reference policy."""
-    num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
+    raft, packs = config.raft, will_pack(policies[0].module, machine)
+    num_samples = raft.num_prompts * raft.samples_per_prompt
 
-    def rows(count: int) -> list[TokenRow]:
-        return _rows(min(count, num_samples), length, config.sampling.output_max_length)
+    def passes(phase: str, model: Model, forward: _Forward, num_rows: int, num_prompts: int) -> Iterator[Pass]:
+        rows = _rows(min(num_rows, num_samples), length, config.sampling.output_max_length)
+        for stack in _collations(num_prompts, machine, packs=packs):
+            yield _halving(phase, model, rows, forward, stack)
 
-    if config.raft.kl_coefficient > 0 or any(needs.logprobs for needs in config.needs_of_phases):
+    if raft.kl_coefficient > 0 or any(needs.logprobs for needs in config.needs_of_phases):
+        num_rows = config.reward.scoring_batch_size(on_gpu=False)
         for model in policies if penalizes_kl else policies[:1]:
-            yield _halving("scoring", model, rows(config.reward.scoring_batch_size(on_gpu=False)), _logprobs)
+            yield from passes("scoring", model, _logprobs, num_rows, -(-num_rows // raft.samples_per_prompt))
     if config.is_anchored:  # it halves its batch if it must
-        yield _halving("measuring", policies[-1], rows(1), _logprobs)
+        yield from passes("measuring", policies[-1], _logprobs, 1, 1)
     if num_measured := min(config.measuring.kl_num_responses, ROWS_AT_ONCE):
-        for model in policies:
-            yield _halving("measuring", model, rows(num_measured), _statistics)
+        for model in policies:  # the rows are spread over all prompts
+            yield from passes("measuring", model, _statistics, num_measured, raft.num_prompts)
 
 
-def _halving(phase: str, model: Model, rows: Sequence[TokenRow], forward: Callable[[Any, Batch], Any]) -> Pass:
+def _collations(num_prompts: int, machine: Machine, *, packs: bool) -> list[_Collate]:
+    """List the costliest ways in which a run joins responses to at least ``num_prompts`` prompts in a batch."""
+    if not packs:
+        return [padded(0).collate]
+    apart = partial(collate_packed, sharing=False)
+    # Sharing a prompt saves activations, but on a CPU each response then has a mask over it.
+    return [apart] if machine.on_gpu else [apart, partial(_sharing_prompts, num_prompts)]
+
+
+def _sharing_prompts(num_prompts: int, rows: Sequence[TokenRow]) -> Batch:
+    """Pack rows as responses to this many prompts."""
+    return collate_packed([replace(row, tokens=rows[i % num_prompts].tokens) for i, row in enumerate(rows)])
+
+
+def _halving(phase: str, model: Model, rows: Sequence[TokenRow], forward: _Forward, stack: _Collate) -> Pass:
     """A pass that the run repeats with half of its rows after an OOM."""
     halved = None
     if len(rows) > 1:
-        halved = partial(_halving, phase, model, rows[: (len(rows) + 1) // 2], forward)
-    return Pass(phase, model.role, collate(rows, 0), forward, halved=halved)
+        halved = partial(_halving, phase, model, rows[: (len(rows) + 1) // 2], forward, stack)
+    return Pass(phase, model.role, stack(rows), forward, halved=halved)
 
 
 def _logprobs(module: Any, batch: Batch) -> torch.Tensor:
@@ -414,8 +442,7 @@ def _rows(num_rows: int, prompt_length: int, response_length: int = 0) -> list[T
 
 def _batching(module: Any, machine: Machine, may_share: bool = True) -> Batching:
     """Batch rows as the run does, if the model passes its probe."""
-    has_kernel = not machine.on_gpu or module.get_input_embeddings().weight.dtype != torch.float32
-    return PACKED if may_share and has_kernel and may_pack(module.config) else padded(0)
+    return PACKED if may_share and will_pack(module, machine) else padded(0)
 
 
 def _micro_batch(rows: Sequence[TokenRow], policy: Model, machine: Machine, num_common: int = 0) -> Batch:

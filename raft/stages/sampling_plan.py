@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -16,6 +17,7 @@ from raft.internals.of_torch import to_pack
 from raft.models.kv_cache import cache_bytes, measured_cache_bytes
 from raft.onpolicy._filling import filling_advice
 from raft.onpolicy.config import OnPolicyConfig
+from raft.planning._batching import will_pack
 from raft.planning.hours import Slots
 from raft.planning.live import counting
 from raft.planning.machine import Machine
@@ -58,8 +60,10 @@ def sampling_pass(
     num_prompts = min(num_responses, max(raft.num_prompts, num_held_out))
     copies = _copies(config, policy, machine) - _kept_copy(config, policy, machine)
     generate = partial(sample, num_responses=num_responses, sampling=sampling.at(sampling.temperature), beside=copies)
-    gathers = _gathers(config, policy, room, machine)
-    return phase(_prompts(num_prompts, length), generate, gathers=gathers)
+    prompts = _prompts(num_prompts, length)
+    if will_pack(policy.module, machine, length + sampling.output_max_length):
+        prompts = replace(prompts, attention_mask=None)
+    return phase(prompts, generate, gathers=_gathers(config, policy, room, machine))
 
 
 def planned_slots(

@@ -5,7 +5,13 @@ import re
 import shutil
 
 import pytest
-from transformers import AutoConfig, AutoModelForCausalLM, BertConfig, BertForSequenceClassification
+from transformers import (
+    AutoConfig,
+    AutoModelForCausalLM,
+    AutoModelForSequenceClassification,
+    BertConfig,
+    BertForSequenceClassification,
+)
 
 from raft.cli.main import main
 from raft.planning.machine import Machine
@@ -26,12 +32,12 @@ def num_layers():
 @pytest.fixture
 def raft(tiny_model, prompts, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    usual = f"--model_name_or_path {tiny_model} --dataset_path {prompts} --num_eval_prompts 2 --output_max_length 4"
+    usual = f"--model_name_or_path {tiny_model} --num_eval_prompts 2 --output_max_length 4"
     usual += " --raft_batch_size 2 --num_samples_per_prompt 2 --num_raft_iteration 1 --dtype fp32 --output_dir run"
 
-    def run(command, flags, code=0):
+    def run(command, flags, code=0, data=prompts):
         capsys.readouterr()
-        assert main(f"{command} {usual} {flags}".split()) == code
+        assert main(f"{command} {usual} --dataset_path {data} {flags}".split()) == code
         output = capsys.readouterr().out
         return json.loads(output) if "--json" in flags else output
 
@@ -94,3 +100,38 @@ def test_the_named_batch_fills_the_gpus(raft):
     filled = raft("plan align", f"{flags} {advice[1]}")
     assert "decodes 1024 responses together on each GPU" in filled
     assert "fills" not in filled
+
+
+@pytest.fixture
+def long_peaks(raft, tiny_model, tmp_path):
+    """Plan prompts of about 4,000 tokens, and return the MiB of each phase beyond what the run holds."""
+    write_model(tiny_model, "long", max_position_embeddings=16384)
+    config = AutoConfig.from_pretrained("long", num_labels=1)
+    AutoModelForSequenceClassification.from_config(config).save_pretrained(shutil.copytree("long", "scorer"))
+    rows = [{"prompt": f"{i} " + "~" * 4000} for i in range(4)]
+    (tmp_path / "long.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+    def peaks(flags):
+        flags += " --model_name_or_path long --reward_model_or_path scorer"
+        plan = raft("plan align", f"{flags} {SLOTS} --kl_coefficient 0.1 --json", data="long.jsonl")
+        return {phase: (size - sum(plan["held"].values())) / 2**20 for phase, size in plan["peaks"].items()}
+
+    return peaks
+
+
+@pytest.mark.parametrize("flags", ["", "--device_memory 24 --dtype bf16"])
+def test_packed_rows_need_no_mask(long_peaks, flags):
+    peaks = long_peaks(flags)
+    assert {"sampling", "scoring", "measuring"} <= peaks.keys()
+    assert max(peaks.values()) < 60, "the mask of one row has 4,000 x 4,000 x 4 bytes"
+
+
+@pytest.mark.parametrize("flags", ["--attn_implementation eager", "--device_memory 24 --dtype fp32"])
+def test_padded_rows_need_their_masks(long_peaks, flags):
+    peaks = long_peaks(flags)
+    assert peaks["sampling"] > 2 * 60
+    assert min(peaks["scoring"], peaks["measuring"]) > 4 * 60
+
+
+def test_on_a_cpu_long_responses_have_a_mask_over_the_prompt_that_they_share(long_peaks):
+    assert long_peaks("--output_max_length 2000")["measuring"] > 4 * 2000 * 6000 * 4 / 2**20
