@@ -20,6 +20,7 @@ from raft.models._earlier import samples_windows_fast
 from raft.models._positions import LENGTH
 from raft.models._probes import difference, ordinary, passes
 from raft.models.kv_cache import crosses_rope_switch
+from raft.rollout.decoding._reading import reading
 
 Prompts = Sequence[Sequence[int]]
 _TOKENS_PER_PASS = 128  # that a model reads in about the time which one more forward pass takes
@@ -48,7 +49,10 @@ def _rotates_by_length(config: Any, length: int) -> bool:
 def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch.Tensor, Any, torch.Tensor]:
     """Return the logits (P, V) of the prompts' last tokens, their cache, and its left-padded attention mask (P, L)."""
     device = model.get_input_embeddings().weight.device
-    beginning = _read(model, torch.tensor([[*prompts[0][:num_shared]]], device=device))[1] if num_shared else None
+    beginning, common = None, [[*prompts[0][:num_shared]]]
+    if num_shared:
+        with reading(model, common):
+            beginning = _read(model, torch.tensor(common, device=device))[1]
     order, logits, caches = list[int](), list[torch.Tensor](), list[Any]()
     for length in sorted({*map(len, prompts)}, reverse=True):
         members = [i for i, prompt in enumerate(prompts) if len(prompt) == length]
@@ -56,7 +60,8 @@ def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch
         if cache is not None:
             cache.reorder_cache(torch.zeros(len(members), dtype=torch.long, device=device))
         rest = torch.tensor([[*prompts[i][num_shared:]] for i in members], device=device)
-        found, cache = _read(model, rest, cache, num_shared)
+        with reading(model, [prompts[i] for i in members]):
+            found, cache = _read(model, rest, cache, num_shared)
         order += members
         logits.append(found)
         caches.append(cache)

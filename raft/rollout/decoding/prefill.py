@@ -20,6 +20,7 @@ from raft.data.tokens.prefix_tree import paths_of, prefix_tree
 from raft.internals.of_transformers import cache_argument, cache_of
 from raft.models.packed_attention import attention_along, packs
 from raft.rollout.decoding._beginning import num_to_share, read_by_length
+from raft.rollout.decoding._reading import is_reported, reading
 
 Encoded = tuple[torch.Tensor, Cache, torch.Tensor]
 """The logits (P, V) of the prompts' last tokens, the KV cache, and its left-padded attention mask (P, L)."""
@@ -41,7 +42,10 @@ def prefill(model: Any, prompts: Sequence[Sequence[int]], pad_token_id: int, len
         return read_by_length(model, prompts, num_shared)
     input_ids, mask = (tensor.to(device) for tensor in pad_left(prompts, pad_token_id))
     positions = (mask.cumsum(-1) - 1).clamp(min=0)
-    output = model(input_ids=input_ids, attention_mask=mask, position_ids=positions, use_cache=True, logits_to_keep=1)
+    with reading(model, prompts):
+        output = model(
+            input_ids=input_ids, attention_mask=mask, position_ids=positions, use_cache=True, logits_to_keep=1
+        )
     return output.logits[:, -1], cache_of(output), mask
 
 
@@ -63,7 +67,7 @@ def _in_parts(model: Any, prompts: Sequence[Sequence[int]], parts: Sequence[list
     """Encode one part at a time, under a progress bar: on a CPU, the prompts of an evaluation can take minutes."""
     _, mask = pad_left(prompts, 0)
     whole, logits = Cache(layers=[]), dict[int, torch.Tensor]()
-    hidden = not distributed.is_main()
+    hidden = is_reported() or not distributed.is_main()
     with tqdm(total=len(prompts), desc="reading prompts", unit="prompt", leave=False, delay=5, disable=hidden) as bar:
         for part in parts:
             found, cache, _ = _packed(model, [prompts[i] for i in part])
@@ -103,7 +107,7 @@ def _packed(model: Any, prompts: Sequence[Sequence[int]]) -> Encoded:
     # The last piece of a prompt completes it.
     found = {order[piece.row]: path for piece, path in zip(pieces, paths, strict=True)}
     columns, mask = (tensor.to(device) for tensor in pad_left([found[i] for i in range(len(prompts))], 0))
-    with attention_along(model, [piece.segment for piece in pieces]):
+    with attention_along(model, [piece.segment for piece in pieces]), reading(model, prompts):
         output = model(
             input_ids=torch.tensor([tokens], device=device),
             position_ids=torch.tensor([positions], device=device),

@@ -19,6 +19,7 @@ from raft.core import distributed
 from raft.core.memory import is_out_of_memory
 from raft.internals.of_transformers import accepted, cache_argument, cache_of
 from raft.rollout.decoding._beginning import num_to_share, read_by_length
+from raft.rollout.decoding._reading import reading
 
 Prompts = Sequence[Sequence[int]]
 
@@ -53,7 +54,8 @@ def _by_length(model: Any, texts: Prompts, *, use_cache: bool) -> list[tuple[lis
     for length in sorted({len(text) for text in texts}, reverse=True):
         members = [i for i, text in enumerate(texts) if len(text) == length]
         ids = torch.tensor([[*texts[i]] for i in members], device=device)
-        groups.append((members, UnpaddedRows(model, ids, use_cache=use_cache)))
+        with reading(model, [texts[i] for i in members]):
+            groups.append((members, UnpaddedRows(model, ids, use_cache=use_cache)))
     return groups
 
 

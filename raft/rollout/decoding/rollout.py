@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from math import ceil
 from typing import Any
 
@@ -20,13 +21,17 @@ import torch
 from raft.core import distributed, signals
 from raft.core.memory import device_memory
 from raft.core.progress import tqdm
+from raft.data.tokens.prefix_tree import common_prefix_length
 from raft.internals.of_deepspeed import patched
 from raft.models.kv_cache import cache_bytes, measured_cache_bytes
+from raft.rollout.decoding._reading import Texts, reported_to
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.capacity import MAX_SLOTS
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.samplers.interface import Draw
 from raft.runs import journal
+
+_READ_PER_SAMPLED_ON_GPU = 8  # a guess: decoding is bound by memory there, and reading is not
 
 
 @dataclass(frozen=True)
@@ -186,13 +191,21 @@ def shared_chunks(
         tokens = [list(prompts[i]) for i in chunk.prompt_indices]
         return [[*map(draw.key, chunk.sample_ids)], tokens, settings, *identity]
 
-    sizes, hidden = [len(chunk.sample_ids) for chunk in chunks], not distributed.is_main()
-    label = f"{draw.purpose.replace('_', '-')}, {sum(sizes)} responses"
+    num_responses, hidden = sum(len(chunk.sample_ids) for chunk in chunks), not distributed.is_main()
+    label = f"{draw.purpose.replace('_', '-')}, {num_responses} responses"
     shape = "{l_bar}{bar}| [{elapsed}{postfix}]"  # without the time left, which depends on when the responses end
-    total = sum(sizes) * sampling.max_tokens
+    costs = {} if hidden else _reading_costs(prompts)
+    total = num_responses * sampling.max_tokens + sum(costs.values())
     with tqdm(total=total, desc=label, bar_format=shape, miniters=0, leave=False, disable=hidden) as bar:
-        progress = _SamplingBar(bar, sampling.max_tokens)
-        with journal.share_units(draw.name, len(chunks), key=key, on_done=lambda n: progress.finish(sizes[n])) as units:
+        progress = _SamplingBar(bar, sampling.max_tokens, costs)
+
+        def finish(number: int) -> None:
+            progress.finish([prompts[i] for i in chunks[number].prompt_indices])
+
+        with (
+            reported_to(None if hidden else progress.start_reading),
+            journal.share_units(draw.name, len(chunks), key=key, on_done=finish) as units,
+        ):
             yield units, progress.add_tokens
 
 
@@ -209,24 +222,63 @@ def own_share(total: int, num_samples: int) -> list[int]:
 
 
 class _SamplingBar:
-    """Progress in tokens, as the responses of a batch may all end together. Each counts as ``max_tokens`` long."""
+    """Progress in tokens, as the responses of a batch may all end together. Each counts as ``max_tokens`` long.
 
-    def __init__(self, bar: Any, max_tokens: int) -> None:
+    A prompt counts while it is first read. vLLM does not report that, so there it counts when a response ends.
+    """
+
+    def __init__(self, bar: Any, max_tokens: int, costs: dict[int, int]) -> None:
         self._bar, self._max_tokens = bar, max_tokens
         self._num_tokens, self._num_unfinished = 0, 0  # all sampled tokens, and those of running responses
+        self._num_read, self._unread = 0, dict(costs)
+
+    def start_reading(self, texts: Texts) -> Callable[[float], None]:
+        """See ``Listener``."""
+        cost, num_tokens, done = self._take(texts), sum(map(len, texts)), 0.0
+
+        def report(fraction: float) -> None:
+            nonlocal done
+            before, done = done, max(done, fraction)  # long replies of tools pass the layers several times
+            self._num_read += int(num_tokens * done) - int(num_tokens * before)
+            self._advance(int(cost * done) - int(cost * before))
+
+        return report
 
     def add_tokens(self, num_tokens: int) -> None:
         self._num_tokens += num_tokens
         self._num_unfinished += num_tokens
-        if not self._bar.disable and (seconds := self._bar.format_dict["elapsed"]):
-            speed = f"{self._num_tokens:,} tokens, {self._num_tokens / seconds:,.0f} tokens/s"
-            self._bar.set_postfix_str(speed, refresh=False)
         self._advance(num_tokens)
 
-    def finish(self, num_responses: int) -> None:
-        counted = min(self._num_unfinished, num_responses * self._max_tokens)
+    def finish(self, prompts: Texts) -> None:
+        """Count ended responses, given the prompt of each."""
+        counted = min(self._num_unfinished, len(prompts) * self._max_tokens)
         self._num_unfinished -= counted
-        self._advance(num_responses * self._max_tokens - counted)
+        self._advance(len(prompts) * self._max_tokens - counted + self._take(prompts))
+
+    def _take(self, prompts: Texts) -> int:
+        """Return the cost of the prompts that have not been counted yet."""
+        return sum(self._unread.pop(_key(prompt), 0) for prompt in prompts if self._unread)
 
     def _advance(self, num_tokens: int) -> None:
+        if self._bar.disable:
+            return
+        counts = [f"{self._num_read:,} tokens read"] if self._num_read else []
+        if self._num_tokens and (seconds := self._bar.format_dict["elapsed"]):
+            counts.append(f"{self._num_tokens:,} sampled, {self._num_tokens / seconds:,.0f} tokens/s")
+        self._bar.set_postfix_str(", ".join(counts), refresh=False)
         self._bar.update(min(num_tokens, self._bar.total - self._bar.n))  # a batch is repeated after OOM
+
+
+def _reading_costs(prompts: Texts) -> dict[int, int]:
+    """Estimate the time to read each prompt, in sampled tokens. A beginning that several share counts once."""
+    read_per_sampled = _READ_PER_SAMPLED_ON_GPU if distributed.device().type == "cuda" else 1
+    distinct = sorted({*map(tuple, prompts)})
+    return {
+        _key(prompt): (len(prompt) - common_prefix_length([previous, prompt])) // read_per_sampled
+        for previous, prompt in pairwise([(), *distinct])
+    }
+
+
+def _key(prompt: Sequence[int]) -> int:
+    """Stand for a prompt, without the memory of a copy."""
+    return hash(tuple(prompt))

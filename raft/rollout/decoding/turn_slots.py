@@ -14,6 +14,7 @@ import torch
 
 from raft.data.chat.tokenizing import vocabulary_size
 from raft.data.chat.turns import end_tokens
+from raft.rollout.decoding._reading import reading
 from raft.rollout.decoding.generate import StopStrings, response_texts, uniforms_of
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.slots import NUM_GROUPS, Slots, finish_reason, next_tokens
@@ -93,7 +94,8 @@ class TurnSlots:
             if any(one.needs_model for _, one in batch):
                 pieces = [one.asked.prompt.tokens[one.length :] for _, one in batch]
                 slots = [slot for slot, _ in batch]
-                self._set_logits(slots, self.slots.extend(slots, pieces, [one.length for _, one in batch]))
+                with reading(self.model, pieces):
+                    self._set_logits(slots, self.slots.extend(slots, pieces, [one.length for _, one in batch]))
         for _, one in (*new, *continued):
             one.length = len(one.asked.prompt.tokens)
         used = [slot for slot, one in enumerate(self.running) if one]
