@@ -22,7 +22,9 @@ from raft.core._extras import failing_together
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.precision import EXACT
+from raft.data.chat._served_tools import HERMES, TAGS, TOOL_FORM, writes_tags
 from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.tool_calls import uses_tools
 from raft.data.chat.turns import end_tokens, stop_strings
 from raft.data.dialogues import Message
 from raft.engine.engine import Engine
@@ -61,6 +63,8 @@ def adopt_template(
     if run is not None:
         run.exports_template = is_used
         run.shared_by_prompts = shared_by(conversations, template)
+        if is_used and any(map(uses_tools, conversations)):
+            run.shared_by_prompts[TOOL_FORM] = TAGS if writes_tags(template.layout.markup) else HERMES
 
 
 def export(

@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from typing import Any
+
 from raft.core.versions import Since
+from raft.data.chat._served_tools import TAGS, TOOL_FORM
+from raft.data.chat.markup import markup_of
+from raft.models._tool_form import card_shows_tools, run_shows_tools
+from raft.runs._moved import environment_of
+from raft.runs._stored_run import run_of
+from raft.runs.formats import rules_of
 
 
 def reaches_named_weights() -> bool:
@@ -23,3 +32,17 @@ def samples_windows_fast() -> bool:
 def keeps_rows_apart() -> bool:
     """Whether trained rows of tokens get their own product. Up to format 9, peft ran them, which rounds otherwise."""
     return Since.ROWS_APART.applies()
+
+
+def recognise_tags(tokenizer: Any, model: str) -> None:
+    """Add the form of tools to the tokenizer of a model that was saved before models recorded it."""
+    if TOOL_FORM in tokenizer.init_kwargs:
+        return
+    if run := run_of(model):
+        environment = environment_of(run)
+        is_earlier = not Since.SERVED_CALLS.applies(rules_of(environment, environment.get("format", 1)))
+        had_tags = is_earlier and run_shows_tools(run)
+    else:
+        had_tags = card_shows_tools(Path(model))
+    if had_tags and not (tokenizer.chat_template and markup_of(tokenizer).call_syntax):
+        tokenizer.init_kwargs[TOOL_FORM] = TAGS

@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import Any, get_type_hints
 
 from raft.core.errors import UserError, brief
+from raft.data.chat._served_tools import TOOL_FORM
 from raft.data.chat.template_settings import KEY, set_defaults, settings_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling, stop_strings
 from raft.data.dialogues import PREFILL, Message, user
 from raft.data.prompt_template import PromptTemplate, parse_template
+from raft.models._tool_form import record_tool_form
 
 TASK = "training_task"
 """The key in tokenizer_config.json. Models of earlier releases lack it."""
@@ -51,7 +53,7 @@ class ModelTask:
     @classmethod
     def of_run(cls, settings: Mapping[str, Any], shared: Mapping[str, Any]) -> ModelTask:
         """Take the task from a run's settings, without their groups, and from :func:`shared_by` its prompts."""
-        values = {name: value for name, value in shared.items() if name not in ("system", KEY)}
+        values = {name: value for name, value in shared.items() if name not in ("system", KEY, TOOL_FORM)}
         if database := settings.get("sql_schema"):
             values["sql_schema"] = Path(database).name if database.startswith("/") else database  # models are published
         if "eval_temperature" in settings:
@@ -151,5 +153,6 @@ def record_task(tokenizer: Any, settings: Mapping[str, Any], shared: Mapping[str
         exported.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
         set_defaults(exported, shared[KEY], warns=False)
         tokenizer.raft_chat_template = exported.chat_template
+    record_tool_form(tokenizer, shared.get(TOOL_FORM))
     task = asdict(ModelTask.of_run(settings, shared))
     tokenizer.init_kwargs[TASK] = {name: value for name, value in task.items() if value != getattr(ModelTask, name)}

@@ -23,6 +23,7 @@ from raft.data.chat.template_settings import set_defaults
 from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models import earlier, tokenizer_files
+from raft.models._earlier import recognise_tags
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -78,6 +79,7 @@ def load_tokenizer(
     tokenizer: Any = load_pretrained(kind, name, flag, trust_remote_code=config.trust_remote_code, **options)
     verify = earlier.tokenizer_check()
     verify(tokenizer, name, flag, generates=needs_eos)
+    recognise_tags(tokenizer, name)
     if needs_eos and config.template == "auto":
         tokenizer_files.notice_lost_template(tokenizer, name)
     if config.chat_template_kwargs:

@@ -8,6 +8,7 @@ from typing import Any
 
 from raft.core import json_file
 from raft.core.terminal import warn_once
+from raft.data.chat._served_tools import TOOL_FORM
 from raft.data.chat.turns import SAMPLING
 from raft.models._task import TASK
 from raft.models.tokenizer_files import PROBES, SETTINGS, save_tokenizer
@@ -44,7 +45,7 @@ def export_tokenizer(tokenizer: Any, directory: Path) -> None:
 
 def _with_usage(settings: dict[str, Any], tokenizer: Any) -> dict[str, Any]:
     """Replace the original's chat template, stop strings, system message and task in tokenizer_config.json."""
-    keys = (*SAMPLING, TASK)
+    keys = (*SAMPLING, TASK, TOOL_FORM)
     settings = {key: value for key, value in settings.items() if key not in keys}
     if "chat_template" in settings and isinstance(tokenizer.chat_template, str):  # older programs read only this one
         settings["chat_template"] = tokenizer.chat_template

@@ -39,7 +39,7 @@ ADAPTER_IN_BF16 = (
     "In bf16, peft and vLLM round away part of a lightly trained adapter's output. To keep all of it, use the result "
     "of `raft merge --dtype bf16`, or load the base model in fp32, which takes twice the memory."
 )
-_WITH_TOOLS = "The results were measured with tools, an environment or replies, which this code does not run."
+_WITH_TOOLS = "The results come from episodes with tools, an environment or replies, which this code does not run."
 _HUB_NAME = re.compile(r"[\w.-]+/[\w.-]+")
 
 

@@ -11,7 +11,7 @@ discard_unfinished: true
 num_raft_iteration: 3
 raft_batch_size: 32
 num_samples_per_prompt: 2
-output_max_length: 64
+output_max_length: 128
 temperature: 0.7
 learning_rate: 5.0e-5
 num_train_epochs: 2

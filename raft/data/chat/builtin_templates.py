@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raft.core.config import Template
+from raft.data.chat._served_tools import without_preamble
 
 BOS = "{{ bos_token }}"
 MARKUP_TEMPLATE = (
@@ -35,7 +36,7 @@ def automatic_template(tokenizer: Any) -> Template:
     """
     if not tokenizer.chat_template:
         return "human_assistant"
-    source = str(tokenizer.chat_template).removeprefix(BOS)
+    source = str(without_preamble(tokenizer.chat_template)).removeprefix(BOS)
     for name, text in AS_CHAT_TEMPLATES.items():
         if source == text:
             return name

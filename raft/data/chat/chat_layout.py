@@ -122,11 +122,12 @@ class ChatLayout(PlainChatLayout):
 
     def _turn(self, messages: Sequence[Message], prompt: str) -> str:
         """Format the last message as the model writes it after ``prompt``, with its end token."""
+        is_started = len(messages) > 1 and messages[-2].get(PREFILL)
         messages = self.readable(messages)
         before, content = messages[:-1], messages[-1]["content"]
         if _ends_with_calls(messages):
             return self._turn_with_calls(before, content, prompt)
-        if before and before[-1].get(PREFILL):  # the prompt has the lead already
+        if is_started:  # the prompt has the lead already
             return self.protect(content, "assistant") + self.end
         return self._answer_text(before, content, prompt) + self.end
 

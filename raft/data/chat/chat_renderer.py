@@ -8,10 +8,11 @@ from datetime import datetime
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.data.chat._served_tools import as_served
 from raft.data.chat.jinja_template import apply_template
 from raft.data.chat.thought_layout import ThoughtLayout
 from raft.data.chat.tokenizing import TextEncoder
-from raft.data.chat.tool_calls import Call, split_calls, uses_tools, with_calls
+from raft.data.chat.tool_calls import Call, schemas_of, split_calls, uses_tools, with_calls, with_tools
 from raft.data.dialogues import Message
 
 
@@ -25,6 +26,7 @@ class ChatRenderer:
         merges_system: whether the system message joins the first user message.
         calls_as_text, time: see ``apply_template``.
         call_tags: the control tokens that stay tokens in the text of an answer.
+        serves_tools: whether the template gets only the fields of a tool that a server would pass.
     """
 
     tokenizer: Any
@@ -34,6 +36,7 @@ class ChatRenderer:
     calls_as_text: bool
     time: datetime | None
     call_tags: frozenset[str] = frozenset()
+    serves_tools: bool = False
 
     def render(self, messages: Sequence[Message], *, add_generation_prompt: bool = False) -> str:
         """Render messages; raise UserError if the template rejects them."""
@@ -62,7 +65,7 @@ class ChatRenderer:
         if self.merges_system:
             messages = _with_system_merged(messages)
         prepared = []
-        for message in messages:
+        for message in map(_with_served_tools, messages) if self.serves_tools else messages:
             if self.thoughts and has_tools and message["role"] == "assistant":
                 content = self._protect_around_calls(message["content"])
             else:
@@ -93,6 +96,12 @@ class ChatRenderer:
 def num_before_user(messages: Sequence[Message]) -> int:
     """Count the messages before the first user message; 0 if there is none."""
     return next((i for i, message in enumerate(messages) if message["role"] == "user"), 0)
+
+
+def _with_served_tools(message: Message) -> Message:
+    if "tools" not in message:
+        return message
+    return with_tools([message], [as_served(schema) for schema in schemas_of([message])])[0]
 
 
 def _without_greetings(messages: Sequence[Message]) -> list[Message]:

@@ -25,6 +25,8 @@ class ChatOptions:
         drops_malformed_calls: a row that records a malformed call is trained on only in its sampled tokens.
         has_call_tokens: an answer's text keeps the tokens that mark calls, and a call's turn ends where sampling stops.
         completes_thoughts: thoughts that another model's prompt has opened are trained with their opening.
+        serves_calls: tools and calls are written as servers write them. Otherwise a schema keeps all its fields, a call
+            keeps the order of its arguments, and a template without tools gets tags such as ``<calc>``.
     """
 
     has_leads: bool = True
@@ -37,6 +39,7 @@ class ChatOptions:
     drops_malformed_calls: bool = True
     has_call_tokens: bool = True
     completes_thoughts: bool = True
+    serves_calls: bool = True
 
 
 def chat_options() -> ChatOptions:
@@ -55,6 +58,7 @@ def _options_of(version: int) -> ChatOptions:
         drops_malformed_calls=Since.MALFORMED_CALLS.applies(version),
         has_call_tokens=Since.CALL_TOKENS.applies(version),
         completes_thoughts=Since.COMPLETE_THOUGHTS.applies(version),
+        serves_calls=Since.SERVED_CALLS.applies(version),
     )
     if not Since.ANCHORED_ENCODING.applies(version):
         options = replace(options, anchors=())

@@ -6,6 +6,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 
+from raft.data.chat._served_tools import as_plain_messages, in_served_order, writes_tags
 from raft.data.chat._unopened import with_opening
 from raft.data.chat.chat_renderer import num_before_user
 from raft.data.chat.markup import Markup
@@ -13,7 +14,7 @@ from raft.data.chat.probes import AnswerTurn
 from raft.data.chat.segments import Segment
 from raft.data.chat.thoughts import THINK
 from raft.data.chat.tokenizing import TextEncoder
-from raft.data.chat.tool_calls import uses_tools
+from raft.data.chat.tool_calls import schemas_of, uses_tools
 from raft.data.chat.tool_syntax import CallSyntax, in_markup
 from raft.data.dialogues import PREFILL, Message, assistant
 
@@ -26,7 +27,7 @@ GLUED = r"[^\s>\]][0-9A-Za-z\u00c0-\u0dff]"
 class Layout(ABC):
     """A template in which an answer directly follows its prompt. Subclasses say how a prompt is written.
 
-    The defaults are those of a template without markup of its own: a response ends with EOS, and tools are plain tags.
+    The defaults are those of a template without markup of its own: a response ends with EOS, and tools are plain text.
     """
 
     def __init__(self, markup: Markup) -> None:
@@ -59,18 +60,24 @@ class Layout(ABC):
 
     @property
     def call_syntax(self) -> CallSyntax | None:
-        """The template's own syntax of calls; None: tools are written as plain tags."""
+        """The template's own syntax of calls; None: tools are written as plain messages."""
         return None
+
+    @property
+    def _has_system(self) -> bool:
+        return True
 
     def protect(self, content: str, role: str = "user") -> str:
         """Make the control tokens that a content spells plain text, except those that mark an assistant's calls."""
         return self.texts.protect(content)
 
     def readable(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Write tools as plain tags, unless the template has a syntax for them."""
-        if uses_tools(messages) and not self.call_syntax:
+        """Write tools as plain messages, unless the template has a syntax for them."""
+        if not uses_tools(messages) or self.call_syntax:
+            return messages
+        if writes_tags(self.markup):
             return in_markup(messages)
-        return messages
+        return as_plain_messages(messages, has_system=self._has_system)
 
     def space_before(self, messages: Sequence[Message], response: str) -> str:
         """Return the space that a sampled text, which is stripped, needs after these messages."""
@@ -132,7 +139,17 @@ class Layout(ABC):
             for i in answers:
                 if i not in no_loss:
                     messages[i] = with_opening(messages[:i], messages[i], self.render_prompt)
+        if self._sorts_arguments(messages):
+            messages, schemas = list(messages), schemas_of(messages)
+            for i in answers:
+                if i not in no_loss:
+                    messages[i] = messages[i] | {"content": in_served_order(messages[i]["content"], schemas)}
         return self._split(messages, answers, no_loss)
+
+    def _sorts_arguments(self, messages: Sequence[Message]) -> bool:
+        if not (uses_tools(messages) and self.markup.options.serves_calls):
+            return False
+        return bool(self.call_syntax) or not writes_tags(self.markup)
 
     def _split(self, messages: Sequence[Message], answers: Sequence[int], no_loss: Collection[int]) -> list[Segment]:
         """Make a segment of each of the messages with the indices ``answers``, and one of the text before it."""
@@ -211,6 +228,10 @@ class PlainChatLayout(Layout):
     @property
     def call_syntax(self) -> CallSyntax | None:
         return self.markup.call_syntax
+
+    @property
+    def _has_system(self) -> bool:
+        return self.markup.system_messages == "rendered"
 
     def protect(self, content: str, role: str = "user") -> str:
         return self.texts.protect(content, self.markup.renderer.call_tags if role == "assistant" else ())

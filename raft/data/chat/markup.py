@@ -13,6 +13,7 @@ from typing import Any, Literal
 from raft.core.errors import UserError
 from raft.data.chat import probes
 from raft.data.chat._call_tokens import find_call_tags, find_end_of_calls, find_result_header, is_known_call_tag
+from raft.data.chat._served_tools import without_preamble
 from raft.data.chat.call_writing import CallWriter
 from raft.data.chat.chat_renderer import ChatRenderer
 from raft.data.chat.earlier import ChatOptions, chat_options
@@ -52,7 +53,9 @@ class Markup:
         self.tokenizer = tokenizer
         self.options = options
         self.time = time
-        self._source = str(getattr(tokenizer, "chat_template", None) or "")
+        saved = getattr(tokenizer, "chat_template", None) or ""
+        self._source = str(without_preamble(saved))
+        self._has_preamble = self._source != str(saved)
 
     # ---------------------------------------------------------------- an answer
 
@@ -163,6 +166,7 @@ class Markup:
             merges_system=self.system_messages == "merged",
             calls_as_text=asks_for_tags and self.options.has_own_thoughts,
             time=self.time,
+            serves_tools=self.options.serves_calls,
         )
 
     # ---------------------------------------------------------------- calls
@@ -187,6 +191,8 @@ class Markup:
     @cached_property
     def call_syntax(self) -> CallSyntax | None:
         """The syntax of calls; None unless the template renders tools, calls and results."""
+        if self._has_preamble:  # a trained model must get the tokens that its base got
+            return None
         return self._probing_writer.find_syntax()
 
     @cached_property
@@ -199,7 +205,8 @@ class Markup:
     @cached_property
     def texts(self) -> TextEncoder:
         """The encoder of the template's texts, which knows its control tokens."""
-        return TextEncoder(self.tokenizer, self.tokenizer.get_chat_template(), anchors=self.options.anchors)
+        source = without_preamble(self.tokenizer.get_chat_template())
+        return TextEncoder(self.tokenizer, source, anchors=self.options.anchors)
 
     def without_special(self, text: str) -> str:
         """Remove the special tokens from a decoded text."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
+from raft.data.chat._served_tools import writes_tags
 from raft.data.chat._unopened import with_opening
 from raft.data.chat.chat_renderer import num_before_user
 from raft.data.chat.layouts import Layout, PlainChatLayout, RawLayout
@@ -85,8 +86,10 @@ def _text_of(segments: Sequence[Segment]) -> str:
 
 
 def _on_tools(layout: Layout, parts: Sequence[TextAndCalls]) -> Iterator[str]:
-    if not layout.call_syntax:
-        yield "tools written as tags: the template has no syntax for them"
+    if not layout.call_syntax and writes_tags(layout.markup):
+        yield "tools written as tags, as up to 1.4.0: servers do not parse such calls"
+    elif not layout.call_syntax:
+        yield "tools written in the form of Hermes: the template has none of its own"
     elif any(len(calls) > 1 for _, calls in parts) and not layout.markup.writes_several_calls:
         yield "turn with several calls: the chat template writes only the first"
 

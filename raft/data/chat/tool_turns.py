@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raft.core.errors import UserError
+from raft.data.chat._served_tools import writes_tags
 from raft.data.chat.call_reading import before_calls, fitted, read_calls
 from raft.data.chat.call_writing import SPOT
 from raft.data.chat.layouts import Layout
@@ -37,7 +38,7 @@ class ToolTurns:
 
     @property
     def syntax(self) -> CallSyntax | None:
-        """The chat template's syntax, if it renders tools, calls and results; None: tools are plain tags."""
+        """The chat template's syntax, if it renders tools, calls and results; None: tools are plain text."""
         return self._layout.call_syntax
 
     @property
@@ -82,6 +83,8 @@ class ToolTurns:
         """Split a turn, after its thoughts, into its text and its calls."""
         if self.syntax:
             return read_calls(text, schemas, self.syntax)
+        if "<tool_call>" in text and not writes_tags(self._markup):  # an argument may look like the tag of a tool
+            return read_calls(text, schemas, None)
         said, calls = read_markup(self._markup.without_special(without_header(text)), schemas)
         calls = [fitted(call, schemas) for call in calls]
         if not calls:

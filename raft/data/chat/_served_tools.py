@@ -1,0 +1,157 @@
+"""Tools as servers pass them to a template, and the form that we give to a template without tools.
+
+That form is a *preamble* in Jinja, which rewrites tools, calls and results as plain messages. Training runs it, and an
+export has it before its chat template, so a server writes the same prompts. Its calls are those of Hermes, which
+llama.cpp and vLLM parse. Saved models are recognised by its exact text, so a new wording needs a new preamble.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from raft.data.chat.template_settings import KEY
+from raft.data.chat.tool_calls import Call, Messages, Schema, schemas_of, split_calls, structured, with_calls
+
+if TYPE_CHECKING:
+    from raft.data.chat.markup import Markup
+
+TOOL_FORM = "training_tool_form"
+"""The key in tokenizer_config.json of a model that was trained with tools. It has one of the next three values."""
+HERMES, OWN_SYNTAX, TAGS = "hermes", "own", "tags"
+
+# llama.cpp has its own engine for Jinja, so this uses only the most common constructs.
+_CALLS_AND_RESULTS = r"""{#- Write tools, calls and results as plain messages for the template below. -#}
+{%- set plain = namespace(messages=[], text='', role='') -%}
+{%- for message in messages -%}
+  {%- if message.role == 'tool' -%}
+    {%- set plain.text = '<tool_response>\n' ~ message.content ~ '\n</tool_response>' -%}
+    {%- if plain.role == 'tool' -%}
+      {%- set plain.text = plain.messages[-1].content ~ '\n' ~ plain.text -%}
+      {%- set plain.messages = plain.messages[:-1] -%}
+    {%- endif -%}
+    {%- set plain.messages = plain.messages + [{'role': 'user', 'content': plain.text}] -%}
+  {%- elif message.tool_calls -%}
+    {%- set plain.text = message.content if message.content else '' -%}
+    {%- for entry in message.tool_calls -%}
+      {%- set called = entry.function if entry.function else entry -%}
+      {%- set given = called.arguments if called.arguments is string else called.arguments | tojson -%}
+      {%- set plain.text = plain.text ~ ('\n' if plain.text else '') ~ '<tool_call>\n{"name": ' ~ (called.name | tojson)
+          ~ ', "arguments": ' ~ given ~ '}\n</tool_call>' -%}
+    {%- endfor -%}
+    {%- set plain.messages = plain.messages + [{'role': 'assistant', 'content': plain.text}] -%}
+  {%- else -%}
+    {%- set plain.messages = plain.messages + [message] -%}
+  {%- endif -%}
+  {%- set plain.role = message.role -%}
+{%- endfor -%}
+"""
+_TOOLS = r"""{%- if tools -%}
+  {%- set plain.text = 'You can call these tools:' -%}
+  {%- for entry in tools -%}
+    {%- set offered = entry.function if entry.function else entry -%}
+    {%- set plain.text = plain.text ~ '\n' ~ offered.name ~ (': ' ~ offered.description if offered.description else '')
+        ~ '\nSchema of its arguments: ' ~ (offered.parameters | tojson if offered.parameters else '{}') -%}
+  {%- endfor -%}
+  {%- set plain.text = plain.text ~ '\n\nWrite each call in this form:\n'
+      ~ '<tool_call>\n{"name": NAME, "arguments": JSON_OBJECT}\n</tool_call>' -%}
+  {%- if plain.messages and plain.messages[0].role == 'system' -%}
+    {%- set plain.text = (plain.messages[0].content ~ '\n\n' if plain.messages[0].content else '') ~ plain.text -%}
+    {%- set plain.messages = plain.messages[1:] -%}
+  {%- endif -%}
+"""
+_IN_SYSTEM_MESSAGE = """  {%- set plain.messages = [{'role': 'system', 'content': plain.text}] + plain.messages -%}
+"""
+_IN_USER_MESSAGE = r"""  {%- if plain.messages and plain.messages[0].role == 'user' -%}
+    {%- set plain.text = plain.text ~ '\n\n' ~ plain.messages[0].content -%}
+    {%- set plain.messages = plain.messages[1:] -%}
+  {%- endif -%}
+  {%- set plain.messages = [{'role': 'user', 'content': plain.text}] + plain.messages -%}
+"""
+_END = """  {%- set tools = none -%}
+{%- endif -%}
+{%- set messages = plain.messages %}
+"""
+_PREAMBLES = {
+    True: _CALLS_AND_RESULTS + _TOOLS + _IN_SYSTEM_MESSAGE + _END,
+    False: _CALLS_AND_RESULTS + _TOOLS + _IN_USER_MESSAGE + _END,
+}
+"""By whether the template renders a system message."""
+
+
+def writes_tags(markup: Markup) -> bool:
+    """Whether a template without tools gets the tags of earlier formats, for a stored run or for one of its models."""
+    form = getattr(markup.tokenizer, "init_kwargs", {}).get(TOOL_FORM)
+    return form == TAGS or not markup.options.serves_calls
+
+
+def with_preamble(chat_template: Any, *, has_system: bool) -> Any:
+    """Give tools to a chat template, or to each of a tokenizer's named ones."""
+    if isinstance(chat_template, dict):
+        return {name: with_preamble(text, has_system=has_system) for name, text in chat_template.items()}
+    return _PREAMBLES[has_system] + without_preamble(chat_template)
+
+
+def without_preamble(chat_template: Any) -> Any:
+    """Undo :func:`with_preamble`; any other template stays as it is."""
+    if isinstance(chat_template, dict):
+        return {name: without_preamble(text) for name, text in chat_template.items()}
+    if isinstance(chat_template, str):
+        for preamble in _PREAMBLES.values():
+            chat_template = chat_template.replace(preamble, "")
+    return chat_template
+
+
+def as_plain_messages(messages: Messages, *, has_system: bool) -> list[dict[str, str]]:
+    """Run the preamble on a conversation with tools."""
+    variables = {"messages": structured(messages), "tools": schemas_of(messages)}
+    plain: list[dict[str, str]] = _compiled(has_system).make_module(variables).messages
+    if KEY in messages[0]:
+        plain[0] = plain[0] | {KEY: messages[0][KEY]}
+    return plain
+
+
+@cache
+def _compiled(has_system: bool) -> Any:
+    from jinja2 import Environment
+
+    environment = Environment()
+    environment.filters["tojson"] = lambda value: json.dumps(value, ensure_ascii=False)  # as in transformers
+    return environment.from_string(_PREAMBLES[has_system])
+
+
+def as_served(schema: Schema) -> Schema:
+    """Keep the fields of a tool that servers pass to a template, in their order and with llama.cpp's defaults."""
+    return {
+        "name": schema["name"],
+        "description": schema.get("description") or "",
+        "parameters": schema.get("parameters") or {},
+    }
+
+
+def in_served_order(content: str, schemas: Sequence[Schema]) -> str:
+    """Sort the arguments of an answer's calls as llama.cpp's grammar does, which drops those that come too early."""
+    text, calls = split_calls(content)
+    ordered = [with_served_order(call, schemas) for call in calls]
+    return content if repr(ordered) == repr(calls) else with_calls(text, ordered)
+
+
+def with_served_order(call: Call, schemas: Sequence[Schema]) -> Call:
+    """Put the required arguments first, then the optional ones, each in the order of the schema."""
+    parameters = next((schema.get("parameters") for schema in schemas if schema["name"] == call.name), None)
+    return Call(call.name, _ordered(call.arguments, parameters))
+
+
+def _ordered(value: Any, schema: Any) -> Any:
+    if not isinstance(schema, dict):
+        return value
+    if isinstance(value, list):
+        return [_ordered(item, schema.get("items")) for item in value]
+    properties, required = schema.get("properties"), schema.get("required")
+    if not (isinstance(value, dict) and isinstance(properties, dict)):
+        return value
+    first = [key for key in properties if isinstance(required, list) and key in required]
+    keys = dict.fromkeys([*first, *properties, *value])
+    return {key: _ordered(value[key], properties.get(key)) for key in keys if key in value}
