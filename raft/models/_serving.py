@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core.folders import entries
+from raft.data.chat._served_tools import HERMES, OWN_SYNTAX, TAGS
 from raft.models._quantised_record import UPDATE_KEY, bits_for_other_programs, record_of
 from raft.models._task import ModelTask
 from raft.models.adapter_settings import beyond_plain
@@ -17,12 +18,15 @@ from raft.models.adapter_settings import beyond_plain
 _VLLM_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # --max-lora-rank takes no values between these
 
 
-def commands(directory: Path, name: str, task: ModelTask, adapter: Mapping[str, Any], base: str) -> str:
+def commands(
+    directory: Path, name: str, task: ModelTask, adapter: Mapping[str, Any], base: str, tool_form: object = None
+) -> str:
     """Format the commands for vLLM and llama.cpp, and what Ollama's clients must send.
 
     Args:
         name: under which readers find the model in ``directory``.
         adapter, base: the contents of adapter_config.json, empty for a full model, and the name of its base model.
+        tool_form: as the model records it, if it was trained with tools.
     """
     decoding = {"top_p": task.top_p, "top_k": task.top_k, "min_p": 0}
     sent = f"`top_p` {task.top_p:g}"
@@ -41,6 +45,8 @@ def commands(directory: Path, name: str, task: ModelTask, adapter: Mapping[str, 
         vllm = f'vllm serve {shlex.quote(base)} --enable-lora --max-lora-rank {limit} --lora-modules aligned="$model"'
         vllm += ' --tokenizer "$model" --generation-config "$model"'
     vllm += f" --override-generation-config '{json.dumps(decoding)}'"  # vLLM ignores do_sample
+    if tool_form in (HERMES, OWN_SYNTAX):
+        vllm += f" --enable-auto-tool-choice --tool-call-parser {'hermes' if tool_form == HERMES else 'PARSER'}"
     if "--enable-lora" in vllm and base != adapter.get("base_model_name_or_path"):  # cards have no absolute paths
         vllm += "  # complete the path of the base model"
 
@@ -55,9 +61,25 @@ def commands(directory: Path, name: str, task: ModelTask, adapter: Mapping[str, 
         f"{llama}  # after llama.cpp's convert_hf_to_gguf.py",
         "```",
         "",
-        f"For Ollama, use the `Modelfile`. Its `/v1` ignores two of that file's settings, so send {sent} there.",
+        _on_tools(tool_form)
+        or f"For Ollama, use the `Modelfile`. Its `/v1` ignores two of that file's settings, so send {sent} there.",
     ]
     return "\n".join(lines)
+
+
+def _on_tools(tool_form: object) -> str:
+    if tool_form == TAGS:
+        return (
+            "The model was trained to call tools in tags that servers do not parse, and its chat template ignores "
+            "`tools`. Use `raft chat --tools`, or train its base model again."
+        )
+    if tool_form not in (HERMES, OWN_SYNTAX):
+        return ""
+    parser = " Replace PARSER by vLLM's parser for the base model." if tool_form == OWN_SYNTAX else ""
+    return (
+        "The model was trained with tools. Send their schemas as `tools` with each request, and read the reply's "
+        f"`tool_calls`. In transformers, pass `tools=` with the messages.{parser} Ollama's `Modelfile` has no tools."
+    )
 
 
 def _starts_thinking(directory: Path) -> bool:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.data.chat._served_tools import TOOL_FORM
 from raft.data.chat.probes import PROBE
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import SYSTEM, stop_strings
@@ -80,6 +81,8 @@ def _lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> It
     yield "# For Ollama. In this directory:"
     yield f"#   python llama.cpp/convert_hf_to_gguf.py . --outtype q8_0 --outfile {GGUF}"
     yield "#   ollama create NAME"
+    if getattr(tokenizer, "init_kwargs", {}).get(TOOL_FORM):
+        yield "# The model was trained with tools, which this file does not support. See README.md."
     yield f"FROM ./{GGUF}"
     if layout:
         yield f'TEMPLATE """{layout.in_go(None if _can_quote(system or "") else system)}"""'

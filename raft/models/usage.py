@@ -12,6 +12,7 @@ from typing import Any
 
 from raft.core import json_file
 from raft.core.folders import entries
+from raft.data.chat._served_tools import TOOL_FORM
 from raft.data.chat.turns import STOP_STRINGS, SYSTEM
 from raft.data.columns import CHOICES, plain_name
 from raft.models import _serving
@@ -55,7 +56,7 @@ def answering_example(directory: Path, name: str, *, system: str | None = None, 
         bits=bits_for_other_programs(directory),
     )
     base = public(str(adapter.get("base_model_name_or_path")))
-    return f"{code}\n\n{_serving.commands(directory, name, task, adapter, base)}"
+    return f"{code}\n\n{_serving.commands(directory, name, task, adapter, base, settings.get(TOOL_FORM))}"
 
 
 def example(

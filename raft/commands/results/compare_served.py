@@ -24,6 +24,7 @@ from raft.core.folders import entries
 from raft.core.origins import origin_of
 from raft.core.terminal import warn_once
 from raft.data.chat.template_settings import KEY, settings_of
+from raft.data.chat.tool_calls import schemas_of, with_tools
 from raft.data.chat.turns import end_tokens
 from raft.data.files._in_memory import PREFIX as IN_MEMORY
 from raft.endpoints.chat_endpoint import NEUTRAL
@@ -37,6 +38,7 @@ from raft.reports.changes import change_in, paired
 from raft.rewards.loading import load_rewards
 from raft.rewards.spec import parse_specs
 from raft.rollout.prompts import Prompt, prompt_of
+from raft.rollout.samplers._served_calls import order_finding, parsing_finding
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samplers.interface import one_each
 from raft.rollout.samplers.responder import sampling_of
@@ -86,6 +88,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         checked = [(own, own) for _, own in checked] if agent and agent.factories else checked
         findings = [*filter(None, [template_finding(endpoint, template, checked[:NUM_CHECKED])])]
         findings += filter(None, [_decoding_finding(endpoint, [sent for sent, _ in checked[:_NUM_DECODED]], sampling)])
+        findings += filter(None, [parsing_finding(endpoint, [sent for sent, _ in checked], trained, sampling)])
         endpoint.chat.reuses = reuses
         evaluation = evaluation_of(endpoint)
         with evaluation.sampling() as sample_responses:
@@ -101,6 +104,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         served = samples[name] = one_each(answered, prompts)
         findings += [f"it answered only {len(answered)} of {len(prompts)} prompts."] * (len(answered) < len(prompts))
         findings += ending_findings(trained, served, ends)
+        findings += filter(None, [order_finding(trained, served)])
         kept = gain_kept(before, trained, served)
         change = change_in("reward", [*zip(trained, served, strict=True)])
         if kept.share is None and change["ci95"] and change["ci95"][1] < 0:
@@ -186,7 +190,10 @@ def _with_system(prompt: Prompt, own: str | None, wanted: str | None) -> Prompt:
     has_own = first["role"] == "system" and first["content"] == own
     turns = others if has_own else prompt.messages
     system = [{"role": "system", "content": wanted}] if wanted and turns[0]["role"] != "system" else []
-    return replace(prompt, guided=(*system, *turns))
+    guided = [*system, *turns]
+    if schemas := schemas_of(prompt.messages):  # the run's system message may have carried them
+        guided = with_tools(guided, schemas)
+    return replace(prompt, guided=tuple(guided))
 
 
 def _evaluation_of(run: ServedRun, files: Sequence[Path]) -> Path:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from raft.data.chat._served_tools import writes_tags
 from raft.data.chat.call_reading import before_calls, fitted, read_calls
 from raft.data.chat.thoughts import split_thoughts
 from raft.data.chat.tool_calls import OPENER, UNREADABLE, Call, Schema, calls_in, schemas_of, with_calls
@@ -76,7 +77,8 @@ def called_in_tokens(
         return Called("", (Call(UNREADABLE, raw),))
     if not calls:
         return None
-    mark = OPENER.search(turns.syntax.opening) if turns.syntax else None
+    opening = "" if writes_tags(template.layout.markup) else "<tool_call>"
+    mark = OPENER.search(turns.syntax.opening if turns.syntax else opening)
     if mark and not OPENER.search(raw):
         return Called(content, tuple(calls), f"it lacks {mark[0].strip()}, so a server returns it as text")
     return Called(content, tuple(calls), _fault_in(_after_thoughts(raw, schemas_of(messages)), schemas_of(messages)))
