@@ -72,6 +72,7 @@ EXCLUDED = {
     ".venv-vllm/": "vLLM, which is optional",
     "vllm serve": "vLLM, which is optional",
     "convert_hf_to_gguf": "llama.cpp; tests/other_programs/test_real_servers.py",
+    "from openai import": "llama.cpp; tests/other_programs/test_real_servers.py",
     "llama-quantize": "llama.cpp; tests/other_programs/test_real_servers.py",
     "llama-server": "llama.cpp; tests/other_programs/test_real_servers.py",
     "curl http://127.0.0.1:8080": "llama.cpp; tests/other_programs/test_real_servers.py sends such requests",

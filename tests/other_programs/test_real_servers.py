@@ -6,14 +6,19 @@ import re
 import shlex
 import signal
 import subprocess
+import sys
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
+from transformers import AutoTokenizer
 
+from raft.data.chat.templates import ConversationTemplate
+from raft.rollout.samplers.openai_messages import as_openai
 from raft.runs.files import read_jsonl, write_json, write_jsonl
+from tests.data.test_served_tools import EPISODE, SYSTEM, TIDE, read
 from tests.documented import FENCE
 from tests.processes import ROOT, free_port
 
@@ -157,3 +162,61 @@ def test_llama_server_as_a_teacher_with_tools_and_as_a_judge():
     assert all(row["episode"] for row in read_jsonl(Path("sampled.jsonl")))
     assert {len(row["judged"]["llm"]) for row in read_jsonl(Path("rubric.jsonl"))} == {2}
     assert sum(row["score"] for row in read_jsonl(Path("ranked.jsonl"))) == pytest.approx(3, abs=0.5)
+
+
+def posted(address, path, body):
+    request = Request(f"http://{address}{path}", json.dumps(body).encode(), {"Content-Type": "application/json"})
+    with build_opener(ProxyHandler({})).open(request, timeout=60) as reply:
+        return json.load(reply)
+
+
+class TestCalls:
+    """A model whose template lacks tools, and one whose template has them, after SFT on calls."""
+
+    MODELS = (("smol", "HuggingFaceTB/SmolLM2-135M-Instruct"), ("granite", "ibm-granite/granite-4.0-350m"))
+
+    @pytest.fixture(scope="class", params=MODELS, ids=lambda pair: pair[0])
+    def served(self, request, tmp_path_factory):
+        """The run, and the address of a llama-server with its model."""
+        name, model = request.param
+        trained, folder = (RUNS / f"calls_{name}").resolve(), tmp_path_factory.mktemp(name)
+        if not (trained / "summary.json").is_file():
+            flags = ["--model_name_or_path", model, "--output_dir", trained, "--resume", "auto"]
+            subprocess.run(["raft", "sft", "--config", "raft:calls", *flags], check=True)
+        address = f"127.0.0.1:{(port := free_port())}"
+        with pytest.MonkeyPatch.context() as patch:
+            patch.chdir(folder)
+            run(f"raft merge --adapter {trained}/final --output_dir merged --dtype bf16")
+            run(f"python {SOURCE}/convert_hf_to_gguf.py merged --outtype q8_0 --outfile m.gguf")
+            with running(f"llama-server --model m.gguf --temp 0 --host 127.0.0.1 --port {port}", address, os.environ):
+                yield trained, address
+        for file in (folder / "m.gguf", *folder.glob("merged/*.safetensors")):
+            file.unlink()
+
+    @pytest.fixture
+    def work(self):
+        """These tests need none of the other runs."""
+
+    def test_prompts_have_the_tokens_of_training(self, served):
+        trained, address = served
+        template = ConversationTemplate(AutoTokenizer.from_pretrained(trained / "final"))
+        numbers = {"type": "object", "properties": {"x": {"type": "number", "default": 0.5, "examples": [1, None]}}}
+        schemas = [TIDE | {"strict": True}, {"parameters": numbers, "name": "odd"}, {"name": "bare"}]
+        tools = [{"type": "function", "function": schema} for schema in schemas]
+        for whole in (read(EPISODE, tools), read([SYSTEM, *EPISODE], tools)):
+            for messages in (whole[:i] for i, message in enumerate(whole) if message["role"] == "assistant"):
+                text = posted(address, "/apply-template", {"messages": as_openai(messages), "tools": tools})["prompt"]
+                assert text == template.render_prompt(messages)
+                tokens = posted(address, "/tokenize", {"content": text, "add_special": True})["tokens"]
+                assert tokens == template.encode_prompt(messages)
+
+    def test_the_openai_client_gets_a_call(self, served):
+        code = block("from openai import").replace("127.0.0.1:8080", served[1])
+        assert "set_timer" in subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout
+
+    def test_the_accuracy_is_that_of_the_run(self, served):
+        trained, address = served
+        run(f"raft evaluate {trained} llm:http://{address}/v1,model=aligned --reward_timeout 600 --output_dir results")
+        own, other = ([row["verdict"] == "correct" for row in read_jsonl(file)] for file in FILES)
+        print(f"\n{trained.name}: {sum(own)} of {len(own)} correct, and {sum(other)} on llama-server")
+        assert sum(other) >= sum(own) - 0.1 * len(own) > 0
