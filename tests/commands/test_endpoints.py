@@ -15,6 +15,7 @@ from raft.rollout.samples import read_samples
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
 from tests.other_programs.test_services import said, server  # noqa: F401
+from tests.stages.test_episodes import WRITTEN_CALL
 
 TOOLS, END = "--tools raft.examples.calculator", "<|im_end|>"
 CALL = {"id": "own-id", "type": "function", "function": {"name": "calc", "arguments": '{"expression": "2*3"}'}}
@@ -225,10 +226,10 @@ def test_a_student_learns_all_turns_of_a_teacher_in_a_run_and_step_by_step(far, 
     first, second = (f"<think>\n{text}\n</think>\n" * ("true" in flag) for text in ("Why", "So"))
     Path("model").unlink()
     Path("model").symlink_to(talkative_model)  # it does not use all the room that the teacher needs
-    raft(f"{ALIGN} --candidates {far.llm} {TOOLS} {flag} --output_max_length 150")
+    raft(f"{ALIGN} --candidates {far.llm} {TOOLS} {flag} --output_max_length 220")
     in_run = next(read_samples(Path("run/iterations/0001/selected.jsonl")))
     text = trained_text(in_run.response_tokens, in_run.loss_mask)
-    assert text.replace("\n\n", "\n") == f"{first}<calc>2*3</calc>{END}{second}It is 6{END}"
+    assert text.replace("\n\n", "\n") == f"{first}{WRITTEN_CALL}{END}{second}It is 6{END}"
     sample(far, f"{TOOLS} {flag}")
     raft("score --dataset_path out.jsonl --reward own.py:six --output_file scored.jsonl")
     raft("select --dataset_path scored.jsonl --output_file kept.jsonl")
@@ -244,7 +245,7 @@ def test_an_episode_in_the_tokens_of_another_model_is_trained_as_text(far):
     write_jsonl(Path("foreign.jsonl"), rows)
     template = ConversationTemplate(AutoTokenizer.from_pretrained("model"))
     row = encode_rows(load_rows("foreign.jsonl", kinds={"conversation"}).rows, template, max_length=2000).rows[0]
-    assert trained_text(row.tokens, row.loss_mask) == f"<calc>2*3</calc>{END}It is 6{END}"
+    assert trained_text(row.tokens, row.loss_mask) == f"{WRITTEN_CALL}{END}It is 6{END}"
 
 
 def test_an_episode_whose_later_turn_is_lost_is_not_finished(far):

@@ -15,6 +15,7 @@ from raft.runs.files import read_jsonl, write_jsonl
 from tests.other_programs.test_services import said, server  # noqa: F401
 from tests.processes import ROOT
 from tests.rollout import fake_vllm
+from tests.stages.test_episodes import WRITTEN_CALL
 
 TOOLS, END = "--tools raft.examples.calculator", "<|im_end|>"
 CALL = {"id": "1", "type": "function", "function": {"name": "calc", "arguments": '{"expression": "2*3"}'}}
@@ -105,14 +106,14 @@ def test_every_kind_answers_in_sample_and_compare(kinds, tools):
 def test_every_kind_gives_candidates_in_the_policys_tokens(kinds, tools, talkative_model):
     Path("model").unlink()
     Path("model").symlink_to(talkative_model)  # it does not use all the room that the teachers need
-    raft(f"{ALIGN} --candidates {' '.join(kinds.values())} {tools} --output_max_length 90")
+    raft(f"{ALIGN} --candidates {' '.join(kinds.values())} {tools} --output_max_length 170")
     tokenizer = AutoTokenizer.from_pretrained("model")
     others = [one for one in read_samples(Path("run/iterations/0001/samples.jsonl")) if one.source != "policy"]
     assert [one.source for one in others] == [name for name in kinds for _ in range(2)]
     for one in others:
         own = [token for token, is_own in zip(one.response_tokens, one.loss_mask, strict=True) if is_own]
-        assert tokenizer.decode(own) == f"<calc>2*3</calc>{END}" * bool(tools) + f"It is 6{END}"
-        assert ("<result>6</result>" in tokenizer.decode(one.response_tokens)) == bool(tools)
+        assert tokenizer.decode(own) == f"{WRITTEN_CALL}{END}" * bool(tools) + f"It is 6{END}"
+        assert ("<tool_response>\n6\n</tool_response>" in tokenizer.decode(one.response_tokens)) == bool(tools)
     assert [row["source"] for row in read_jsonl(Path("run/iterations/0001/selected.jsonl"))] == ["far"] * 2
 
 

@@ -217,6 +217,9 @@ class TestCalls:
     def test_the_accuracy_is_that_of_the_run(self, served):
         trained, address = served
         run(f"raft evaluate {trained} llm:http://{address}/v1,model=aligned --reward_timeout 600 --output_dir results")
-        own, other = ([row["verdict"] == "correct" for row in read_jsonl(file)] for file in FILES)
+        rows = read_jsonl(Path("results/responses.jsonl"))
+        own, other = (
+            [row["verdict"] == "correct" for row in rows if row["model"] == name] for name in (trained.name, "aligned")
+        )
         print(f"\n{trained.name}: {sum(own)} of {len(own)} correct, and {sum(other)} on llama-server")
         assert sum(other) >= sum(own) - 0.1 * len(own) > 0

@@ -40,8 +40,9 @@ TURNS = [
     {"role": "assistant", "content": "Six"},
 ]
 ROW = {"messages": TURNS, "tools": [{"type": "function", "function": SCHEMAS[0]}]}
+WRITTEN_CALL = f"<tool_call>\n{json.dumps(CALL)}\n</tool_call>"  # in a template without tools
 SYNTAXES = {  # the template of a call, and what it writes
-    "tags": (None, "<calc>2*3</calc>"),
+    "tags": (None, WRITTEN_CALL),
     "json": ("[use]{{ c.function | tojson }}[/use]", f"[use]{json.dumps(CALL)}[/use]"),
     "xml": (
         "<run {{ c.function.name }}>{% for k, v in c.function.arguments.items() %}<arg {{ k }}>{{ v }}</arg>"
