@@ -170,28 +170,30 @@ def posted(address, path, body):
         return json.load(reply)
 
 
+MODELS = (("smol", "HuggingFaceTB/SmolLM2-135M-Instruct"), ("granite", "ibm-granite/granite-4.0-350m"))
+
+
+@pytest.fixture(scope="class", params=MODELS, ids=lambda pair: pair[0])
+def served(request, tmp_path_factory):
+    """The run, and the address of a llama-server with its model."""
+    name, model = request.param
+    trained, folder = (RUNS / f"calls_{name}").resolve(), tmp_path_factory.mktemp(name)
+    if not (trained / "summary.json").is_file():
+        flags = ["--model_name_or_path", model, "--output_dir", trained, "--resume", "auto"]
+        subprocess.run(["raft", "sft", "--config", "raft:calls", *flags], check=True)
+    address = f"127.0.0.1:{(port := free_port())}"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        run(f"raft merge --adapter {trained}/final --output_dir merged --dtype bf16")
+        run(f"python {SOURCE}/convert_hf_to_gguf.py merged --outtype q8_0 --outfile m.gguf")
+        with running(f"llama-server --model m.gguf --temp 0 --host 127.0.0.1 --port {port}", address, os.environ):
+            yield trained, address
+    for file in (folder / "m.gguf", *folder.glob("merged/*.safetensors")):
+        file.unlink()
+
+
 class TestCalls:
     """A model whose template lacks tools, and one whose template has them, after SFT on calls."""
-
-    MODELS = (("smol", "HuggingFaceTB/SmolLM2-135M-Instruct"), ("granite", "ibm-granite/granite-4.0-350m"))
-
-    @pytest.fixture(scope="class", params=MODELS, ids=lambda pair: pair[0])
-    def served(self, request, tmp_path_factory):
-        """The run, and the address of a llama-server with its model."""
-        name, model = request.param
-        trained, folder = (RUNS / f"calls_{name}").resolve(), tmp_path_factory.mktemp(name)
-        if not (trained / "summary.json").is_file():
-            flags = ["--model_name_or_path", model, "--output_dir", trained, "--resume", "auto"]
-            subprocess.run(["raft", "sft", "--config", "raft:calls", *flags], check=True)
-        address = f"127.0.0.1:{(port := free_port())}"
-        with pytest.MonkeyPatch.context() as patch:
-            patch.chdir(folder)
-            run(f"raft merge --adapter {trained}/final --output_dir merged --dtype bf16")
-            run(f"python {SOURCE}/convert_hf_to_gguf.py merged --outtype q8_0 --outfile m.gguf")
-            with running(f"llama-server --model m.gguf --temp 0 --host 127.0.0.1 --port {port}", address, os.environ):
-                yield trained, address
-        for file in (folder / "m.gguf", *folder.glob("merged/*.safetensors")):
-            file.unlink()
 
     @pytest.fixture
     def work(self):
