@@ -1,13 +1,17 @@
-"""The rules for models that runs of format 9 or earlier lack."""
+"""The rules for models that runs of format 10 or earlier lack."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from raft.core.versions import Since
 from raft.data.chat._served_tools import TAGS, TOOL_FORM
 from raft.data.chat.markup import markup_of
+from raft.data.tokens._token_limit import measuring_groups
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow
 from raft.models._tool_form import card_shows_tools, run_shows_tools
 from raft.runs._moved import environment_of
 from raft.runs._stored_run import run_of
@@ -46,3 +50,22 @@ def recognise_tags(tokenizer: Any, model: str) -> None:
         had_tags = card_shows_tools(Path(model))
     if had_tags and not (tokenizer.chat_template and markup_of(tokenizer).call_syntax):
         tokenizer.init_kwargs[TOOL_FORM] = TAGS
+
+
+def probe_groups(rows: Sequence[TokenRow], batching: Batching) -> Sequence[Sequence[int]]:
+    """Group the rows on which a step is measured. Up to format 10, a checkpoint's record has them unsorted."""
+    if Since.SHARED_BEGINNINGS.applies():
+        return measuring_groups(rows, batching, len(rows))
+    size = _rows_per_pass(rows)
+    return [range(len(rows))[start : start + size] for start in range(0, len(rows), size)]
+
+
+def anchor_groups(rows: Sequence[TokenRow], batching: Batching, max_rows: int) -> Sequence[Sequence[int]]:
+    """Group the rows that the anchor's reference reads. Up to format 10, all counted as long as the longest."""
+    if Since.SHARED_BEGINNINGS.applies():
+        return measuring_groups(rows, batching, max_rows)
+    return batching.groups(rows, min(_rows_per_pass(rows), max_rows))
+
+
+def _rows_per_pass(rows: Sequence[TokenRow]) -> int:
+    return max(1, 1024 // max(len(row.tokens) for row in rows))
