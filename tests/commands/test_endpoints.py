@@ -226,7 +226,7 @@ def test_a_student_learns_all_turns_of_a_teacher_in_a_run_and_step_by_step(far, 
     first, second = (f"<think>\n{text}\n</think>\n" * ("true" in flag) for text in ("Why", "So"))
     Path("model").unlink()
     Path("model").symlink_to(talkative_model)  # it does not use all the room that the teacher needs
-    raft(f"{ALIGN} --candidates {far.llm} {TOOLS} {flag} --output_max_length 220")
+    raft(f"{ALIGN} --candidates {far.llm} {TOOLS} {flag} --output_max_length 200")
     in_run = next(read_samples(Path("run/iterations/0001/selected.jsonl")))
     text = trained_text(in_run.response_tokens, in_run.loss_mask)
     assert text.replace("\n\n", "\n") == f"{first}{WRITTEN_CALL}{END}{second}It is 6{END}"

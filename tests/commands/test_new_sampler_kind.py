@@ -80,7 +80,7 @@ def played(tools):
 @pytest.fixture
 def task(tools):
     data = {"dataset_path": "rows.jsonl", "eval_dataset_path": "rows.jsonl"}
-    return data | {"reward": [six], "tools": tools, "dtype": "fp32", "output_max_length": 90}
+    return data | {"reward": [six], "tools": tools, "dtype": "fp32", "output_max_length": 170}
 
 
 def command(line, tools):

@@ -120,6 +120,9 @@ def test_commands_agree_on_a_shipped_task(name, task, asked, capsys):
     rows = PUBLISHED.get(Path(name).stem.partition("_")[0], QUESTIONS)
     if path.startswith(("raft:", "data/arithmetic")):
         rows = read_jsonl(Path(located(path)) if path.startswith("raft:") else ROOT / path)[:12]
+    for row in (row for row in rows if "tools" in row):  # the tiny model's context holds only one
+        called = [call["name"] for call in row["answers"]]
+        row["tools"] = sorted(row["tools"], key=lambda tool: tool["function"]["name"] not in called)[:1]
     with sqlite3.connect("geography.sqlite") as database:
         database.executescript("CREATE TABLE t(a); INSERT INTO t VALUES (20);")
     database.close()

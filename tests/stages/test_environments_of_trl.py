@@ -13,6 +13,7 @@ import pytest
 
 import raft
 from raft.core.errors import UserError
+from raft.data.chat._served_tools import as_served
 from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig
 from raft.environments.episodes import acting
@@ -187,7 +188,8 @@ def test_the_models_own_mistakes_do_not_stop_a_run_and_blocks_are_text():
 def flags(made_once, tiny_model, tmp_path, no_reports):
     def make(folder):
         tokenizer = thinker(tiny_model)
-        tools = [{"type": "function", "function": Agent(ActingConfig([register(Game().look)])).schemas[""][0]}]
+        (schema,) = Agent(ActingConfig([register(Game().look)])).schemas[""]
+        tools = [{"type": "function", "function": as_served(schema)}]
         asked = [[{"role": "user", "content": text}] for text in ("Go", "No")]
         prompts = tokenizer.apply_chat_template(asked, tools=tools, tokenize=False, add_generation_prompt=True)
         teach(tiny_model, tokenizer, folder, [(prompts[0], CALL + END), (prompts[1], f"<tool_call>look!{END}")])

@@ -181,8 +181,8 @@ def caller(tiny_model, tmp_path_factory):
 
 def flags_of(caller, out):
     data = dict.fromkeys(("dataset_path", "eval_dataset_path"), caller / "rows.jsonl")
-    sizes = {"num_raft_iteration": 1, "raft_batch_size": 2, "num_samples_per_prompt": 4, "output_max_length": 70}
-    return data | sizes | {"model_name_or_path": caller / "sft/final", "prompt_max_length": 150, "output_dir": out}
+    sizes = {"num_raft_iteration": 1, "raft_batch_size": 2, "num_samples_per_prompt": 4, "output_max_length": 150}
+    return data | sizes | {"model_name_or_path": caller / "sft/final", "prompt_max_length": 320, "output_dir": out}
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_an_environment_has_state_and_is_not_called_twice_on_resume(caller, tmp_
             """Compute an arithmetic expression.
 
             Args:
-                expression: any
+                expression: such as (2 + 3) * 4
             """
             used.append(self)
             self.count += 1
@@ -264,7 +264,7 @@ def test_chat_shows_calls_results_and_replies(caller, tmp_path, monkeypatch, cap
     assert (
         main(
             f"chat {caller}/sft --tools raft.examples.calculator --reply {file}:reply "
-            "--temperature 0 --max_new_tokens 110".split()
+            "--temperature 0 --max_new_tokens 190".split()
         )
         == 0
     )

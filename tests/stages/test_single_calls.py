@@ -14,7 +14,9 @@ from tests.reports.page_runs import data_of
 from tests.thinkers import teach, thinker
 
 PORT = {"type": "object", "properties": {"port": {"type": "string"}}}
-TOOLS = [{"type": "function", "function": {"name": name, "parameters": PORT}} for name in ("tide", "wind")]
+TOOLS = [
+    {"type": "function", "function": {"name": name, "description": "", "parameters": PORT}} for name in ("tide", "wind")
+]
 IN_CHANNELS = (
     "{% if tools %}<|start|>developer<|message|>{% for t in tools %}{{ t.function.name }} "
     "{{ t.function.description }}{% endfor %}<|end|>{% endif %}{% for m in messages %}"
