@@ -85,6 +85,8 @@ def test_the_model_is_that_of_fixed_sampling(command, others):
     assert [*every] == [*some]
     for name, rows in every.items():
         best = [j for j, row in enumerate(rows) if row["reward"] == 1]
+        if "tools" in others:  # an episode that was cut off is selected only for lack of a finished one
+            best = [j for j in best if rows[j]["finish_reason"] != "length"]
         needed = next(count for count in (1, 3, 8) if count > min(best, default=K - 1))
         assert [(row["response_tokens"], row["selected"]) for row in some[name]] == [
             (row["response_tokens"], row["selected"]) for row in rows[:needed]
