@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from raft.core import json_file
 from raft.core.folders import entries
 from raft.data.chat._served_tools import HERMES, OWN_SYNTAX, TAGS
+from raft.models._positions import scaling_of
 from raft.models._quantised_record import UPDATE_KEY, bits_for_other_programs, record_of
 from raft.models._task import ModelTask
 from raft.models.adapter_settings import beyond_plain
 
+WITHOUT_BOS = "--override-kv tokenizer.ggml.add_bos_token=bool:false"
 _VLLM_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # --max-lora-rank takes no values between these
 
 
@@ -52,6 +55,7 @@ def commands(
 
     flags = (f"--{key.replace('_', '-').replace('temperature', 'temp')} {value:g}" for key, value in decoding.items())
     llama = f"llama-server --model model.gguf {' '.join(flags)}{' --reasoning off' * _starts_thinking(directory)}"
+    llama += f" --ctx-size {task.context}" * bool(task.context) + f" {WITHOUT_BOS}" * task.omits_bos
     lines = [
         f"Either command starts a server with the prompt format and decoding of the run.{merging * bool(adapter)}",
         "",
@@ -63,8 +67,23 @@ def commands(
         "",
         _on_tools(tool_form)
         or f"For Ollama, use the `Modelfile`. Its `/v1` ignores two of that file's settings, so send {sent} there.",
+        *(f"\n**Warning:** {loss}" for loss in lost_in_gguf(directory)),
     ]
+    if task.omits_bos:
+        lines.append("\n**Warning:** Ollama adds a BOS token to each prompt, which training did not have.")
     return "\n".join(lines)
+
+
+def lost_in_gguf(directory: Path) -> Iterator[str]:
+    """Yield a sentence for each part of a full model that llama.cpp's converter drops without a warning."""
+    file, remedy = directory / "config.json", "Serve this model with vLLM or transformers."
+    config = json_file.read_object(file) if file.is_file() else {}
+    if config.get("model_type") in ("gemma", "gemma2") and config.get("tie_word_embeddings") is False:
+        yield f"llama.cpp and Ollama ignore the trained output layer of this Gemma, and so write other text. {remedy}"
+    if scaling_of(config).get("rope_type") == "dynamic" and not str(config.get("model_type")).startswith("hunyuan"):
+        yield f"llama.cpp and Ollama ignore dynamic RoPE scaling, and so have only the original context. {remedy}"
+    if config.get("vision_config"):
+        yield "The GGUF file has only the text part. For images, also run the converter with `--mmproj`."
 
 
 def _on_tools(tool_form: object) -> str:

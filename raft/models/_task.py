@@ -7,7 +7,9 @@ template, so a client that builds the prompt itself does not get it twice. Does 
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -24,6 +26,7 @@ from raft.models._tool_form import record_tool_form
 
 TASK = "training_task"
 """The key in tokenizer_config.json. Models of earlier releases lack it."""
+_USUAL_CONTEXT, _CONTEXT_STEP = 4096, 1024  # the first is the default of Ollama
 _TOKEN_SETTINGS = ("bos_token_id", "eos_token_id", "pad_token_id", "decoder_start_token_id")
 _LIMITS_AND_CACHE = ("max_length", "max_new_tokens", "use_cache", "cache_implementation", "cache_config")
 
@@ -37,6 +40,8 @@ class ModelTask:
         prefill: the start of the answer, if all prompts had the same one.
         rendered_prefill: that start as it follows the chat template's generation prompt.
         has_own_prefills: whether the start of the answer differed between prompts.
+        context: the tokens of a prompt with its response, if servers have fewer by default.
+        omits_bos: whether the prompts lacked a BOS that the tokenizer adds to any other text.
     """
 
     prompt_template: str | None = None
@@ -49,6 +54,8 @@ class ModelTask:
     top_k: int = 0
     min_new_tokens: int = 0
     max_new_tokens: int | None = None
+    context: int | None = None
+    omits_bos: bool = False
 
     @classmethod
     def of_run(cls, settings: Mapping[str, Any], shared: Mapping[str, Any]) -> ModelTask:
@@ -61,6 +68,8 @@ class ModelTask:
             values["temperature"] = settings["eval_temperature"]
             values["min_new_tokens"] = settings["output_min_length"]
             values["max_new_tokens"] = settings["output_max_length"]
+        if (context := _context_of(settings)) > _USUAL_CONTEXT:
+            values["context"] = math.ceil(context / _CONTEXT_STEP) * _CONTEXT_STEP
         return cls(settings.get("prompt_template"), **values)
 
     @classmethod
@@ -124,6 +133,18 @@ class ModelTask:
         return removed
 
 
+def _context_of(settings: Mapping[str, Any]) -> int:
+    """Count the tokens that a run allows for a row, or for a prompt with the model's turns."""
+    num_turns = settings.get("max_turns", 1) if settings.get("tools") or settings.get("environment") else 1
+    sampled = (settings.get("prompt_max_length") or 0) + num_turns * (settings.get("output_max_length") or 0)
+    return int(max(settings.get("max_length") or 0, sampled))
+
+
+def _omits_bos(template: ConversationTemplate, messages: Sequence[Message]) -> bool:
+    bos = [template.tokenizer.bos_token_id]
+    return template.tokenizer("a").input_ids[:1] == bos and template.encode_prompt(messages)[:1] != bos
+
+
 def shared_by(conversations: Iterable[Sequence[Message]], template: ConversationTemplate) -> dict[str, Any]:
     """Find the system message, the start of the answer and the chat template's settings that all conversations have."""
     systems, prefills, settings = set[str](), set[str](), set[str]()
@@ -136,6 +157,9 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
         shared[KEY] = settings.pop()
     if len(systems) == 1 and (system := systems.pop()):
         shared["system"] = system
+    with suppress(UserError):  # the template may reject this message
+        if prefills and _omits_bos(template, [user("Hi")]):
+            shared["omits_bos"] = True
     if len(prefills) > 1:
         shared["has_own_prefills"] = True
     elif prefills and (prefill := prefills.pop()):

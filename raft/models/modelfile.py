@@ -107,6 +107,8 @@ def _lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> It
     task = ModelTask.of_tokenizer(tokenizer)
     if task is None:
         return
+    if task.context:
+        yield f"PARAMETER num_ctx {task.context}"
     yield f"PARAMETER top_p {task.top_p}"
     yield f"PARAMETER top_k {task.top_k}"
     if task.temperature is not None:

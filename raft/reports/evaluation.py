@@ -16,6 +16,7 @@ from raft.functional.statistics import MIN_PAIRS, plausible_range
 from raft.onpolicy.cut_off import MANY_CUT_OFF
 from raft.onpolicy.metrics import reward_is_verdict, skill_format
 from raft.reports._mistakes import mistakes_of
+from raft.reports._served import served_remarks
 from raft.reports._verdict.balance import Balance, joined
 from raft.reports._verdict.measure_table import cells, laid_out
 from raft.reports._verdict.measures import UNCLEAR
@@ -327,6 +328,7 @@ def _field_table(models: Sequence[Summary]) -> str:
 
 def remarks(report: Summary) -> Iterator[str]:
     """Say what a constant answer would score, and what qualifies the figures."""
+    yield from served_remarks(report)
     if notes := report["models"][-1].get("notes"):
         yield f"{report['models'][-1]['name']} against {report['models'][0]['name']}: {' '.join(notes)}"
     if (constant := report["constant_answer"]) and constant["num_correct"] > 1:

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 
-from raft.commands.models.merge_lora import outputs
 from raft.core import hub
 from raft.core.config import ModelConfig, require
 from raft.core.errors import UserError
@@ -19,6 +18,7 @@ from raft.internals.of_deepspeed import import_silently
 from raft.models import _on_disk, lora
 from raft.models._export_check import FILE, check_export
 from raft.models._original_files import adopt_files
+from raft.models._outputs import outputs
 from raft.models._unloaded import add_unloaded
 from raft.models._weight_files import INDEX
 from raft.models.auto import has_saved_score_head, load_causal_lm, load_classifier

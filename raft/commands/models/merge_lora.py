@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.nn.utils.rnn import pad_sequence
 
 from raft.commands.models.merge_lora_config import MergeConfig
 from raft.core import distributed
@@ -35,6 +34,7 @@ from raft.internals.of_deepspeed import import_silently
 from raft.models import _on_disk, lora, value_heads
 from raft.models._export_check import check_export
 from raft.models._merged_update import read_update, update_after_merge, write_update
+from raft.models._outputs import outputs
 from raft.models._quantised_record import needs_quantised_base
 from raft.models._unloaded import add_unloaded
 from raft.models._whole import with_other_modalities
@@ -45,7 +45,7 @@ from raft.models.lora import adapter_task, load_adapter, num_labels, refuse_head
 from raft.models.modelfile import write_modelfile
 from raft.models.portable import complete_config
 from raft.models.pretrained import is_adapter, load_tokenizer, model_in, silence_libraries
-from raft.models.scoring import ScoringModel, skip_padding
+from raft.models.scoring import skip_padding
 from raft.models.tokenizer_export import export_tokenizer
 from raft.models.tokenizer_files import saved_pad_token_id
 from raft.models.usage import answering_example, public
@@ -220,25 +220,6 @@ def _copy_value_head(adapter: str, directory: Path, *, is_reward: bool) -> None:
 
 def _model(config: MergeConfig, name: str) -> ModelConfig:
     return ModelConfig(model_name_or_path=name, trust_remote_code=config.adapter.trust_remote_code)
-
-
-@torch.no_grad()
-def outputs(model: Any, rows: Sequence[Sequence[int]], label: int | None) -> torch.Tensor:
-    """Run a model on rows of token IDs, in one batch.
-
-    Args:
-        label: output of a reward model that is its score; None for a language model.
-
-    Returns:
-        Scores (num_rows,), or logits (num_tokens, vocabulary) of all rows.
-    """
-    ids = pad_sequence([torch.tensor(row) for row in rows], batch_first=True)
-    mask = torch.arange(ids.shape[1]) < torch.tensor([[len(row)] for row in rows])
-    if label is not None:
-        scores: torch.Tensor = ScoringModel(model, label)(input_ids=ids, attention_mask=mask.long())
-        return scores
-    logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits  # the padding follows the tokens
-    return logits[mask].float()
 
 
 def card(config: MergeConfig, base: str, contract: RewardContract | None, changes: Differences, is_reward: bool) -> str:

@@ -23,14 +23,14 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.origins import origin_of
 from raft.core.terminal import warn_once
-from raft.data.chat.template_settings import KEY, settings_of
+from raft.data.chat.template_settings import KEY
 from raft.data.chat.tool_calls import schemas_of, with_tools
 from raft.data.chat.turns import end_tokens
 from raft.data.files._in_memory import PREFIX as IN_MEMORY
-from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
 from raft.functional.statistics import describe_interval
+from raft.onpolicy._server_check import ServerCheck, leave_defaults_to_server
 from raft.onpolicy._task import Task
 from raft.onpolicy.candidates import encode_turns
 from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
@@ -38,17 +38,13 @@ from raft.reports.changes import change_in, paired
 from raft.rewards.loading import load_rewards
 from raft.rewards.spec import parse_specs
 from raft.rollout.prompts import Prompt, prompt_of
-from raft.rollout.samplers._served_calls import order_finding, parsing_finding
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samplers.interface import one_each
 from raft.rollout.samplers.responder import sampling_of
 from raft.rollout.samplers.saved_model import find_sources, load_template, sampler_names
-from raft.rollout.samplers.served_template import _decoding_finding, template_finding
 from raft.rollout.samples import Sample, read_samples
 
 FLAG, BEFORE, TRAINED = "--models", "before training", "after training"
-NUM_CHECKED = 3  # prompts whose rendering is compared
-_NUM_DECODED = 8  # prompts that are answered with and without the run's decoding
 
 
 def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, list[Sample]], dict[str, dict[str, Any]]]:
@@ -81,15 +77,13 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
     samples, results = {BEFORE: before, TRAINED: trained}, {}
     ends = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
     for name, endpoint in endpoints.items():
-        reuses, endpoint.chat.reuses = endpoint.chat.reuses, False  # tests of the server must reach it
         endpoint.sends_stop = agent is not None  # an episode needs them; otherwise, see whether the server has them
-        _leave_defaults_to_server(endpoint, config, prompts)
+        sent = {flag for flag in ("temperature", "top_p", "top_k", KEY) if origin_of(config, flag) in ("user", "file")}
+        leave_defaults_to_server(endpoint, [prompt.messages for prompt in prompts], sent)
         checked = [(one.guided or one.messages, own.prompt.messages) for one, own in zip(prompts, before, strict=True)]
         checked = [(own, own) for _, own in checked] if agent and agent.factories else checked
-        findings = [*filter(None, [template_finding(endpoint, template, checked[:NUM_CHECKED])])]
-        findings += filter(None, [_decoding_finding(endpoint, [sent for sent, _ in checked[:_NUM_DECODED]], sampling)])
-        findings += filter(None, [parsing_finding(endpoint, [sent for sent, _ in checked], trained, sampling)])
-        endpoint.chat.reuses = reuses
+        check = ServerCheck(endpoint, template, checked, trained, sampling)
+        check.probe()
         evaluation = evaluation_of(endpoint)
         with evaluation.sampling() as sample_responses:
             answered = sample_responses()
@@ -102,25 +96,15 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         if answered:
             evaluation.score(answered, with_judges=False)
         served = samples[name] = one_each(answered, prompts)
+        findings = check.findings(served)
         findings += [f"it answered only {len(answered)} of {len(prompts)} prompts."] * (len(answered) < len(prompts))
         findings += ending_findings(trained, served, ends)
-        findings += filter(None, [order_finding(trained, served)])
         kept = gain_kept(before, trained, served)
         change = change_in("reward", [*zip(trained, served, strict=True)])
         if kept.share is None and change["ci95"] and change["ci95"][1] < 0:
             findings.insert(0, "it scores measurably less than the trained model.")
         results[name] = {"gain_kept": asdict(kept), "verdict": _verdict(name, kept), "findings": findings}
     return samples, results
-
-
-def _leave_defaults_to_server(endpoint: Endpoint, config: CompareConfig, prompts: Sequence[Prompt]) -> None:
-    """Make an endpoint send no decoding or template settings, except for the user's own flags."""
-    sent = {flag for flag in ("temperature", "top_p", "top_k", KEY) if origin_of(config, flag) in ("user", "file")}
-    if KEY not in sent:
-        endpoint.settings = {}
-    if any(settings_of(one.messages) != settings_of(prompts[0].messages) for one in prompts):
-        sent.add(KEY)  # no default can replace a column that differs between rows
-    endpoint.unsent = {*NEUTRAL, "temperature", KEY} - sent
 
 
 def _recorded(

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from raft.analysis.answers import labels_of
+from raft.commands.task._evaluate_served import check_for, entry_of
 from raft.commands.task._examples_file import find_examples
 from raft.commands.task.evaluate_config import ANY_LENGTH, EvaluateConfig, _limit_suits, _run_started_from
 from raft.commands.task.evaluate_prompts import _load_unseen, _read
@@ -24,7 +25,7 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.precision import resolve_dtype
 from raft.core.resources import located
-from raft.core.terminal import note, warn_once, without_passwords
+from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.core.versions import FORMAT
 from raft.data import _seen
 from raft.data.chat import clock
@@ -43,8 +44,9 @@ from raft.onpolicy.scoring import Scorer
 from raft.onpolicy.setup import load_run_agent, load_scorers
 from raft.onpolicy.skills import Benchmarks
 from raft.onpolicy.task_defaults import _with_common_limit
+from raft.reports._served import served_remarks
 from raft.reports._verdict.sources import Sources
-from raft.reports.evaluation import Result, _seen_warning, _summarize_rival, describe, summarize
+from raft.reports.evaluation import Result, _seen_warning, _summarize_rival, describe, describe_rows, summarize
 from raft.reports.page.evaluation import write_evaluation_page
 from raft.rewards.references import answer_column
 from raft.rollout.answering_config import LoadingConfig
@@ -97,24 +99,29 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         agent = load_run_agent(config)
         samplers = [load_sampler(text, FLAG, _sampler_options(config)) for text in config.models]
         seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
+        seen = {} if config._lacks_reward else seen  # a server can be checked on any prompts
         config = with_earlier_split(config, seen)
         task = Task.of(config, agent).as_split_by(config.models)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
-        scorer = _scorer(config, agent, data, subjects[0].prompts)
-        rival = _prompt_to_beat(config, task, data, subjects[0], scorer)
+        scorer = _scorer_of() if config._lacks_reward else _scorer(config, agent, data, subjects[0].prompts)
+        rival = None if config._lacks_reward else _prompt_to_beat(config, task, data, subjects[0], scorer)
         del data  # the training rows may be many
         everyone = [*subjects, rival] if rival else subjects
         room = min(one.sampler.context - _longest_prompt(config, one, agent) for one in everyone)
         asked = {one.name: (one.sampler, one.prompts) for one in subjects if not _limit_suits(config, one.text)}
         config = _with_common_limit(config, asked, room)
         results: list[Result] = []
+        served: dict[str, Any] = {}
         for subject in subjects:
-            results.append(_measure(config, subject, agent, scorer, results))
+            served |= _measure_and_check(config, subject, agent, scorer, results, subjects)
             if distributed.is_main():  # after each model, so that an interruption keeps its responses
                 for outdated in (RESULT, PAGE, _RIVAL_RESPONSES):
                     (directory / outdated).unlink(missing_ok=True)
                 write_jsonl(directory / RESPONSES, _rows(results))
         of_rival = _measure_rival(config, rival, agent, scorer, results) if rival else None
+    if config._lacks_reward:
+        about = {"prompts": about_prompts, "settings": _settings(config, subjects) | {"reward": []}}
+        return _write_unscored(config, directory, about | {"served": served, "directory": str(directory)})
 
     group_by, sources = config.held_out.group_by, Sources.of_command(vars(config.reward) | vars(config.held_out))
     summary = summarize(results, scorer.rewards, group_by, sources=sources)
@@ -127,7 +134,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         summary["prompt_to_beat"] = row | {"help": rival.help}
         results.append(of_rival)
     report: dict[str, Any] = json_safe({"prompts": about_prompts, "settings": _settings(config, subjects), **summary})
-    report["directory"] = str(directory)
+    report |= {"directory": str(directory)} | ({"served": served} if served else {})
     if distributed.is_main():
         if of_rival:
             write_jsonl(directory / _RIVAL_RESPONSES, _rows([of_rival]))
@@ -136,6 +143,14 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         checked = answer_column(vars(config.reward))
         write_evaluation_page(directory / PAGE, report, results, answers, checked=checked, sources=sources)
         print(json.dumps(report, indent=2) if config.evaluate.json else describe(report))
+    return report
+
+
+def _write_unscored(config: EvaluateConfig, directory: Path, report: dict[str, Any]) -> dict[str, Any]:
+    if distributed.is_main():
+        write_json(directory / RESULT, report)
+        lines = [describe_rows(report["prompts"]), "", *served_remarks(report), f"responses: {directory / RESPONSES}"]
+        print(json.dumps(report, indent=2) if config.evaluate.json else visible("\n".join(lines)))
     return report
 
 
@@ -303,6 +318,24 @@ def _scorer(config: EvaluateConfig, agent: Agent | None, data: Dataset, evaluate
     return _scorer_of(rewards, judges)
 
 
+def _measure_and_check(
+    config: EvaluateConfig,
+    subject: Subject,
+    agent: Agent | None,
+    scorer: Scorer,
+    results: list[Result],
+    subjects: Sequence[Subject],
+) -> dict[str, Any]:
+    """Add a subject's result. If it is a server that follows a run, return how the two differ, under its name."""
+    runs = [(one, result) for one, result in zip(subjects, results, strict=False) if run_of(one.text) and not one.help]
+    check = None
+    if runs and (template := runs[-1][0].sampler.template):
+        sampling = config.sampling.at(config.held_out.eval_temperature)
+        check = check_for(subject.sampler, template, runs[-1][1], sampling, is_wanted=config._lacks_reward)
+    results.append(_measure(config, subject, agent, scorer, results))
+    return {subject.name: entry_of(check, runs[-1][1], results[-1])} if check else {}
+
+
 def _measure(
     config: EvaluateConfig, subject: Subject, agent: Agent | None, scorer: Scorer, earlier: Sequence[Result]
 ) -> Result:
@@ -341,6 +374,10 @@ def _measure(
             model=_model_for_lm_eval(subject),
             stored_in=StoredResponses(run, config.model.dtype) if run else None,
         )
+        if config._lacks_reward:
+            with evaluation.sampling() as sample_responses:
+                check(samples := sample_responses())
+            return Result(subject.name, subject.text, one_each(samples, prompts), samples, {}, 0.0)
         samples = evaluation.responses(check)
         metrics = evaluation.metrics(samples)
     if subject.num_seen:

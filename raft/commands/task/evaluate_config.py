@@ -41,6 +41,8 @@ _FLAGS = ("dataset_path", "seed", "candidates", "algorithm", "switch_when")
 Candidates and discard rules keep columns out of the prompts, and the algorithm has a default temperature.
 """
 _DATA, _REWARD = {"dataset_path", "eval_dataset_path"}, {"reward", "reward_model_or_path"}
+_NO_REWARD = "(no reward)"  # in place of a reward model
+_COMPARED_PROMPTS, _COMPARED_TOKENS = 100, 64  # of a run without a reward, and its server
 
 
 @dataclass(frozen=True)
@@ -124,10 +126,16 @@ class EvaluateConfig(AlignConfig):
         models = self.evaluate.models
         return [self.model.model_name_or_path] * (self.evaluate.with_initial or not models) + models
 
+    @property
+    def _lacks_reward(self) -> bool:
+        """Whether a run without a reward is only compared with its server."""
+        return not self.reward.reward and self.reward.reward_model_or_path == _NO_REWARD
+
     def inputs(self) -> Inputs:
         """See :class:`HasInputs`."""
         unread = ["model_name_or_path"] * (self.models == self.evaluate.models)
-        return replace(super().inputs(), run=None, unread=unread)
+        inputs = replace(super().inputs(), run=None, unread=unread)
+        return replace(inputs, reward=None, unread=[*unread, *_REWARD]) if self._lacks_reward else inputs
 
     @staticmethod
     def completed(files: Sequence[str], flags: Mapping[str, Any]) -> tuple[Sequence[str], Mapping[str, Any]]:
@@ -273,13 +281,25 @@ def _limit_suits(config: EvaluateConfig, model: str) -> bool:
 def _of_run(run: Path, given: Mapping[str, Any]) -> dict[str, Any]:
     settings = EvaluateConfig.flat(groups_of(run))
     has_reward = settings.get("reward") or "eval_temperature" in settings
-    require(
-        bool(has_reward or given.keys() & _REWARD or settings.get("reward_model_or_path") not in (None, DEFAULT_MODEL)),
-        f"{run}/config.yaml has no reward to measure with. Pass --reward or --config.",
-    )
+    if not (has_reward or given.keys() & _REWARD or settings.get("reward_model_or_path") not in (None, DEFAULT_MODEL)):
+        models = given.get("models", ())
+        is_served = run_of(models[0]) and models[1:] and all(text.startswith("llm:") for text in models[1:])
+        require(bool(is_served), f"{run}/config.yaml has no reward to measure with. Pass --reward or --config.")
+        return _without_reward(settings, given)
     if given.keys() & _REWARD:
         settings = {name: value for name, value in settings.items() if not name.startswith("reward")}
     return settings
+
+
+def _without_reward(settings: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings with which a run and its server answer greedily: its held-out rows, or else some others."""
+    own = {"reward_model_or_path": _NO_REWARD, "eval_temperature": 0.0, "prompt_max_length": ANY_LENGTH}
+    own |= {"output_max_length": settings.get("output_max_length") or _COMPARED_TOKENS}
+    if "dataset_path" in given or not (
+        settings.get("eval_dataset_path") or settings.get("validation_split_percentage")
+    ):
+        own |= {"eval_dataset_path": given.get("dataset_path") or settings.get("dataset_path")}
+    return {**settings, **own, "num_eval_prompts": _COMPARED_PROMPTS}
 
 
 def _is_gone(model: Path) -> bool:

@@ -97,6 +97,7 @@ class Endpoint(Sampler):
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{KEY}")
         self.chat = open_endpoint(spec, options.remote, is_judge=False)
         self._ahead: Ahead | None = None
+        self._num_tokens: dict[str, int] | None = None  # of each prompt, as the server counts them
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         """See :meth:`Sampler.sample`. A request without an answer gives no sample."""
@@ -186,10 +187,21 @@ class Endpoint(Sampler):
         turns = prompt_fields.pop("messages")
         tools = prompt_fields.pop("tools", [])
         reply = self.chat.answer(turns, fields | prompt_fields, tools)
+        if self._num_tokens is not None and not self.chat.reuses:  # a stored count may be that of another server
+            self._num_tokens[digest(messages)] = reply.num_prompt_tokens
         start = messages[-1].get(PREFILL)
         if start and reply.text.startswith(start) and self._repeats_starts:
             return replace(reply, text=reply.text.removeprefix(start))
         return reply
+
+    def _count_prompts(self) -> None:
+        """From now on, keep the server's counts for :meth:`_num_tokens_in`."""
+        self._num_tokens = {}
+
+    def _num_tokens_in(self, messages: Sequence[Message]) -> int:
+        """Return the server's count of a prompt's tokens; 0 if it gives none."""
+        known = (self._num_tokens or {}).get(digest(messages))
+        return self.ask(messages, SamplingParams(0, max_tokens=1)).num_prompt_tokens if known is None else known
 
     @cached_property
     def _repeats_starts(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
@@ -17,9 +17,11 @@ from raft.data.chat.tool_syntax import common_start
 from raft.data.dialogues import Message
 from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.rollout.parameters import SamplingParams
+from raft.rollout.samplers._prompt_counts import Count, count_findings
 from raft.rollout.samplers.endpoint import Endpoint
 
 SHOWN = 60  # characters of each text, from their first difference
+_NUM_TEXTS = 3
 _PROBE_TOKENS = 32
 
 
@@ -33,26 +35,45 @@ def template_finding(
     Args:
         prompts: each as it is sent, and as training had it: a server may add the system message.
     """
-    is_known = False
-    for messages, in_training in prompts:
-        tokens = template.encode_prompt(in_training)
-        num_served = endpoint.ask(messages, SamplingParams(0, max_tokens=1)).num_prompt_tokens
-        served, own = served_prompt(endpoint, template, messages), template.tokenizer.decode(tokens)
-        bos = template.tokenizer.bos_token or ""  # a server may add it after it has shown the text
-        if served is not None and served != own and served != own.removeprefix(bos):
-            at = max(0, len(common_start([served, own])) - 10)
-            return (
-                f"its chat template differs from training. From character {at} of a prompt, the server writes "
-                f"{served[at : at + SHOWN]!r}, where training had {own[at : at + SHOWN]!r}."
-                f"{_thinking_remedy(endpoint, template, messages, own)}"
-            )
-        if num_served and num_served != len(tokens):
-            cause = (
-                "its chat template or its tokenizer" if served is None else "its tokenizer, or the BOS that it adds,"
-            )
-            return f"{cause} differs from training: it counts {num_served} tokens in a prompt that had {len(tokens)}."
-        is_known |= bool(num_served) or served is not None
-    return None if is_known else "its chat template could not be checked: it neither shows prompts nor counts tokens."
+    check = _PromptCheck(template, prompts)
+    check.compare_texts(endpoint)
+    return next(check.findings(endpoint), None)
+
+
+class _PromptCheck:
+    """Compares the text of the shortest prompts, which no server cuts, and the number of tokens of all."""
+
+    def __init__(
+        self, template: ConversationTemplate, prompts: Sequence[tuple[Sequence[Message], Sequence[Message]]]
+    ) -> None:
+        self._template, self._is_shown, self._of_text = template, False, ""
+        encoded = ((sent, template.encode_prompt(in_training)) for sent, in_training in prompts)
+        self._prompts = sorted(encoded, key=lambda pair: len(pair[1]))
+
+    def compare_texts(self, endpoint: Endpoint) -> None:
+        bos = self._template.tokenizer.bos_token or ""  # a server may add it after it has shown the text
+        for messages, tokens in self._prompts[:_NUM_TEXTS]:
+            served, own = served_prompt(endpoint, self._template, messages), self._template.tokenizer.decode(tokens)
+            self._is_shown |= served is not None
+            if served is not None and served not in (own, own.removeprefix(bos), bos + own):
+                at = max(0, len(common_start([served, own])) - 10)
+                self._of_text = (
+                    f"its chat template differs from training. From character {at} of a prompt, the server writes "
+                    f"{served[at : at + SHOWN]!r}, where training had {own[at : at + SHOWN]!r}."
+                    f"{_thinking_remedy(endpoint, self._template, messages, own)}"
+                )
+                return
+
+    def findings(self, endpoint: Endpoint) -> Iterator[str]:
+        """This sends no request for a prompt that the endpoint has answered."""
+        counts = [Count(len(tokens), endpoint._num_tokens_in(messages)) for messages, tokens in self._prompts]
+        counts = [count for count in counts if count.served]
+        if self._of_text:
+            yield self._of_text
+        elif not (counts or self._is_shown):
+            yield "its chat template could not be checked: it neither shows prompts nor counts tokens."
+        has_bos = any(tokens[:1] == [self._template.tokenizer.bos_token_id] for _, tokens in self._prompts)
+        yield from count_findings(counts, has_bos=has_bos, is_same_text=not self._of_text if self._is_shown else None)
 
 
 def _thinking_remedy(endpoint: Endpoint, template: ConversationTemplate, messages: Sequence[Message], own: str) -> str:
