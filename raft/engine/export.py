@@ -22,7 +22,8 @@ from raft.core._extras import failing_together
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.precision import EXACT
-from raft.data.chat._served_tools import HERMES, TAGS, TOOL_FORM, writes_tags
+from raft.data.chat._served_tools import HERMES, TAGS, TOOL_FORM
+from raft.data.chat._tags import writes_tags
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import uses_tools
 from raft.data.chat.turns import end_tokens, stop_strings

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from raft.data.chat._served_tools import writes_tags
+from raft.data.chat._tags import writes_tags
 from raft.data.chat.call_reading import before_calls, fitted, read_calls
 from raft.data.chat.thoughts import split_thoughts
 from raft.data.chat.tool_calls import OPENER, UNREADABLE, Call, Schema, calls_in, schemas_of, with_calls

@@ -10,13 +10,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raft.data.chat.template_settings import KEY
 from raft.data.chat.tool_calls import Call, Messages, Schema, schemas_of, split_calls, structured, with_calls
-
-if TYPE_CHECKING:
-    from raft.data.chat.markup import Markup
 
 TOOL_FORM = "training_tool_form"
 """The key in tokenizer_config.json of a model that was trained with tools. It has one of the next three values."""
@@ -79,12 +76,6 @@ _PREAMBLES = {
     False: _CALLS_AND_RESULTS + _TOOLS + _IN_USER_MESSAGE + _END,
 }
 """By whether the template renders a system message."""
-
-
-def writes_tags(markup: Markup) -> bool:
-    """Whether a template without tools gets the tags of earlier formats, for a stored run or for one of its models."""
-    form = getattr(markup.tokenizer, "init_kwargs", {}).get(TOOL_FORM)
-    return form == TAGS or not markup.options.serves_calls
 
 
 def with_preamble(chat_template: Any, *, has_system: bool) -> Any:

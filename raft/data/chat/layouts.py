@@ -6,7 +6,8 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 
-from raft.data.chat._served_tools import as_plain_messages, in_served_order, writes_tags
+from raft.data.chat._served_tools import as_plain_messages, in_served_order
+from raft.data.chat._tags import writes_tags
 from raft.data.chat._unopened import with_opening
 from raft.data.chat.chat_renderer import num_before_user
 from raft.data.chat.markup import Markup

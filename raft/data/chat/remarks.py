@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from raft.data.chat._served_tools import writes_tags
+from raft.data.chat._tags import writes_tags
 from raft.data.chat._unopened import with_opening
 from raft.data.chat.chat_renderer import num_before_user
 from raft.data.chat.layouts import Layout, PlainChatLayout, RawLayout

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raft.core.errors import UserError
-from raft.data.chat._served_tools import writes_tags
+from raft.data.chat._tags import writes_tags
 from raft.data.chat.call_reading import before_calls, fitted, read_calls
 from raft.data.chat.call_writing import SPOT
 from raft.data.chat.layouts import Layout
