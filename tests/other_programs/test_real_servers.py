@@ -4,13 +4,10 @@ import json
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
-import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 from transformers import AutoTokenizer
@@ -20,16 +17,11 @@ from raft.rollout.samplers.openai_messages import as_openai
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 from tests.data.test_served_tools import EPISODE, SYSTEM, TIDE, read
 from tests.documented import FENCE
+from tests.other_programs.real_programs import SERVERS, SOURCE, for_ollama, posted, running
 from tests.processes import ROOT, free_port
 
-SOURCE = os.environ.get("RAFT_TEST_LLAMA_CPP")
 RUNS = Path(os.environ.get("RAFT_TEST_RUNS", ROOT / "output_models"))
 RESULTS = ROOT / "benchmarks" / "results" / "serving.json"
-SERVERS = {"llama-server": "/health", "ollama serve": "/", "vllm serve": "/health"}
-FOR_SMALL_CPUS = {
-    "llama-server": f" --threads {os.environ.get('OMP_NUM_THREADS', -1)}",
-    "vllm serve": " --enforce-eager --max-model-len 512",
-}
 pytestmark = pytest.mark.skipif(not SOURCE, reason="bash tests/serving.sh installs the servers")
 
 
@@ -55,37 +47,12 @@ def block(part):
     return next(text for text in blocks if part in text)
 
 
-@contextmanager
-def running(line, address, environment):
-    path, log = next(path for start, path in SERVERS.items() if line.startswith(start)), Path("server.log")
-    line += next((flags for start, flags in FOR_SMALL_CPUS.items() if line.startswith(start)), "")
-    options = {"env": environment, "start_new_session": True, "stderr": subprocess.STDOUT}
-    with log.open("w") as file, subprocess.Popen(shlex.split(line), stdout=file, **options) as server:
-        try:
-            deadline = time.monotonic() + 600
-            while not answers(f"http://{address}{path}"):
-                assert server.poll() is None, log.read_text(errors="replace")[-3000:]
-                assert time.monotonic() < deadline
-                time.sleep(0.5)
-            yield
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(server.pid, signal.SIGKILL)
-
-
-def answers(url):
-    with suppress(OSError), build_opener(ProxyHandler({})).open(url, timeout=5):
-        return True
-    return False
-
-
 def run(commands):
     """Run commands on a free port, with servers in the background; return the result of the last comparison."""
     address = f"127.0.0.1:{(port := free_port())}"
-    ollama = {"OLLAMA_HOST": address, "OLLAMA_MODELS": str(Path("ollama").resolve()), "OLLAMA_NO_CLOUD": "1"}
     with ExitStack() as servers:
         for line in re.sub(r"\b(8000|8080|11434)\b", str(port), commands).strip().splitlines():
-            environment = os.environ | ollama | ({"HOME": str(Path.cwd())} if line.startswith("ollama") else {})
+            environment = for_ollama(address) if line.startswith("ollama") else os.environ
             if line.startswith(tuple(SERVERS)):
                 servers.enter_context(running(line, address, environment))
                 continue
@@ -162,12 +129,6 @@ def test_llama_server_as_a_teacher_with_tools_and_as_a_judge():
     assert all(row["episode"] for row in read_jsonl(Path("sampled.jsonl")))
     assert {len(row["judged"]["llm"]) for row in read_jsonl(Path("rubric.jsonl"))} == {2}
     assert sum(row["score"] for row in read_jsonl(Path("ranked.jsonl"))) == pytest.approx(3, abs=0.5)
-
-
-def posted(address, path, body):
-    request = Request(f"http://{address}{path}", json.dumps(body).encode(), {"Content-Type": "application/json"})
-    with build_opener(ProxyHandler({})).open(request, timeout=60) as reply:
-        return json.load(reply)
 
 
 MODELS = (("smol", "HuggingFaceTB/SmolLM2-135M-Instruct"), ("granite", "ibm-granite/granite-4.0-350m"))
