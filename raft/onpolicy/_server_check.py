@@ -37,6 +37,7 @@ class ServerCheck:
     Attributes:
         prompts: each as it is sent, and as training had it: a server may add the system message.
         trained: the answer of the run's model to each.
+        has_decoding: whether the run chose ``sampling``. If not, any default of the server is right.
     """
 
     endpoint: Endpoint
@@ -44,6 +45,7 @@ class ServerCheck:
     prompts: Sequence[tuple[Messages, Messages]]
     trained: Sequence[Sample]
     sampling: SamplingParams
+    has_decoding: bool = True
     _probed: list[str | None] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -54,10 +56,11 @@ class ServerCheck:
         sent, client = [messages for messages, _ in self.prompts], copy(self.endpoint)
         if as_ordinary_client:
             leave_defaults_to_server(client, sent)
+        decoded = sent[:_NUM_DECODED] if self.has_decoding else []
         with _without_cache(client):
             self._of_prompts.compare_texts(client)
             self._probed = [
-                _decoding_finding(client, sent[:_NUM_DECODED], self.sampling),
+                _decoding_finding(client, decoded, self.sampling, has_flags=not as_ordinary_client),
                 parsing_finding(client, sent, self.trained, self.sampling),
             ]
         self.endpoint._count_prompts()

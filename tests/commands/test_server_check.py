@@ -3,9 +3,11 @@
 import json
 import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
+from tokenizers import AddedToken
 from transformers import AutoTokenizer
 
 from raft.cli.main import main
@@ -86,6 +88,50 @@ def test_with_a_reward_the_findings_stand_beside_the_scores(check, capsys):
     flags = "--reward rule:length,max=3,unit=words --eval_dataset_path raft:held_out_prompts --num_eval_prompts 4"
     assert check(lambda n: n + 9, flags=flags)["num_prompts"] == 4
     assert "if far serves run: its chat template differs from training in 4 of 4" in capsys.readouterr().out
+
+
+def findings_of(server):  # noqa: F811
+    raft(f"evaluate run llm:{server.url}/v1,model=far --output_max_length 3 --output_dir out")
+    return json.loads(Path("out/evaluation.json").read_text())["served"]["far"]["findings"]
+
+
+def test_a_server_shows_the_rendered_text_which_decoded_tokens_need_not_be(server, tiny_model):  # noqa: F811
+    shutil.copytree(tiny_model, "base")
+    tokenizer = AutoTokenizer.from_pretrained("base")
+    tokenizer.add_tokens([AddedToken("<|im_end|>", rstrip=True, normalized=False, special=True)])  # as Phi-3's
+    tokenizer.save_pretrained("base")
+    assert tokenizer.decode(tokenizer("<|im_end|>\n").input_ids) == "<|im_end|>"
+    write_jsonl(Path("rows.jsonl"), ROWS[:2])
+    raft(f"sft --model_name_or_path base --dataset_path rows.jsonl --output_dir run {QUICK}")
+
+    def answer(body):
+        text = tokenizer.apply_chat_template(body["messages"], tokenize=False, add_generation_prompt=True)
+        choice = {"message": {"content": "the cat"}, "finish_reason": "stop"}
+        return 200, {"choices": [choice], "prompt": text.removeprefix(tokenizer.bos_token) + server.more}, {}
+
+    server.answer, server.more = answer, ""
+    assert findings_of(server) == []
+    server.more = "Well"
+    (finding,) = findings_of(server)
+    assert "the server writes 'assistant\\nWell', where training had 'assistant\\n'" in finding
+
+
+@pytest.mark.parametrize("stage", ["sft", "dpo", "align"])
+def test_a_server_may_sample_by_default_unless_the_run_chose_a_decoding(server, tiny_model, stage):  # noqa: F811
+    write_jsonl(Path("other.jsonl"), ROWS[2:4])
+    write_jsonl(Path("rows.jsonl"), ROWS[:2])
+    sampled = "--reward rule:length,max=3,unit=words --num_raft_iteration 1 --raft_batch_size 1"
+    flags = f"{sampled} --eval_dataset_path other.jsonl --output_max_length 3" if stage == "align" else QUICK
+    raft(f"{stage} --model_name_or_path {tiny_model} --dataset_path rows.jsonl --output_dir run {flags}")
+
+    def answer(body):
+        choice = {"message": {"content": f"at {body.get('temperature', 0.8)}"}, "finish_reason": "stop"}
+        return 200, {"choices": [choice]}, {}
+
+    server.answer = answer
+    found = [one for one in findings_of(server) if "decoding" in one]
+    assert len(found) == ("--temp " in Path("run/final/README.md").read_text()) == (stage == "align")
+    assert all(one.endswith("or let your clients send these values.") for one in found)
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from raft.analysis.serving import ending_findings
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens
 from raft.endpoints._proxy import is_local
+from raft.models._task import ModelTask
 from raft.onpolicy._server_check import ServerCheck
 from raft.reports.evaluation import Result
 from raft.rollout.parameters import SamplingParams
@@ -23,7 +24,9 @@ def check_for(
     if not (isinstance(sampler, Endpoint) and (is_wanted or is_local(sampler.chat.client.address.hostname or ""))):
         return None
     prompts = [(sample.prompt.messages,) * 2 for sample in run.samples]
-    check = ServerCheck(sampler, template, prompts, run.samples, sampling)
+    task = ModelTask.of_tokenizer(template.tokenizer)  # models of earlier releases have none
+    has_decoding = task.temperature is not None if task else not is_wanted
+    check = ServerCheck(sampler, template, prompts, run.samples, sampling, has_decoding)
     check.probe(as_ordinary_client=True)
     return check
 
