@@ -55,7 +55,9 @@ def commands(
 
     flags = (f"--{key.replace('_', '-').replace('temperature', 'temp')} {value:g}" for key, value in decoding.items())
     llama = f"llama-server --model model.gguf {' '.join(flags)}{' --reasoning off' * _starts_thinking(directory)}"
-    llama += f" --ctx-size {task.context}" * bool(task.context) + f" {WITHOUT_BOS}" * task.omits_bos
+    if task.context:
+        llama += f" --ctx-size {task.context} --parallel 1"  # parallel requests share the context, and would fail
+    llama += f" {WITHOUT_BOS}" * task.omits_bos
     lines = [
         f"Either command starts a server with the prompt format and decoding of the run.{merging * bool(adapter)}",
         "",

@@ -156,6 +156,7 @@ def test_the_modelfile_and_the_card_ask_for_the_context_of_the_run(tiny_model, l
     for name, setting in (("Modelfile", "PARAMETER num_ctx"), ("README.md", "--ctx-size")):
         found = re.findall(rf"{setting} (\d+)", Path("run/final", name).read_text())
         assert found == [str(context)] * bool(context)
+    assert ("--parallel 1" in Path("run/final/README.md").read_text()) == bool(context)
 
 
 @pytest.mark.parametrize(
