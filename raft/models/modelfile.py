@@ -23,6 +23,7 @@ from raft.models._task import ModelTask
 
 FILE, GGUF = "Modelfile", "model.gguf"
 _SYSTEM, _USER, _ANSWER, _NEXT = (PROBE + letter for letter in "SUAN")
+_OF_PHI_3 = {"<unk>", "<s>", "</s>", "<|endoftext|>"}  # llama.cpp loads no model of that name without them
 PARSED_BY_OLLAMA = ("gpt_oss", "gemma4", "laguna", "nemotron_h")  # model types for which it chooses a parser itself
 
 
@@ -65,11 +66,24 @@ class Layout:
 
 
 def write_modelfile(model: Any, tokenizer: Any, directory: Path) -> None:
-    """Add the Modelfile to the directory of a saved language model."""
+    """Add the Modelfile to the directory of a saved language model, and the name that its GGUF file needs."""
+    _name_for_converter(tokenizer, directory)
     ends = model.generation_config.eos_token_id
     tokens = [tokenizer.decode([one]) for one in (ends if isinstance(ends, list) else [ends]) if one is not None]
     lines = _lines(tokenizer, tokens, has_parser=model.config.model_type.startswith(PARSED_BY_OLLAMA))
     (directory / FILE).write_text("\n".join(lines) + "\n", encoding="utf-8", newline="\n")
+
+
+def _name_for_converter(tokenizer: Any, directory: Path) -> None:
+    """Name a model with Phi-3's tokenizer so: only then does llama.cpp drop the spaces after its special tokens.
+
+    The converter takes the name from config.json, and otherwise from the folder.
+    """
+    strips = {token.content: token.rstrip for token in getattr(tokenizer, "added_tokens_decoder", {}).values()}
+    if strips.get("<|end|>") and strips.keys() >= _OF_PHI_3:
+        file = directory / "config.json"
+        named = json.loads(file.read_bytes()) | {"_name_or_path": "phi3"}  # it would turn phi-3 into "Phi 3"
+        file.write_text(json.dumps(named, indent=2, sort_keys=True) + "\n")
 
 
 def _lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> Iterator[str]:

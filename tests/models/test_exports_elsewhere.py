@@ -181,6 +181,21 @@ def test_lost_files_are_reported_and_can_be_repaired(with_pieces, flags, monkeyp
     assert all(torch.equal(before[name], after[name]) for name in before | after)
 
 
+@pytest.mark.parametrize(("strips", "name"), [(True, "phi3"), (False, None)])
+def test_a_tokenizer_like_that_of_phi_3_gives_its_name_to_the_model(with_pieces, strips, name):
+    tokenizer = transformers.AutoTokenizer.from_pretrained("base")
+    ends = [transformers.AddedToken(text, rstrip=strips, special=True) for text in ("<|endoftext|>", "<|end|>")]
+    tokenizer.add_tokens(ends, special_tokens=True)
+    tokenizer.save_pretrained("base")
+    sizes = transformers.LlamaConfig(vocab_size=len(tokenizer), **families.GROUPED)
+    transformers.LlamaForCausalLM(sizes).save_pretrained("base")
+    sft("--model_name_or_path base --use_lora")
+    raft("merge --adapter run/final --output_dir merged")
+    sft("--model_name_or_path merged", output="full")
+    assert [settings(folder).get("_name_or_path") for folder in ("merged", "full/final")] == [name] * 2
+    assert not [*Path().rglob(FILE)]
+
+
 def test_another_model_is_not_taken_for_the_base(with_pieces, tiny_model, capsys):
     assert main(f"convert base --model_name_or_path {tiny_model} --output_dir repaired".split())
     assert "Expected the model that it was trained from" in capsys.readouterr().err
