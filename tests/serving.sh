@@ -10,7 +10,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 servers=$PWD/.venv-servers
 files=(tests/other_programs/test_real_exports.py tests/other_programs/test_real_servers.py)
 chosen=$(python -m pytest "${files[@]}" --collect-only "$@" --verbosity=-1 2>/dev/null) || true
-if [[ $chosen == *test_real_servers.py::* || $chosen != *" collected"* ]]; then # the latter: the toolkit is not installed
+# Without pytest, nothing is collected. The environment of vLLM has it.
+if [[ $chosen == *test_real_servers.py::* || $chosen != *" collected"* ]]; then
     [ -f .venv-vllm/ready ] || bash tests/vllm.sh --collect-only >/dev/null # installs it
     export PATH=$PWD/.venv-vllm/bin:$PATH PYTHONPATH=$servers/alias
     export VLLM_CPU_KVCACHE_SPACE=1 VLLM_CPU_OMP_THREADS_BIND=nobind VLLM_NO_USAGE_STATS=1

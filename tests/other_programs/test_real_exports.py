@@ -18,9 +18,9 @@ from transformers import AutoModelForCausalLM
 
 from raft.cli.main import main
 from raft.models._serving import WITHOUT_BOS
-from raft.runs.files import write_jsonl
+from raft.runs.files import read_jsonl, write_jsonl
 from tests.other_programs import vocabularies
-from tests.other_programs.real_programs import SOURCE, for_ollama, posted, running
+from tests.other_programs.real_programs import SOURCE, for_ollama, running
 from tests.other_programs.vocabularies import build
 from tests.processes import free_port
 
@@ -91,11 +91,12 @@ def ollama(model="run/final", without=""):
         yield address
 
 
-def checked(server, run="run"):
+def checked(server):
     """Return the share of prompts that a server answers as the run does, and the findings of `raft evaluate`."""
     with server as address:
         folder = Path(f"checked-{address.partition(':')[2]}")
-        raft(f"evaluate {run} llm:http://{address}/v1,model=aligned --output_max_length 6 --output_dir {folder}")
+        raft(f"evaluate run llm:http://{address}/v1,model=aligned --output_max_length 4 --output_dir {folder}")
+    assert len({row["response"] for row in read_jsonl(folder / "responses.jsonl") if row["model"] == "run"}) > 1
     entry = json.loads((folder / "evaluation.json").read_text())["served"]["aligned"]
     return entry["num_same"] / entry["num_prompts"], entry["findings"]
 
@@ -117,12 +118,16 @@ def test_a_right_server_has_no_finding(stage):
 @pytest.mark.parametrize("family", ["Llama", "Gemma 2", "Phi-3"])
 def test_added_tokens(family):
     build(family)
-    write_rows(
-        [*PROMPTS[:4], "<label> insurance", "An insurance <label> is late", "a<label>b", "Say <label>"], "<label>"
-    )
+    space = "" if family == "Phi-3" else " "  # llama.cpp drops it after any added token of Phi-3
+    labelled = [f"<label>{space}insurance", f"An insurance <label>{space}is late", "a<label>b", "Say <label>."]
+    write_rows([*PROMPTS[:4], *labelled], "<label>")
     train("--add_tokens <label>")
     convert()
     assert_answer_as_the_run(llama_server(), ollama())
+    if not space:
+        write_rows(f"<label> {text}" for text in PROMPTS)
+        (finding,) = checked(llama_server())[1]
+        assert finding.startswith("its tokenizer differs from training in 8 of 8 prompts")
 
 
 def test_a_lost_tokenizer_model_is_noticed():
@@ -136,7 +141,7 @@ def test_a_lost_tokenizer_model_is_noticed():
 
 def test_zero_3():
     build("Gemma 3")
-    train("--deepspeed raft:zero3 --learning_rate 1e-2")
+    train("--deepspeed raft:zero3 --learning_rate 3e-4")
     convert()
     assert_answer_as_the_run(llama_server(), ollama())
 
@@ -145,20 +150,21 @@ def test_wrong_names_are_repaired(monkeypatch):
     build("Gemma 3")
     with monkeypatch.context() as as_before:
         as_before.setattr("raft.models.loading.drop_unused_conversions", lambda model: None)
-        train("--deepspeed raft:zero3 --learning_rate 1e-2")
+        train("--deepspeed raft:zero3 --learning_rate 3e-4")
     assert "Can not map tensor" in converter("run/final").stderr
     raft("convert run --model_name_or_path base --output_dir repaired")
     convert("repaired")
     assert_answer_as_the_run(llama_server("repaired"))
 
 
-def test_long_prompts():
+def test_long_prompts(capsys):
     build("Llama", num_hidden_layers=1)
     write_rows([*PROMPTS[:2], *(f"{text} {'the sea is cold ' * 1120}" for text in PROMPTS[:2])])
     train("--max_length 4608")
     convert()
     assert "--ctx-size 5120" in card()
     assert_answer_as_the_run(llama_server(), ollama())
+    assert "too much for the server" not in capsys.readouterr().err
     (finding,) = checked(ollama(without="PARAMETER num_ctx 5120\n"))[1]
     assert finding.startswith("it cuts 2 of 4 prompts: it counts 4096 tokens")
 
@@ -200,8 +206,9 @@ def test_the_own_output_layer_of_a_gemma_2_is_ignored_as_the_card_says():
 
 def test_dynamic_scaling_is_ignored_as_the_card_says():
     build("Llama", max_position_embeddings=256)
-    train("--rope_scaling dynamic:4")
+    write_rows(f"{'the sea is cold ' * 100}{text}" for text in PROMPTS)
+    train("--rope_scaling dynamic:4 --max_length 1024")
     assert "ignore dynamic RoPE scaling" in card()
-    assert "rope scaling type" not in convert()
-    with llama_server() as address:
-        print(posted(address, "/completion", {"prompt": "the sea is cold " * 100, "n_predict": 1}))
+    assert "rope scaling type = NONE" in convert()
+    (finding,) = checked(ollama())[1]
+    assert finding.startswith("it cuts 8 of 8 prompts: it counts 256 tokens")

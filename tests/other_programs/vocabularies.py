@@ -19,6 +19,7 @@ from tests.other_programs.real_programs import SOURCE
 
 SIZES = {"hidden_size": 64, "head_dim": 16, "max_position_embeddings": 8192, "initializer_range": 0.2}
 OF_GEMMA = {"query_pre_attn_scalar": 16, "sliding_window": 512}  # llama.cpp scales by the size of a head
+NOT_ASCII = slice(3 + 128, 3 + 256)  # the tokens of bytes; servers drop a response that is not UTF-8
 EACH = "{% for message in messages %}"
 LLAMA = (
     "{{ bos_token }}" + EACH + "{% if message.role == 'user' %}{{ '[INST] ' + message.content + ' [/INST]' }}"
@@ -114,7 +115,12 @@ def build(family, folder="base", template=None, **changes):
     text = sizes.get("text_config", sizes)
     text |= SIZES | write_tokenizer(family, Path(folder), template) | changes
     if family.startswith("Gemma"):
-        text |= OF_GEMMA
+        text |= OF_GEMMA | {"num_hidden_layers": 6}  # llama.cpp needs a layer without a window, in Gemma 3 the sixth
     torch.manual_seed(0)
     config = getattr(transformers, name)(**sizes, **({"initializer_range": 0.2} if text is not sizes else {}))
-    families.auto_class(sizes).from_config(config).save_pretrained(folder)
+    model = families.auto_class(sizes).from_config(config)
+    output = model.get_output_embeddings().weight.data
+    output[NOT_ASCII] = 0
+    if family.startswith("Gemma"):
+        output /= 4  # it is also the input layer, and would only repeat the last token
+    model.save_pretrained(folder)
