@@ -9,15 +9,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raft.data import _hermes
+from raft.data import _hermes, _olmo
 from raft.data._broken_calls import calls_of
 from raft.data._cells import CANDIDATES, DIALOGUES, role_of
 from raft.data._expected_calls import COLUMN, Expected, as_cell, expected_in, of_calls
 from raft.data._printed import structured
 from raft.data._tool_schemas import as_json_schema
-from raft.data.chat.call_reading import read_calls
 from raft.data.chat.tool_calls import (
-    UNREADABLE,
     Call,
     Schema,
     as_arguments,
@@ -67,7 +65,10 @@ def _of_olmo(row: Columns, name: str, source: str) -> Columns:
     for number, turn in enumerate(turns):
         new = {key: value for key, value in turn.items() if key not in ("functions", "function_calls")}
         if not is_blank(written := turn.get("function_calls")):
-            new["tool_calls"] = _python_calls(written, tools, source, f"{name}[{number}].function_calls")
+            new["tool_calls"] = _olmo.calls_in_lines(written) if isinstance(written, str) else written
+            if new["tool_calls"] is None:
+                expected = "a call on each line, such as tide(port='Ayr')"
+                raise_field_error(source, f"{name}[{number}].function_calls", quote(written), expected)
         converted.append(new | {"role": "tool"} if new.get("role") == "environment" else new)
     return row | {name: converted, "tools": tools_of(row) or tools}
 
@@ -75,15 +76,6 @@ def _of_olmo(row: Columns, name: str, source: str) -> Columns:
 def _turns_in(cell: Any) -> list[Columns]:
     turns = structured(cell)
     return turns if isinstance(turns, list) and all(isinstance(turn, dict) for turn in turns) else []
-
-
-def _python_calls(written: Any, tools: Sequence[Schema], source: str, field: str) -> Any:
-    if not isinstance(written, str):
-        return written
-    calls = read_calls("<|python_tag|>[{}]".format(re.sub(r"\)\s*\n", "),", written.strip())), tools, None)[1]
-    if any(call.name == UNREADABLE for call in calls):
-        raise_field_error(source, field, quote(written), "a call on each line, such as tide(port='Ayr')")
-    return [vars(call) for call in calls]
 
 
 def _of_bfcl(row: Columns, source: str) -> Columns:
@@ -105,7 +97,9 @@ def _of_hermes(row: Columns, name: str) -> Columns:
     roles = [ROLES.get(str(turn.get("role") or turn.get("from")).strip().lower(), "tool") for turn in turns]
     keys = ["value" if isinstance(turn.get("value"), str) else "content" for turn in turns]
     system = turns[0].get(keys[0]) if roles[0] == "system" else None
-    in_system = _hermes.tools_in_system(system) if isinstance(system, str) else []
+    in_system = (
+        _hermes.tools_in_system(system, has_calls="<tool_call>" in str(turns[1:])) if isinstance(system, str) else []
+    )
     tools = tools_of(row) or in_system
     has_flags = any(isinstance(row.get(flags), list) for flags in FLAG_COLUMNS)  # one for each message
     if not tools or has_flags:
@@ -142,6 +136,8 @@ class Reference:
         for name in (columns[name] for name in names if name in columns):
             cell, is_reply = row[name], plain_name(name) in (*REPLIES, *CANDIDATES)
             expected = None if is_reply and _has_words(cell) else expected_in(cell, tools)
+            if is_reply and any(one.has_choices and one.name not in tools for one in expected or ()):
+                continue  # any object of lists has the form of BFCL
             if expected is None and plain_name(name) in REFERENCES and isinstance(structured(cell), str):
                 expected = [Expected("", cell)] if _LIKE_CALLS.match(cell) else None
             if expected is not None and (tools or not (expected or is_reply)):

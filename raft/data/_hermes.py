@@ -23,13 +23,16 @@ _SENTENCE_END = re.compile(r"((?<=[.!?])\s+|(?<=<tool_call>)\n\s*|\n\n\s*)")
 _PADDING = re.compile(r"\A(?:\s|\\n)+")  # some files spell the line breaks around their JSON
 
 
-def tools_in_system(text: str) -> list[Schema]:
-    """List the tools between the tags of a system message: one list, or an object on each line."""
+def tools_in_system(text: str, *, has_calls: bool) -> list[Schema]:
+    """List the tools between the tags of a system message: one list, or an object on each line.
+
+    Mere names count only in a conversation with calls, since a list of hammers is no list of functions.
+    """
     for block in _TOOLS.findall(text):
         for parts in ([block], block.splitlines()):
             with suppress(ValueError, RecursionError):
                 tools = [tool for part in parts if part.strip() for tool in objects_in(_value_of(part))]
-                if any(tool.keys() & {"parameters", "description"} for tool in tools):
+                if any(has_calls or tool.keys() & {"parameters", "input_schema", "description"} for tool in tools):
                     return tools
     return []
 

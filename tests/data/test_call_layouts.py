@@ -278,3 +278,15 @@ def test_calls_that_do_not_fit_their_schema_are_counted():
     broken = [{"name": "tide", "arguments": one} for one in ({"days": [1]}, {"port": "Ayr", "days": "[1]"})]
     loaded([{"messages": [ASKED, calling(one)], "tools": [TIDE]} for one in broken], notes=(notes := []))
     assert "1 x a required argument that is missing, 1 x a value in quotes" in notes[0]
+
+
+def test_olmo_may_have_any_name_of_an_argument_and_line_breaks_in_a_text():
+    asked, answer = LAYOUTS["olmo"]["messages"]
+    (row,) = loaded([{"messages": [asked, answer | {"function_calls": "sea.tide(port='''a (x)\nb''', from=true)"}]}])
+    (call,) = split_calls(row.messages[-1]["content"])[1]
+    assert vars(call) == {"name": "sea.tide", "arguments": {"port": "a (x)\nb", "from": True}}
+
+
+def test_an_answer_in_json_is_no_call_of_an_unknown_tool():
+    text = json.dumps({"result": {"ports": ["Ayr"]}})
+    assert loaded([{"prompt": "Where?", "tools": [TIDE], "response": text}])[0].messages[-1]["content"] == text

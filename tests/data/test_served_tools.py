@@ -247,6 +247,8 @@ def test_an_earlier_model_and_its_descendants_keep_their_tags(tiny_model, tmp_pa
     final = train(tiny_model, "old")
     as_of_1_4(Path("old"), tiny_model)
     assert "<tide>port</tide>" in prompt_of(final)
+    assert main(shlex.split("export old --output_dir again")) == 0
+    assert prompt_of("again") == prompt_of(final)
 
     moved = shutil.move(train(final, "new"), "moved")
     assert prompt_of(moved) == prompt_of(final)

@@ -182,7 +182,8 @@ def test_without_any_tool_no_call_is_right():
     [
         ({"type": "integer", "default": "1"}, 1, 2),
         ({"type": "string", "default": 9}, "9", "8"),
-        ({"type": "int, optional, default=100"}, 100, 10),
+        ({"type": "int, optional, default=100, max=200"}, 100, 10),
+        ({"type": "str, default=None"}, None, "None"),
     ],
 )
 def test_a_default_has_the_declared_type(argument, right, wrong):

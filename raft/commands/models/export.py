@@ -31,6 +31,7 @@ from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
 from raft.engine.state import SNAPSHOT
 from raft.internals.of_deepspeed import read_trained_weights
+from raft.models._earlier import recognise_tags
 from raft.models._ordinary_tokens import with_ordinary
 from raft.models._task import record_task
 from raft.models.loading import DTYPES, cast
@@ -90,6 +91,7 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     settings, lora = saved.settings, LoraConfig(**saved.settings["lora"])
     new = NewTokens.of_run(saved.run)
     tokenizer = with_ordinary(load_tokenizer(source), source, new.ordinary)
+    recognise_tags(tokenizer, str(saved.run))
     template = ConversationTemplate(tokenizer, source.template)
     has_turns = saved.environment.get("exports_template", source.template != "raw")
     if has_turns:
