@@ -109,7 +109,7 @@ def read_python(text: str, path: Path) -> Launch:
     if positional := calls[f"{kind}Trainer"].args:
         flags["model_name_or_path"] = value_of(positional[0])
     loaded = {keyword.arg: value_of(keyword.value) for keyword in _loading_arguments(nodes, names, kind)}
-    flags |= {name: loaded[name] for name in BITS if loaded.get(name)}
+    flags |= {name: loaded[name] for name in (*BITS, "rope_scaling") if loaded.get(name)}
     if "model_name" in loaded:  # of Unsloth
         flags["model_name_or_path"] = loaded["model_name"]
     flags["use_peft"] = bool(calls.keys() & {"LoraConfig", "get_peft_model"}) or flags.get("peft_config") or False

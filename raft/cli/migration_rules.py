@@ -327,7 +327,11 @@ def _listed(value: Any) -> list[str]:
 def _rope_scaling(value: Any, job: Job) -> Result:
     if job.command != "sft":
         return "a model or adapter of raft sft --rope_scaling keeps its scaling. For another, see docs/models.md"
-    return {"rope_scaling": value} if value in ("yarn", "linear", "dynamic") else "edit the model's config.json"
+    settings = value if isinstance(value, dict) else {"type": value}  # a script passes those of config.json
+    kind, factor = settings.get("rope_type") or settings.get("type"), settings.get("factor")
+    if kind not in ("yarn", "linear", "dynamic"):
+        return "a model keeps the scaling of its config.json. For another, edit a copy of that file"
+    return {"rope_scaling": f"{kind}:{factor:g}" if isinstance(factor, int | float) else kind}
 
 
 def _new_tokens(value: Any, job: Job) -> Result:

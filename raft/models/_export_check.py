@@ -63,11 +63,15 @@ def checked_names(model: Any, weights: Iterable[tuple[str, Any]]) -> Iterator[tu
 
 def _model_faults(model: Any, directory: Path) -> Iterator[str]:
     source, saved = str(model.name_or_path), json_file.read_object(directory / "config.json")
+    try:
+        type(model.config).from_pretrained(directory)
+    except Exception as error:  # transformers raises unrelated types
+        yield f"transformers cannot read config.json: {error!s:.200}"
     yield from _position_faults(model.config.to_dict(), saved)
     original = _config_of(source)
     if original.get("model_type") != saved.get("model_type"):  # it was not loaded from files, or only its text part
         return
-    if lost := [key for key in original if key not in saved and key not in NOT_INHERITED]:
+    if lost := [key for key in original if key not in {*saved, *text_part(saved), *NOT_INHERITED}]:
         yield f"config.json lacks {', '.join(lost)}"
     is_dequantised = original.get("quantization_config") and not saved.get("quantization_config")
     if _has_layout_of_base(model) and not is_dequantised:

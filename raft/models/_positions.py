@@ -50,6 +50,19 @@ def context_in(settings: Settings) -> int | None:
     return max(length, int(factor * (scaling.get(ORIGINAL) or length)))
 
 
+def warn_of_ignored_scaling(settings: Settings, name: str) -> None:
+    """Name an edit of config.json that has no effect."""
+    text = text_part(settings)
+    old, new = (text.get(key) if isinstance(text.get(key), dict) else {} for key in ("rope_scaling", ROPE))
+    used, other = scaling_of({ROPE: old or new}), scaling_of({ROPE: new})
+    if old and new and used.get("factor") != other.get("factor"):
+        warn_once(f"{name}: config.json has different factors in rope_scaling and {ROPE}. Only rope_scaling counts.")
+    kind, factor = used.get("rope_type", ""), used.get("factor")
+    if isinstance(factor, str) or str(kind) != str(kind).lower().strip():
+        expected = "a type in small letters, and a number without quotes"
+        warn_once(f"{name}: config.json has the RoPE scaling {kind!r} by {factor!r}, expected {expected}.")
+
+
 def positions_of(config: Any) -> dict[str, Any]:
     """Return those settings of a transformers configuration; {} for a model without RoPE."""
     text = vars(config.get_text_config())

@@ -30,6 +30,7 @@ from raft.internals.of_transformers import (
 )
 from raft.models._earlier import reads_scaled_context, samples_windows_fast
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
+from raft.models._own_head import has_own_head
 from raft.models._positions import context_in, describe_positions, trained_positions
 from raft.models._quantized_layer import keep_4bit_layout
 from raft.models.classes import model_class, text_trainable
@@ -77,6 +78,9 @@ def load_full_model(
     if positions := trained_positions(settings, adapter) if adapter else {}:
         warn_once(f"{name} gets the settings with which {adapter} was trained: {describe_positions(positions)}")
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
+    if auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False) and has_own_head(name):
+        warn_once(f"{name} has tie_word_embeddings, but another lm_head in its files. It keeps both, and is untied.")
+        options["tie_word_embeddings"] = False  # ZeRO-3 and other programs would drop the head
     stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)
     with as_stored(name) if stays_on_disk else nullcontext():
         model, report = load_pretrained(

@@ -40,6 +40,9 @@ def _complete(saved: dict[str, Any], original: dict[str, Any], config: Any) -> N
         if isinstance(saved.get(name), dict):
             _complete(saved[name], original.get(name) or {}, getattr(config, name))
     aliases = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
+    if scaling_of(saved) and (saved.get("text_config") or not original.get("rope_scaling")):
+        # Version 5 fails on a scaling beside text_config, and version 4 would obey a null.
+        original = {key: value for key, value in original.items() if key != "rope_scaling"}
     for key, value in (aliases | _rope(saved) | original).items():
         if key in AS_PUBLISHED or (key not in saved and key not in NOT_INHERITED):
             saved[key] = value

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import warnings
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,7 @@ from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
 from raft.models import earlier, tokenizer_files
 from raft.models._earlier import recognise_tags
+from raft.models._positions import warn_of_ignored_scaling
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -205,7 +207,10 @@ def load_config(name: str, *, trust_remote_code: bool = False, flag: str = MODEL
     """Load a model's transformers configuration."""
     from transformers import AutoConfig
 
-    return load_pretrained(AutoConfig, name, flag, trust_remote_code=trust_remote_code)
+    config = load_pretrained(AutoConfig, name, flag, trust_remote_code=trust_remote_code)
+    with suppress(UserError, AttributeError):  # transformers has read it, and accepts more than JSON does
+        warn_of_ignored_scaling(json_file.read_object(hub.folder_of(name) / "config.json"), name)
+    return config
 
 
 def is_encoder(config: ModelConfig, *, base: str | None = None) -> bool:

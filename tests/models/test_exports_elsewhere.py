@@ -264,3 +264,43 @@ def test_tied_weights_may_have_either_name_in_the_base():
     save_file(tensors, "base/model.safetensors", {"format": "pt"})
     sft("--model_name_or_path base")
     assert not [*Path().rglob(FILE)]
+
+
+def test_a_flat_vision_model_with_yarn_can_be_loaded():
+    families.build("Qwen2.5-VL", Path("base"))
+    nested = settings("base")
+    text = nested.pop("text_config")
+    rope = text.pop("rope_parameters")
+    scaling = {"type": "mrope", "mrope_section": rope["mrope_section"]}
+    flat = text | nested | {"rope_theta": rope["rope_theta"], "rope_scaling": scaling}
+    Path("base/config.json").write_text(json.dumps(flat))
+    sft("--model_name_or_path base --rope_scaling yarn:4")
+    assert transformers.AutoConfig.from_pretrained("run/final").text_config.rope_parameters["factor"] == 4
+    assert not [*Path().rglob(FILE)]
+
+
+@pytest.mark.parametrize("zero", ["zero0", "zero3"])
+def test_a_head_that_differs_from_its_tied_embeddings_is_kept(zero):
+    families.build("Llama", Path("base"), tie_word_embeddings=False)
+    before = logits("base")
+    as_published("base", tie_word_embeddings=True)
+    sft(f"--model_name_or_path base --deepspeed raft:{zero} --learning_rate 1e-12 --export_rounding none")
+    assert settings("run/final")["tie_word_embeddings"] is False
+    assert torch.allclose(logits("run/final"), before, atol=1e-5)
+
+
+@pytest.mark.parametrize("old", [None, {"rope_type": "default"}])
+def test_an_edit_of_rope_parameters_is_saved_or_named(old, capsys):
+    families.build("Llama", Path("base"))
+    as_published("base", rope_scaling=old, rope_parameters=YARN | {"rope_theta": 1e4})
+    sft("--model_name_or_path base")
+    assert settings("run/final")["rope_scaling"].get("factor") == (None if old else 4)
+    assert ("Only rope_scaling counts" in capsys.readouterr().err) == bool(old)
+    assert not [*Path().rglob(FILE)]
+
+
+def test_the_scaling_of_a_script_is_migrated(capsys):
+    model = f'AutoModelForCausalLM.from_pretrained("m", rope_scaling={YARN})'
+    Path("job.py").write_text(f'SFTTrainer({model}, args=SFTConfig(max_length=512), train_dataset="rows.jsonl")')
+    raft("migrate job.py")
+    assert "rope_scaling: yarn:4\n" in capsys.readouterr().out
