@@ -303,4 +303,4 @@ def test_the_scaling_of_a_script_is_migrated(capsys):
     model = f'AutoModelForCausalLM.from_pretrained("m", rope_scaling={YARN})'
     Path("job.py").write_text(f'SFTTrainer({model}, args=SFTConfig(max_length=512), train_dataset="rows.jsonl")')
     raft("migrate job.py")
-    assert "rope_scaling: yarn:4\n" in capsys.readouterr().out
+    assert "rope_scaling: yarn:4 " in capsys.readouterr().out
