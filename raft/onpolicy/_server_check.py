@@ -12,9 +12,10 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message
 from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.rollout.parameters import SamplingParams
+from raft.rollout.samplers._prompt_check import PromptCheck
 from raft.rollout.samplers._served_calls import order_finding, parsing_finding
 from raft.rollout.samplers.endpoint import Endpoint
-from raft.rollout.samplers.served_template import _decoding_finding, _PromptCheck
+from raft.rollout.samplers.served_template import _decoding_finding, served_prompt
 from raft.rollout.samples import Sample
 
 _NUM_DECODED = 8  # prompts that are answered with and without the run's decoding
@@ -49,7 +50,7 @@ class ServerCheck:
     _probed: list[str | None] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self._of_prompts = _PromptCheck(self.template, self.prompts)
+        self._of_prompts = PromptCheck(self.template, self.prompts, served_prompt)
 
     def probe(self, *, as_ordinary_client: bool = False) -> None:
         """Send a few requests of its own, as the endpoint does or with the server's defaults."""
