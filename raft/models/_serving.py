@@ -12,7 +12,7 @@ from typing import Any
 from raft.core import json_file
 from raft.core.folders import entries
 from raft.data.chat._served_tools import HERMES, OWN_SYNTAX, TAGS
-from raft.models._positions import scaling_of
+from raft.models._positions import LENGTH, context_in, scaling_of, text_part
 from raft.models._quantised_record import UPDATE_KEY, bits_for_other_programs, record_of
 from raft.models._task import ModelTask
 from raft.models.adapter_settings import beyond_plain
@@ -84,6 +84,9 @@ def lost_in_gguf(directory: Path) -> Iterator[str]:
         yield f"llama.cpp and Ollama ignore the trained output layer of this Gemma, and so write other text. {remedy}"
     if scaling_of(config).get("rope_type") == "dynamic" and not str(config.get("model_type")).startswith("hunyuan"):
         yield f"llama.cpp and Ollama ignore dynamic RoPE scaling, and so have only the original context. {remedy}"
+    length, context = text_part(config).get(LENGTH), context_in(config)
+    if scaling_of(config).get("rope_type") == "linear" and context != length:
+        yield f"llama.cpp and Ollama read only {length} tokens. Convert a copy whose `{LENGTH}` is {context}."
     if config.get("vision_config"):
         yield "The GGUF file has only the text part. For images, also run the converter with `--mmproj`."
 

@@ -134,9 +134,8 @@ class ModelTask:
 
 
 def _context_of(settings: Mapping[str, Any]) -> int:
-    """Count the tokens that a run allows for a row, or for a prompt with the model's turns."""
-    num_turns = settings.get("max_turns", 1) if settings.get("tools") or settings.get("environment") else 1
-    sampled = (settings.get("prompt_max_length") or 0) + num_turns * (settings.get("output_max_length") or 0)
+    """Count the tokens that a run allows for a row, or for a prompt with its response."""
+    sampled = (settings.get("prompt_max_length") or 0) + (settings.get("output_max_length") or 0)
     return int(max(settings.get("max_length") or 0, sampled))
 
 

@@ -6,7 +6,9 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field
+from functools import partial
 
+from raft.core._rank_0 import from_rank_0
 from raft.data.chat.template_settings import KEY, settings_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message
@@ -33,7 +35,7 @@ def leave_defaults_to_server(endpoint: Endpoint, prompts: Sequence[Messages], se
 
 @dataclass
 class ServerCheck:
-    """Call :meth:`probe`, let the endpoint answer the prompts, and then call :meth:`findings`.
+    """On all ranks, call :meth:`probe`, let the endpoint answer the prompts, and then call :meth:`findings`.
 
     Attributes:
         prompts: each as it is sent, and as training had it: a server may add the system message.
@@ -54,6 +56,10 @@ class ServerCheck:
 
     def probe(self, *, as_ordinary_client: bool = False) -> None:
         """Send a few requests of its own, as the endpoint does or with the server's defaults."""
+        from_rank_0(partial(self._probe, as_ordinary_client=as_ordinary_client))
+        self.endpoint._count_prompts()
+
+    def _probe(self, *, as_ordinary_client: bool) -> None:
         sent, client = [messages for messages, _ in self.prompts], copy(self.endpoint)
         if as_ordinary_client:
             leave_defaults_to_server(client, sent)
@@ -64,10 +70,13 @@ class ServerCheck:
                 _decoding_finding(client, decoded, self.sampling, has_flags=not as_ordinary_client),
                 parsing_finding(client, sent, self.trained, self.sampling),
             ]
-        self.endpoint._count_prompts()
 
     def findings(self, served: Sequence[Sample]) -> list[str]:
         """Return a sentence for each difference. ``served`` has the server's answer to each prompt."""
+        self.endpoint._gather_counts()
+        return from_rank_0(partial(self._findings, served))
+
+    def _findings(self, served: Sequence[Sample]) -> list[str]:
         with _without_cache(self.endpoint):
             of_prompts = [*self._of_prompts.findings(self.endpoint)]
         return [*of_prompts, *filter(None, [*self._probed, order_finding(self.trained, served)])]

@@ -47,6 +47,8 @@ def check(server, made_once, tiny_model):  # noqa: F811
                 return 404, {}, {}
             text = tokenizer.apply_chat_template(body["messages"], tokenize=False, add_generation_prompt=True)
             usage = {"prompt_tokens": counted(len(tokenizer(text, add_special_tokens=False).input_ids))}
+            if usage["prompt_tokens"] is None:
+                return 400, {"error": {"message": "the request exceeds the available context size"}}, {}
             choice = {"message": {"content": say(body["messages"][-1]["content"])}, "finish_reason": "stop"}
             return 200, {"choices": [choice], "usage": usage}, {}
 
@@ -59,11 +61,11 @@ def check(server, made_once, tiny_model):  # noqa: F811
 
 @pytest.mark.parametrize("stage", ["sft", "dpo"])
 def test_a_run_without_a_reward_is_compared_by_its_responses(check, stage, capsys):
-    assert check(lambda n: n, stage) == {"run": "run", "num_prompts": 12, "num_same": 0, "findings": []}
+    findings = ["12 of 12 responses differ from their start. It may have other weights."]
+    assert check(lambda n: n, stage) == {"run": "run", "num_prompts": 12, "num_same": 0, "findings": findings}
     own = {row["prompt"][-1]["content"]: row["response"] for row in read_jsonl(Path("out/responses.jsonl"))[:12]}
-    assert (
-        check(lambda n: n, stage, say=lambda prompt: "other" if prompt[:2] == "Q3" else own[prompt])["num_same"] == 11
-    )
+    own[next(iter(own))] = "other"
+    assert check(lambda n: n, stage, say=own.get)["num_same"] == 11
     assert "far gives the same response as run to 11 of 12 prompts.\nFound no difference" in capsys.readouterr().out
 
 
@@ -76,6 +78,8 @@ def test_every_prompt_is_counted_and_a_cut_is_told_from_other_causes(check):
         (lambda n: min(n, 5), ["it cuts 12 of 12 prompts"]),
         (lambda n: n + 1, ["it seems to add a second BOS"]),
         (lambda n: min(n + 1, third + 1), ["it cuts 2 of 12 prompts", "it seems to add a second BOS"]),
+        (lambda n: n if n < second else None, ["it refuses the 2 longest of 12", "it answered only 10 of 12"]),
+        (lambda n: n - 1 - len(lengths.append(n) or lengths) % 2, ["its counts of tokens change"]),
         (lambda n: n - 4, ["its chat template differs from training in 12 of 12"]),
         (lambda n: n + 2 * (n == third), ["its chat template or its tokenizer differs from training in 1 of 12"]),
     ]
@@ -166,6 +170,7 @@ def test_the_modelfile_and_the_card_ask_for_the_context_of_the_run(tiny_model, l
         ({"model_type": "llama", "tie_word_embeddings": False}, None),
         ({"model_type": "gemma2", "tie_word_embeddings": False}, "ignore the trained output layer"),
         ({"model_type": "llama", "rope_scaling": {"type": "dynamic", "factor": 2}}, "ignore dynamic RoPE scaling"),
+        ({"rope_scaling": {"type": "linear", "factor": 2}, "max_position_embeddings": 8}, "read only 8 tokens"),
         ({"model_type": "gemma3", "vision_config": {"hidden_size": 8}}, "--mmproj"),
     ],
 )

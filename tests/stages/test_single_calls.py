@@ -9,6 +9,8 @@ from transformers import AutoTokenizer
 
 import raft
 from raft.cli.main import main
+from raft.commands.task._chat_tools import offered_tools
+from raft.environments.config import ActingConfig
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.reports.page_runs import data_of
 from tests.thinkers import teach, thinker
@@ -172,6 +174,10 @@ def test_a_chat_shows_calls_without_running_them(caller, file, monkeypatch, caps
     run(f"chat {caller} --tools {file} --temperature 0")
     assert capsys.readouterr().out.splitlines() == ["assistant calls tide(port='Ayr')", "No."]
     assert trained_texts("saved.jsonl", caller, capsys)[0].startswith(" to=functions.tide")
+
+
+def test_a_chat_takes_the_tools_of_included_rows():
+    assert "set_timer" in [tool["name"] for tool in offered_tools(ActingConfig(tools=["raft:requests"]))]
 
 
 def test_schemas_in_place_of_code_are_explained(caller, capsys):

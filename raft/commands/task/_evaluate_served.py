@@ -16,30 +16,47 @@ from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samplers.interface import Sampler
 
+_START, _MOST, _MIN_APART = 4, 0.8, 10  # characters, share, responses: rounding rarely changes the first token
+
 
 def check_for(
-    sampler: Sampler, template: ConversationTemplate, run: Result, sampling: SamplingParams, *, is_wanted: bool
+    sampler: Sampler,
+    template: ConversationTemplate,
+    run: Result,
+    sampling: SamplingParams,
+    *,
+    is_wanted: bool,
+    has_episodes: bool,
 ) -> ServerCheck | None:
-    """Start the check of an endpoint. A public one is rather another model, and charges for requests."""
-    if not (isinstance(sampler, Endpoint) and (is_wanted or is_local(sampler.chat.client.address.hostname or ""))):
+    """Start the check of an endpoint. A public one is rather another model, and one with a cache may be gone."""
+    if not isinstance(sampler, Endpoint):
+        return None
+    if not is_wanted and (sampler.chat.reuses or not is_local(sampler.chat.client.address.hostname or "")):
         return None
     prompts = [(sample.prompt.messages,) * 2 for sample in run.samples]
     task = ModelTask.of_tokenizer(template.tokenizer)  # models of earlier releases have none
     has_decoding = task.temperature is not None if task else not is_wanted
     check = ServerCheck(sampler, template, prompts, run.samples, sampling, has_decoding)
+    sampler.sends_stop = has_episodes  # otherwise, see whether the server has them
     check.probe(as_ordinary_client=True)
     return check
 
 
 def entry_of(check: ServerCheck, run: Result, served: Result) -> dict[str, Any]:
     """Return what evaluation.json has for this server."""
-    tokenizer, pairs = check.template.tokenizer, zip(run.samples, served.samples, strict=True)
+    tokenizer, count = check.template.tokenizer, len(run.samples)
+    pairs = [(own.shown.strip(), other.shown.strip()) for own, other in zip(run.samples, served.samples, strict=True)]
     ends: Sequence[str] = [tokenizer.decode([token]) for token in end_tokens(tokenizer)]
     findings = [*check.findings(served.samples), *ending_findings(run.samples, served.samples, ends)]
-    num_same = sum(own.shown.strip() == other.shown.strip() for own, other in pairs)
+    if len(served.answered) < count:
+        findings.append(f"it answered only {len(served.answered)} of {count} prompts.")
+    num_apart = sum(own[:_START] != other[:_START] for own, other in pairs)
+    if not (findings or check.sampling.temperature) and num_apart >= max(_MIN_APART, _MOST * count):
+        findings.append(f"{num_apart} of {count} responses differ from their start. It may have other weights.")
+    num_same = sum(own == other for own, other in pairs)
     return {
         "run": run.name,
-        "num_prompts": len(run.samples),
+        "num_prompts": count,
         "num_same": None if check.sampling.temperature else num_same,
         "findings": findings,
     }

@@ -331,7 +331,8 @@ def _measure_and_check(
     check = None
     if runs and (template := runs[-1][0].sampler.template):
         sampling = config.sampling.at(config.held_out.eval_temperature)
-        check = check_for(subject.sampler, template, runs[-1][1], sampling, is_wanted=config._lacks_reward)
+        how = {"is_wanted": config._lacks_reward, "has_episodes": agent is not None}
+        check = check_for(subject.sampler, template, runs[-1][1], sampling, **how)
     results.append(_measure(config, subject, agent, scorer, results))
     return {subject.name: entry_of(check, runs[-1][1], results[-1])} if check else {}
 
@@ -357,7 +358,7 @@ def _measure(
     note(f"evaluating {subject.name} on {len(prompts)} prompts")
     if subject.num_seen:
         note(_seen_warning(subject.name, subject.num_seen, len(prompts)))
-    if subject.unknown and not subject.help:
+    if subject.unknown and not (subject.help or config._lacks_reward):
         note(subject.unknown)
     width = _longest_prompt(config, subject, agent) + config.sampling.output_max_length
     run = _run_started_from(subject.text, config.models)

@@ -284,6 +284,7 @@ def _of_run(run: Path, given: Mapping[str, Any]) -> dict[str, Any]:
     if not (has_reward or given.keys() & _REWARD or settings.get("reward_model_or_path") not in (None, DEFAULT_MODEL)):
         models = given.get("models", ())
         is_served = run_of(models[0]) and models[1:] and all(text.startswith("llm:") for text in models[1:])
+        is_served = is_served and not given.keys() & {"judge", "benchmark", "eval_samples_per_prompt"}
         require(bool(is_served), f"{run}/config.yaml has no reward to measure with. Pass --reward or --config.")
         return _without_reward(settings, given)
     if given.keys() & _REWARD:

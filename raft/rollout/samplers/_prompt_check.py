@@ -10,6 +10,7 @@ from raft.data.chat.template_settings import KEY
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_syntax import common_start
 from raft.data.dialogues import Message
+from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers._prompt_counts import Count, count_findings
 from raft.rollout.samplers.endpoint import Endpoint
 
@@ -57,13 +58,30 @@ class PromptCheck:
     def findings(self, endpoint: Endpoint) -> Iterator[str]:
         """This sends no request for a prompt that the endpoint has answered."""
         counts = [Count(len(tokens), endpoint._num_tokens_in(messages)) for messages, _, tokens in self._prompts]
-        counts = [count for count in counts if count.served]
+        lost, answered = ([one.own for one in counts if (one.served < 0) == is_lost] for is_lost in (True, False))
+        if lost and answered and min(lost) > max(answered):
+            yield (
+                f"it refuses the {len(lost)} longest of {len(counts)} prompts, from {min(lost)} tokens. Give it a "
+                f"context of {max(lost)} tokens plus a response, in llama-server with --ctx-size."
+            )
         if self._of_text:
             yield self._of_text
-        elif not (counts or self._is_shown):
+        if not self._can_count(endpoint, counts):
+            yield "its counts of tokens change between equal requests, so a cut prompt or a BOS would not be noticed."
+            return
+        counts = [count for count in counts if count.served > 0]
+        if not (counts or self._is_shown):
             yield "its chat template could not be checked: it neither shows prompts nor counts tokens."
         has_bos = any(tokens[:1] == [self._template.tokenizer.bos_token_id] for *_, tokens in self._prompts)
         yield from count_findings(counts, has_bos=has_bos, is_same_text=not self._of_text if self._is_shown else None)
+
+    def _can_count(self, endpoint: Endpoint, counts: Sequence[Count]) -> bool:
+        """Some servers leave out the tokens that they have in their cache. A repeated request shows that."""
+        for (messages, *_), count in zip(self._prompts, counts, strict=True):
+            if 0 < count.served < count.own:
+                again = (endpoint.ask(messages, SamplingParams(0, max_tokens=1)) for _ in range(2))
+                return all(reply.num_prompt_tokens == count.served for reply in again)
+        return True
 
     def _thinking_remedy(self, endpoint: Endpoint, messages: Sequence[Message], own: Sequence[str]) -> str:
         """Say what to do if the server writes one of the texts ``own`` once a request turns thinking off."""

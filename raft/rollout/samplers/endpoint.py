@@ -188,7 +188,7 @@ class Endpoint(Sampler):
         tools = prompt_fields.pop("tools", [])
         reply = self.chat.answer(turns, fields | prompt_fields, tools)
         if self._num_tokens is not None and not self.chat.reuses:  # a stored count may be that of another server
-            self._num_tokens[digest(messages)] = reply.num_prompt_tokens
+            self._num_tokens[digest(messages)] = _count_in(reply)
         start = messages[-1].get(PREFILL)
         if start and reply.text.startswith(start) and self._repeats_starts:
             return replace(reply, text=reply.text.removeprefix(start))
@@ -198,10 +198,14 @@ class Endpoint(Sampler):
         """From now on, keep the server's counts for :meth:`_num_tokens_in`."""
         self._num_tokens = {}
 
+    def _gather_counts(self) -> None:
+        """Give every rank the counts of all. All ranks call this."""
+        self._num_tokens = {key: n for own in distributed.all_gather(self._num_tokens or {}) for key, n in own.items()}
+
     def _num_tokens_in(self, messages: Sequence[Message]) -> int:
-        """Return the server's count of a prompt's tokens; 0 if it gives none."""
+        """Return the server's count of a prompt's tokens; 0 if it gives none, and -1 if it gives no answer."""
         known = (self._num_tokens or {}).get(digest(messages))
-        return self.ask(messages, SamplingParams(0, max_tokens=1)).num_prompt_tokens if known is None else known
+        return _count_in(self.ask(messages, SamplingParams(0, max_tokens=1))) if known is None else known
 
     @cached_property
     def _repeats_starts(self) -> bool:
@@ -264,6 +268,10 @@ class Endpoint(Sampler):
                 discard_units(task)
             raise UserError(f"{self.flag}: none of {len(lost)} requests got an answer. {example}.")
         warn_once(f"{self.flag}: {len(lost)} of {len(outcomes)} requests got no answer. {example}")
+
+
+def _count_in(reply: Reply) -> int:
+    return -1 if reply.lost and UNPARSED not in reply.lost else reply.num_prompt_tokens
 
 
 def _task(draw: Draw) -> str:
