@@ -331,6 +331,8 @@ def _rope_scaling(value: Any, job: Job) -> Result:
     kind, factor = settings.get("rope_type") or settings.get("type"), settings.get("factor")
     if kind not in ("yarn", "linear", "dynamic"):
         return "a model keeps the scaling of its config.json. For another, edit a copy of that file"
+    if others := ", ".join(sorted(settings.keys() - {"rope_type", "type", "factor"})):
+        job.notes.append(f"rope_scaling loses {others}. To keep that, set the scaling in a copy of config.json instead")
     return {"rope_scaling": f"{kind}:{factor:g}" if isinstance(factor, int | float) else kind}
 
 

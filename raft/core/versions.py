@@ -56,6 +56,7 @@ class Since(Enum):
     ROWS_APART = 10, "trained rows of tokens need no copy of their matrix, and work with ZeRO-3 and a bias"
     SHARED_BEGINNINGS = 11, "rows that begin alike share a micro-batch, whose limit counts their beginning once"
     SCALED_CONTEXT = 11, "the factor of RoPE scaling extends a model's context"
+    OWN_HEAD = 11, "an output layer that differs from its tied embeddings is kept, also under ZeRO-3"
     FUSED_ADAPTERS = 9, "in fp32, training adds an adapter's output within one product"
     # Rewards
     JUDGE_IN_JSON = 3, "LLM judges are asked for JSON"

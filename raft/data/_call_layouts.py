@@ -65,7 +65,7 @@ def _of_olmo(row: Columns, name: str, source: str) -> Columns:
     for number, turn in enumerate(turns):
         new = {key: value for key, value in turn.items() if key not in ("functions", "function_calls")}
         if not is_blank(written := turn.get("function_calls")):
-            new["tool_calls"] = _olmo.calls_in_lines(written) if isinstance(written, str) else written
+            new["tool_calls"] = _olmo.calls_in_lines(written, tools) if isinstance(written, str) else written
             if new["tool_calls"] is None:
                 expected = "a call on each line, such as tide(port='Ayr')"
                 raise_field_error(source, f"{name}[{number}].function_calls", quote(written), expected)

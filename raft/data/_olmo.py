@@ -6,21 +6,28 @@ import ast
 import io
 import json
 import keyword
+import re
 import tokenize
+from collections.abc import Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any
+
+from raft.data.chat.call_reading import read_calls
+from raft.data.chat.tool_calls import UNREADABLE, Schema
 
 _MARK = "_is_a_keyword"
 _OF_JSON = {"true": "True", "false": "False", "null": "None"}
 _FAILURES = (SyntaxError, ValueError, TypeError, RecursionError, MemoryError, tokenize.TokenError)
 
 
-def calls_in_lines(text: str) -> list[dict[str, Any]] | None:
+def calls_in_lines(text: str, tools: Sequence[Schema]) -> list[dict[str, Any]] | None:
     """Return the name and the arguments of each call; None unless all can be read."""
-    try:
+    with suppress(*_FAILURES):
         return [*map(_call_in, ast.parse(_as_python(text.strip())).body)]
-    except _FAILURES:
-        return None
+    listed = re.sub(r"\)\s*\n\s*", "),", text.strip())  # not Python, as with a tool named get-time: the schemas help
+    calls = read_calls(f"<|python_tag|>[{listed}]", tools, None)[1]
+    return [*map(vars, calls)] if calls and all(call.name != UNREADABLE for call in calls) else None
 
 
 def _call_in(line: ast.stmt) -> dict[str, Any]:

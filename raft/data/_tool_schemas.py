@@ -22,7 +22,7 @@ _TYPES = {
     "bool": "boolean",
 }
 _ANNOTATION = re.compile(r"\s*(\w*)\s*(?:\[(.*)\])?", re.DOTALL)
-_DEFAULT = re.compile(r"""\bdefault\s*=\s*(?!None\b)('[^']*'|"[^"]*"|\[.*\]|[^,]+)""")
+_DEFAULT = re.compile(r"""(?i)\bdefault\s*=(?!\s*None\b)\s*('[^']*'|"[^"]*"|[\[({].*[\])}]|[^,]+)""")
 _OPTIONAL = re.compile(r"optional|default", re.IGNORECASE)
 
 

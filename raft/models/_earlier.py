@@ -71,6 +71,11 @@ def _rows_per_pass(rows: Sequence[TokenRow]) -> int:
     return max(1, 1024 // max(len(row.tokens) for row in rows))
 
 
+def unties_own_head() -> bool:
+    """Whether a head that differs from its tied embeddings is kept. Up to format 10, ZeRO-3 trained only those."""
+    return Since.OWN_HEAD.applies()
+
+
 def reads_scaled_context() -> bool:
     """Whether a factor of RoPE scaling extends the context. Up to format 10, only its stated length counted."""
     return Since.SCALED_CONTEXT.applies()

@@ -55,7 +55,7 @@ def warn_of_ignored_scaling(settings: Settings, name: str) -> None:
     text = text_part(settings)
     old, new = (text.get(key) if isinstance(text.get(key), dict) else {} for key in ("rope_scaling", ROPE))
     used, other = scaling_of({ROPE: old or new}), scaling_of({ROPE: new})
-    if old and new and used.get("factor") != other.get("factor"):
+    if old and other.get("factor") not in (None, used.get("factor")):
         warn_once(f"{name}: config.json has different factors in rope_scaling and {ROPE}. Only rope_scaling counts.")
     kind, factor = used.get("rope_type", ""), used.get("factor")
     if isinstance(factor, str) or str(kind) != str(kind).lower().strip():

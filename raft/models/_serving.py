@@ -14,7 +14,7 @@ from raft.core.folders import entries
 from raft.data.chat._served_tools import HERMES, OWN_SYNTAX, TAGS
 from raft.models._positions import LENGTH, context_in, scaling_of, text_part
 from raft.models._quantised_record import UPDATE_KEY, bits_for_other_programs, record_of
-from raft.models._task import ModelTask
+from raft.models._task import USUAL_CONTEXT, ModelTask
 from raft.models.adapter_settings import beyond_plain
 
 WITHOUT_BOS = "--override-kv tokenizer.ggml.add_bos_token=bool:false"
@@ -69,14 +69,14 @@ def commands(
         "",
         _on_tools(tool_form)
         or f"For Ollama, use the `Modelfile`. Its `/v1` ignores two of that file's settings, so send {sent} there.",
-        *(f"\n**Warning:** {loss}" for loss in lost_in_gguf(directory)),
+        *(f"\n**Warning:** {loss}" for loss in lost_in_gguf(directory, task.context)),
     ]
     if task.omits_bos:
         lines.append("\n**Warning:** Ollama adds a BOS token to each prompt, which training did not have.")
     return "\n".join(lines)
 
 
-def lost_in_gguf(directory: Path) -> Iterator[str]:
+def lost_in_gguf(directory: Path, context: int | None) -> Iterator[str]:
     """Yield a sentence for each part of a full model that llama.cpp's converter drops without a warning."""
     file, remedy = directory / "config.json", "Serve this model with vLLM or transformers."
     config = json_file.read_object(file) if file.is_file() else {}
@@ -84,9 +84,10 @@ def lost_in_gguf(directory: Path) -> Iterator[str]:
         yield f"llama.cpp and Ollama ignore the trained output layer of this Gemma, and so write other text. {remedy}"
     if scaling_of(config).get("rope_type") == "dynamic" and not str(config.get("model_type")).startswith("hunyuan"):
         yield f"llama.cpp and Ollama ignore dynamic RoPE scaling, and so have only the original context. {remedy}"
-    length, context = text_part(config).get(LENGTH), context_in(config)
-    if scaling_of(config).get("rope_type") == "linear" and context != length:
-        yield f"llama.cpp and Ollama read only {length} tokens. Convert a copy whose `{LENGTH}` is {context}."
+    length = text_part(config).get(LENGTH) or 0  # some makers have multiplied it by the factor already
+    wanted, is_linear = context_in(config), scaling_of(config).get("rope_type") == "linear"
+    if is_linear and length < min(wanted or 0, context or USUAL_CONTEXT):
+        yield f"llama.cpp and Ollama read only {length} tokens. Convert a copy whose `{LENGTH}` is {wanted}."
     if config.get("vision_config"):
         yield "The GGUF file has only the text part. For images, also run the converter with `--mmproj`."
 

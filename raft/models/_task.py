@@ -26,7 +26,7 @@ from raft.models._tool_form import record_tool_form
 
 TASK = "training_task"
 """The key in tokenizer_config.json. Models of earlier releases lack it."""
-_USUAL_CONTEXT, _CONTEXT_STEP = 4096, 1024  # the first is the default of Ollama
+USUAL_CONTEXT, _CONTEXT_STEP = 4096, 1024  # the first is the default of Ollama
 _TOKEN_SETTINGS = ("bos_token_id", "eos_token_id", "pad_token_id", "decoder_start_token_id")
 _LIMITS_AND_CACHE = ("max_length", "max_new_tokens", "use_cache", "cache_implementation", "cache_config")
 
@@ -68,7 +68,7 @@ class ModelTask:
             values["temperature"] = settings["eval_temperature"]
             values["min_new_tokens"] = settings["output_min_length"]
             values["max_new_tokens"] = settings["output_max_length"]
-        if (context := _context_of(settings)) > _USUAL_CONTEXT:
+        if (context := _context_of(settings)) > USUAL_CONTEXT:
             values["context"] = math.ceil(context / _CONTEXT_STEP) * _CONTEXT_STEP
         return cls(settings.get("prompt_template"), **values)
 

@@ -28,7 +28,7 @@ from raft.internals.of_transformers import (
     is_stateful,
     keep_grouped_experts,
 )
-from raft.models._earlier import reads_scaled_context, samples_windows_fast
+from raft.models._earlier import reads_scaled_context, samples_windows_fast, unties_own_head
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models._own_head import has_own_head
 from raft.models._positions import context_in, describe_positions, trained_positions
@@ -78,7 +78,8 @@ def load_full_model(
     if positions := trained_positions(settings, adapter) if adapter else {}:
         warn_once(f"{name} gets the settings with which {adapter} was trained: {describe_positions(positions)}")
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
-    if auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False) and has_own_head(name):
+    is_tied = auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False)
+    if is_tied and unties_own_head() and has_own_head(name):
         warn_once(f"{name} has tie_word_embeddings, but another lm_head in its files. It keeps both, and is untied.")
         options["tie_word_embeddings"] = False  # ZeRO-3 and other programs would drop the head
     stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)

@@ -15,7 +15,7 @@ _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("the search for a learning rate", "align", "PATIENT_SEARCH"),
     ("reference calls, and tools in templates without them", _ALL, "REFERENCE_CALLS SERVED_CALLS"),
-    ("contexts that RoPE scaling extends", _ALL, "SCALED_CONTEXT"),
+    ("contexts that RoPE scaling extends, and wrongly tied heads", _ALL, "SCALED_CONTEXT OWN_HEAD"),
     ("named experts and merged vision-language models", _ALL, "NAMED_WEIGHTS WHOLE_MERGE"),
     ("new tokens under ZeRO-3", "sft dpo", "ROWS_APART"),
     ("typed end tokens and votes in the data", _ALL, "PAIRS_AS_MEANT"),

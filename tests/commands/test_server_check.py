@@ -61,7 +61,7 @@ def check(server, made_once, tiny_model):  # noqa: F811
 
 @pytest.mark.parametrize("stage", ["sft", "dpo"])
 def test_a_run_without_a_reward_is_compared_by_its_responses(check, stage, capsys):
-    findings = ["12 of 12 responses differ from their start. It may have other weights."]
+    findings = ["12 of 12 responses differ near their start. It may have other weights."]
     assert check(lambda n: n, stage) == {"run": "run", "num_prompts": 12, "num_same": 0, "findings": findings}
     own = {row["prompt"][-1]["content"]: row["response"] for row in read_jsonl(Path("out/responses.jsonl"))[:12]}
     own[next(iter(own))] = "other"

@@ -287,6 +287,12 @@ def test_olmo_may_have_any_name_of_an_argument_and_line_breaks_in_a_text():
     assert vars(call) == {"name": "sea.tide", "arguments": {"port": "a (x)\nb", "from": True}}
 
 
+def test_olmo_may_have_names_that_python_lacks():
+    asked = ASKED | {"functions": json.dumps([TIDE | {"name": "get-tide"}])}
+    (row,) = loaded([{"messages": [asked, {"role": "assistant", "function_calls": "get-tide(port='Ayr')"}]}])
+    assert vars(split_calls(row.messages[-1]["content"])[1][0]) == {"name": "get-tide", "arguments": {"port": "Ayr"}}
+
+
 def test_an_answer_in_json_is_no_call_of_an_unknown_tool():
     text = json.dumps({"result": {"ports": ["Ayr"]}})
     assert loaded([{"prompt": "Where?", "tools": [TIDE], "response": text}])[0].messages[-1]["content"] == text

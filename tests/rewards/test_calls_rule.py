@@ -183,7 +183,8 @@ def test_without_any_tool_no_call_is_right():
         ({"type": "integer", "default": "1"}, 1, 2),
         ({"type": "string", "default": 9}, "9", "8"),
         ({"type": "int, optional, default=100, max=200"}, 100, 10),
-        ({"type": "str, default=None"}, None, "None"),
+        ({"type": "str, default = None"}, None, "None"),
+        ({"type": "Tuple[int, int], default=(1, 2)"}, [1, 2], [1]),
     ],
 )
 def test_a_default_has_the_declared_type(argument, right, wrong):

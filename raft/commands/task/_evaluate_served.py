@@ -16,7 +16,7 @@ from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samplers.interface import Sampler
 
-_START, _MOST, _MIN_APART = 4, 0.8, 10  # characters, share, responses: rounding rarely changes the first token
+_START, _MOST, _MIN_APART = 4, 0.8, 10  # characters, share, responses: rounding rarely changes a start
 
 
 def check_for(
@@ -50,9 +50,9 @@ def entry_of(check: ServerCheck, run: Result, served: Result) -> dict[str, Any]:
     findings = [*check.findings(served.samples), *ending_findings(run.samples, served.samples, ends)]
     if len(served.answered) < count:
         findings.append(f"it answered only {len(served.answered)} of {count} prompts.")
-    num_apart = sum(own[:_START] != other[:_START] for own, other in pairs)
+    num_apart = sum(not other.startswith(own[: max(_START, len(own) // 4)]) for own, other in pairs)
     if not (findings or check.sampling.temperature) and num_apart >= max(_MIN_APART, _MOST * count):
-        findings.append(f"{num_apart} of {count} responses differ from their start. It may have other weights.")
+        findings.append(f"{num_apart} of {count} responses differ near their start. It may have other weights.")
     num_same = sum(own == other for own, other in pairs)
     return {
         "run": run.name,
