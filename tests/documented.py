@@ -64,6 +64,7 @@ EXCLUDED = {
     "benchmarks/tasks/spoiled.py": "its tasks name real models and public data",
     "benchmarks/speed/reward_loading.py": "it writes a model of 2 GB",
     "benchmarks/tasks/anchor.py": "its tasks name real models and public data",
+    "--model_name_or_path tiny ": "its page describes the model and the files; tests/planning has such runs",
     "mine.jsonl": "the reader writes responses into that file; tests/stages/test_unsolved.py",
     "benchmarks/tasks/paper.py": "it trains for hours on public data",
     "benchmarks/tasks/variety.py": "its tasks name real models and public data",
@@ -168,7 +169,8 @@ class Printed:
     @property
     def is_excluded(self) -> bool:
         """Whether it needs something that this machine may lack."""
-        return any(part in self.text for part in EXCLUDED if self.language == "bash" or part.endswith("_reward.py"))
+        of_snippets = (part for part in EXCLUDED if part.endswith(("_reward.py", " import")))
+        return any(part in self.text for part in (EXCLUDED if self.language == "bash" else of_snippets))
 
     @property
     def is_benchmark(self) -> bool:

@@ -251,6 +251,8 @@ def furnish(shell: Shell, model: str, preferences: str, conversations: str, prom
     relatives = MODEL.replace("135M", "360M"), MODEL.removesuffix("-Instruct")
     for name in (MODEL, *relatives, "my-model", "my-7b", "distilbert/distilgpt2", "ibm-granite/granite-4.0-350m"):
         shutil.copytree(model, root / name)
+        config = json.loads((root / name / "config.json").read_text())  # tools take many tokens of a tiny vocabulary
+        (root / name / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 2048}))
     write_encoders(root / "distilbert", model)
     with working_directory(root):
         build_adapter(MODEL, root / "tiny-reward", reward=True)

@@ -68,7 +68,7 @@ def _of_olmo(row: Columns, name: str, source: str) -> Columns:
             new["tool_calls"] = _olmo.calls_in_lines(written, tools) if isinstance(written, str) else written
             if new["tool_calls"] is None:
                 expected = "a call on each line, such as tide(port='Ayr')"
-                raise_field_error(source, f"{name}[{number}].function_calls", quote(written), expected)
+                raise_field_error(source, f"{name}[{number}].function_calls", quote(str(written)), expected)
         converted.append(new | {"role": "tool"} if new.get("role") == "environment" else new)
     return row | {name: converted, "tools": tools_of(row) or tools}
 

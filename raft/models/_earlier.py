@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raft.core.versions import Since
 from raft.data.chat._served_tools import TAGS, TOOL_FORM
 from raft.data.chat.markup import markup_of
 from raft.data.tokens._token_limit import measuring_groups
-from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow
 from raft.models._tool_form import card_shows_tools, run_shows_tools
 from raft.runs._moved import environment_of
 from raft.runs._stored_run import run_of
 from raft.runs.formats import rules_of
+
+if TYPE_CHECKING:  # they import torch
+    from raft.data.tokens.batching import Batching
+    from raft.data.tokens.encoding import TokenRow
 
 
 def reaches_named_weights() -> bool:

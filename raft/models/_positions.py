@@ -53,7 +53,7 @@ def context_in(settings: Settings) -> int | None:
 def warn_of_ignored_scaling(settings: Settings, name: str) -> None:
     """Name an edit of config.json that has no effect."""
     text = text_part(settings)
-    old, new = (text.get(key) if isinstance(text.get(key), dict) else {} for key in ("rope_scaling", ROPE))
+    old, new = (text[key] if isinstance(text.get(key), dict) else dict[str, Any]() for key in ("rope_scaling", ROPE))
     used, other = scaling_of({ROPE: old or new}), scaling_of({ROPE: new})
     if old and other.get("factor") not in (None, used.get("factor")):
         warn_once(f"{name}: config.json has different factors in rope_scaling and {ROPE}. Only rope_scaling counts.")

@@ -174,7 +174,8 @@ class Sample:
     @property
     def _called(self) -> Called | None:
         """A single response with its calls, if it makes any."""
-        return self.as_candidate()._called if uses_tools(self.prompt.messages) else None
+        messages = [one for one in self.prompt.messages if isinstance(one, Mapping)]  # a file may have a list of texts
+        return self.as_candidate()._called if uses_tools(messages) else None
 
     @property
     def loss_mask(self) -> list[bool]:

@@ -169,6 +169,7 @@ RUN_ELSEWHERE = {
 NOT_RUN = {
     "peers.sh": "it installs TRL from the Internet",
     "stages.py": "it needs TRL, a real model and public dialogues",
+    "bfcl_agreement.py": "it reads files of two public repositories",
     "dpo.sh": "three full runs of commands that docs/dpo.md has",
     "teacher.py": "a tiny teacher writes no correct query to train on",
     "variety.py": "its tasks name real models and public data",

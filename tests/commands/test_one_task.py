@@ -118,6 +118,7 @@ def small_tasks():
 def test_commands_agree_on_a_shipped_task(name, task, asked, capsys):
     path = task.get("dataset_path", "")
     rows = PUBLISHED.get(Path(name).stem.partition("_")[0], QUESTIONS)
+    path = "raft:requests" if name.endswith("snips.yaml") else path
     if path.startswith(("raft:", "data/arithmetic")):
         rows = read_jsonl(Path(located(path)) if path.startswith("raft:") else ROOT / path)[:12]
     for row in (row for row in rows if "tools" in row):  # the tiny model's context holds only one

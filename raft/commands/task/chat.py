@@ -234,11 +234,10 @@ class Chat:
         path = Path(name).expanduser()
         if path.exists() and path.resolve() not in self.saved:
             raise UserError(f"/save: {path} already exists. Choose another file name.")
-        conversations = map(self.conversation, range(len(self.responders)))
-        rows = [
-            {"model": responder.name, "messages": [*responder.equip(messages)] if messages else []}
-            for responder, messages in zip(self.responders, conversations, strict=True)
-        ]
+        rows = []
+        for number, responder in enumerate(self.responders):
+            messages, equip = self.conversation(number), getattr(responder, "equip", list)  # a user's class may lack it
+            rows.append({"model": responder.name, "messages": [*equip(messages)] if messages else []})
         try:
             write_jsonl(path, rows)
         except OSError as error:
