@@ -151,9 +151,7 @@ def test_wrong_names_are_repaired(monkeypatch):
     with monkeypatch.context() as as_before:
         as_before.setattr("raft.models.loading.drop_unused_conversions", lambda model: None)
         train("--deepspeed raft:zero3 --learning_rate 3e-4")
-    if not Path("run/final/raft_faults.json").exists():
-        pytest.skip("this version of transformers saves the right names by itself")
-    assert "Can not map tensor" in converter("run/final").stderr
+    assert "names that the base lacks" in Path("run/final/raft_faults.json").read_text()
     raft("convert run --model_name_or_path base --output_dir repaired")
     convert("repaired")
     assert_answer_as_the_run(llama_server("repaired"))
