@@ -1,4 +1,4 @@
-"""What a model computes for a few rows, to compare it with a merged or a repaired copy."""
+"""Run a model on a few rows, to compare it with a merged or a repaired copy."""
 
 from __future__ import annotations
 

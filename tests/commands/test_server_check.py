@@ -30,7 +30,7 @@ def raft(line):
 
 @pytest.fixture
 def check(server, made_once, tiny_model):  # noqa: F811
-    """Evaluate a run without a reward beside a server that counts as it is told, and return the server's entry."""
+    """Evaluate a run without a reward and a server with the given token counts. Return the server's entry."""
 
     def evaluate(counted, stage="sft", flags="", say=lambda prompt: "the cat"):
         def train(folder):

@@ -42,7 +42,7 @@ def _decoding_finding(
     """Say whether the server's defaults for the unsent fields give other responses than ``params`` with one seed.
 
     Args:
-        has_flags: whether the command can be told what clients send.
+        has_flags: whether the command has flags for the decoding of clients.
     """
     wanted = NEUTRAL | {"temperature": params.temperature, "top_p": params.top_p, "top_k": params.top_k}
     unsent = {name: value for name, value in wanted.items() if name in endpoint.unsent - {*endpoint.chat.extra_body}}
