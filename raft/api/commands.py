@@ -13,7 +13,7 @@ import signal
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, fields
+from dataclasses import fields
 from functools import partial
 from pathlib import Path
 from traceback import walk_tb
@@ -31,9 +31,7 @@ from raft.core._once import start_command
 from raft.core._open_defaults import opened
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.memory import free_after_oom
-from raft.core.origins import Given, given_settings, is_given
-from raft.core.shared_files import flattened
-from raft.core.terminal import note
+from raft.core.origins import Given, given_settings
 from raft.core.token_usage import showing_usage
 from raft.data.files import _arrays, _in_memory
 from raft.endpoints._answers import keeping_answers
@@ -262,27 +260,14 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     environment.set_defaults()
     config_class, _ = COMMANDS[name].load(())
     files = [str(config)] if isinstance(config, str | Path) else []
-    is_object = bool(config) and not files
-    settings = given_settings(config) if is_object else Given()
+    settings = given_settings(config) if config and not files else Given()
     settings.add({flag: _as_text(flag, value) for flag, value in flags.items()})
     forget_functions()
     built = from_dict(config_class, settings, files)
     with merging_for(built):
         check_inputs(built)
     _start_streams(built)
-    if not is_object:
-        return opened(built)
-    _note_other_defaults(config, built)
-    return built
-
-
-def _note_other_defaults(shown: Any, built: Any) -> None:
-    """Name the defaults that follow from an object's other settings, and differ from those that it shows."""
-    before, after = (flattened(asdict(config)) for config in (shown, built))
-    flags = dict.fromkeys(row.flag for row in getattr(built, "defaults", ()))
-    defaults = (flag for flag in flags if flag in before and flag in after and not is_given(built, flag))
-    if changes := [f"{flag} {after[flag]} (was {before[flag]})" for flag in defaults if after[flag] != before[flag]]:
-        note(f"config object: with its other settings, the defaults are {', '.join(changes)}")
+    return opened(built)
 
 
 def _start_streams(config: Any) -> None:

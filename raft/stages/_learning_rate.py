@@ -118,7 +118,7 @@ def _choose(config: Any, run: RunDirectory, num_pairs: int, num_steps: int) -> t
     elif "learning_rate" in given:
         return rate, "as given"
     else:
-        reason = "because the default of a config object is not fitted to the model"
+        reason = "as the config object shows"
     default, _ = _by_rule(config, run, num_pairs, num_steps)
     if default == rate:
         return rate, reason

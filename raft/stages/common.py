@@ -17,13 +17,16 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from raft.core import distributed, gpu, json_file, signals
+from raft.core._open_defaults import is_open
 from raft.core._rank_0 import from_rank_0
 from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, StageConfig
 from raft.core.errors import UserError
-from raft.core.origins import origin_of, with_derived
+from raft.core.origins import given_settings, origin_of, with_derived
 from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
+from raft.core.resources import located, named
+from raft.core.shared_files import flattened
 from raft.data.chat import clock
 from raft.engine.checkpoint import check_resumable
 from raft.engine.engine import Engine
@@ -38,6 +41,7 @@ from raft.onpolicy._rate_search import searches_its_rate
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.step_size_config import describe_step_size
 from raft.planning._unquantised import warn_of_unquantised_experts
+from raft.rewards.references import reference_columns
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import _moved, formats, provenance, resume_policy
 from raft.runs._earlier import missing_corrections
@@ -119,7 +123,7 @@ def _resolve_settings(config: C, run: RunDirectory) -> C:
     run.has_old_journal = formats.format_of(recorded) == 1
     recorded = formats.upgraded(recorded)
 
-    config = resume_policy.apply_recorded_settings(config, recorded)
+    config = resume_policy.apply_recorded_settings(_with_defaults(config, recorded), recorded)
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     config = with_derived(config, dtype=dtype)
     config = resolve_reward_dtype(config, recorded)
@@ -133,6 +137,20 @@ def _resolve_settings(config: C, run: RunDirectory) -> C:
     print_changed(changed)
     config = with_more_iterations(config, run, recorded)
     return preserve_step_size(run, config, recorded)
+
+
+def _with_defaults(config: Any, recorded: Mapping[str, Any]) -> Any:
+    """Give a config that a program has built the defaults that the parser derives. A resumed run keeps its own."""
+    given, shown = given_settings(config), flattened(to_dict(config))
+    choices = {name: value for name, value in given.items() if given.is_choice(name)}
+    if not is_open(config, "learning_rate"):
+        choices["learning_rate"] = config.training.learning_rate
+    derived = config.defaults_for(choices) if hasattr(config, "defaults_for") else {}
+    derived = formats.with_references(shown | derived, reference_columns)
+    new = {name: value for name, value in derived.items() if named(value) != shown[name] and is_open(config, name)}
+    if recorded:
+        new = {name: value for name, value in flattened(recorded).items() if name in new}
+    return with_derived(config, **{name: located(value) for name, value in new.items()})
 
 
 def print_changed(settings: Sequence[str]) -> None:
