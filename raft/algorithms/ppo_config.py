@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from raft.core._deciding import Default, derive, usual
 from raft.core.argument import argument
 from raft.core.config import LoraConfig, require
 from raft.core.origins import as_defaults, with_derived
-from raft.onpolicy._defaults import ON_POLICY, PPO_RATES, Default, derive, usual
+from raft.onpolicy._defaults import ON_POLICY, PPO_RATES
 from raft.onpolicy.config import (
     COMMON_FLAGS,
     AlignConfig,

@@ -26,9 +26,9 @@ from raft.cli.arguments import from_dict
 from raft.cli.commands import COMMANDS
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
+from raft.core._deciding import opened
 from raft.core._kernels import hub_kernels_off
 from raft.core._once import start_command
-from raft.core._open_defaults import opened
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.memory import free_after_oom
 from raft.core.origins import Given, given_settings

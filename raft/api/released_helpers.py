@@ -19,6 +19,7 @@ from typing import Any
 
 from raft.analysis.probe.verdict import Proposal
 from raft.core import distributed, versions
+from raft.core._deciding import derive
 from raft.core.config import require
 from raft.core.memory import device_memory
 from raft.data import databases, loading
@@ -37,7 +38,6 @@ from raft.functional import diversity
 from raft.internals.patching import patched
 from raft.models.kv_cache import cache_bytes
 from raft.onpolicy import _defaults, scoring, setup
-from raft.onpolicy._defaults import derive
 from raft.onpolicy._task import Task
 from raft.reports import probe_text
 from raft.rewards import checkers
@@ -412,7 +412,7 @@ def describe(
 
 def checker_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return RAFT's own defaults for a run on checkers; {} with other rewards, and for other algorithms."""
-    flags = _defaults.derive(_defaults.ON_POLICY, given) | dict(given)
+    flags = derive(_defaults.ON_POLICY, given) | dict(given)
     return _defaults.of_raft(given) if has_only_checkers(flags) else {}
 
 

@@ -6,7 +6,6 @@ another. It is derived again only if the user has changed something that it depe
 
 from __future__ import annotations
 
-from collections import ChainMap
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,10 +13,10 @@ from typing import Any
 
 from raft.cli.schema import Schema
 from raft.core._choices import KEY, OF_A_START
-from raft.core._open_defaults import is_searched
+from raft.core._deciding import Default, Derived, Flags, is_searched
 from raft.core.origins import Given
 from raft.core.terminal import note
-from raft.onpolicy._defaults import Default, dependent_on
+from raft.onpolicy._defaults import dependent_on
 from raft.rewards.references import has_only_checkers
 from raft.runs._later_flags import before_later_flags
 from raft.runs._moved import has_other_contents, names_same_inputs
@@ -75,7 +74,7 @@ class Repeat:
     @property
     def _measured(self) -> set[str]:
         """The flags that a run may work out when it starts, unless they are given."""
-        return {row.flag for row in self.table if row.is_measured}
+        return {row.flag for row in self.table if row.facts or (not row.when and isinstance(row.value, Derived))}
 
     def _could_differ(self, name: str, value: Any, fresh: Given) -> bool:
         return name in self._measured or value != fresh.get(name, self.schema.flags[name].default)
@@ -120,7 +119,7 @@ class Repeat:
         rows = [row for row in self.table if not fresh.is_choice(row.flag)]
         given = fresh.only(lambda name: fresh.origin(name) != "default")
         declared = {name: flag.default for name, flag in self.schema.flags.items()}
-        return of_the_data | dependent_on(changed, rows, ChainMap(given, fresh, declared))
+        return of_the_data | dependent_on(changed, rows, Flags(given, fresh, declared))
 
     def _searched_where_1_4_had_a_rule(self, values: Given) -> bool:
         """Whether the run keeps a default rate from which RAFT with LoRA and checkers searched."""

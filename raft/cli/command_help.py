@@ -10,7 +10,7 @@ from typing import Any
 from raft.cli.flag import Flag, convert
 from raft.cli.help_page import Entry, Section, glued, help_page
 from raft.cli.schema import schema_of
-from raft.onpolicy._defaults import Default, Derived, default_in
+from raft.core._deciding import Default, Derived, default_in
 
 METAVARS = {int: "N", float: "X", str: "TEXT"}
 _USUAL = "usual default"

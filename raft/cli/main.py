@@ -24,9 +24,9 @@ from raft.cli.commands import COMMANDS, Command, listed
 from raft.cli.help_page import help_page
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
+from raft.core._deciding import opened
 from raft.core._kernels import hub_kernels_off
 from raft.core._once import start_command
-from raft.core._open_defaults import opened
 from raft.core.errors import AlreadyComplete, UserError, nearest, place
 from raft.core.terminal import escape_unprintable, visible, without_passwords
 from raft.core.token_usage import showing_usage

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from raft.core._open_defaults import is_searched
+from raft.core._deciding import is_searched
 from raft.core.origins import Given, Origin, given_settings
 from raft.core.shared_files import flattened
 

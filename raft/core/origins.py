@@ -33,7 +33,7 @@ _Source = Literal[Origin, "default_run", "inherited", "searched", "open"]
     default_run  from raft:default
     inherited    the default of a stored run
     searched     the same for a rate from which that run searched, where 1.4.0 would have followed a rule
-    open         a default rate that the run may fit to its model: see ``raft.core._open_defaults``
+    open         a default rate that the run may fit to its model: see ``raft.core._deciding``
 """
 _SHOWN_AS: dict[_Source, Origin] = {"default_run": "file", "inherited": "run", "searched": "run", "open": "default"}
 

@@ -1,4 +1,4 @@
-"""Anchor RAFT if its checkers accept free text, and say why a run with checkers has an anchor or has none.
+"""Find out whether the checkers of a run accept free text, for which RAFT has an anchor by default.
 
 A checker with a *reference*, such as an answer or tests, pins down what a correct response says, and the model may have
 to move far to say it. So it may for a checker that asks the same of all responses, such as a form. A checker of each
@@ -9,20 +9,16 @@ and makes no sense, except the anchor.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
-from raft.core._open_defaults import is_open
-from raft.core.origins import with_derived
 from raft.data.split import spread
 from raft.functional._resemblance import boilerplate
 from raft.functional._unicode import folded, words_of
-from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, objection
-from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.onpolicy.config import OnPolicyConfig
 from raft.rewards._learned import specs_in
 from raft.rewards.kinds import Kind, kind_of
 from raft.rollout.prompts import Prompt
 
-C = TypeVar("C", bound=OnPolicyConfig)
 _NUM_PROMPTS = 256  # that are read to tell conditions from references
 _MOST = 0.9
 _RULES_OF_FREE_TEXT = ("instructions",)
@@ -30,35 +26,17 @@ _NAMES_OF_ANSWERS = {"answer", "label", "solution", "reference", "gold", "truth"
 _ENDINGS_OF_ANSWERS = {"expected", "output", "result", "response", "completion", "target"}  # but not output_format
 
 
-def with_anchor_for_free_text(config: C, prompts: Sequence[Prompt]) -> tuple[C, str | None]:
-    """Return the config of a new run with its default anchor, and a line that explains the choice, if one was made."""
-    if not _is_undecided(config):
-        return config, None
-    flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
-    checkers = [kind for kind in map(kind_of, specs_in(flags, "reward")) if kind.correct_score is not None]
-    if not checkers:
-        return config, None
+def reason_to_move_far(config: OnPolicyConfig, prompts: Sequence[Prompt]) -> str | None:
+    """Say why the model may have to move far; "" if it need not, and None without a checker of single responses."""
+    kinds = map(kind_of, specs_in(vars(config.reward), "reward"))
+    checkers = [kind for kind in kinds if kind.correct_score is not None]
+    if config.acting.acts or not checkers:
+        return None
     some = spread(prompts, _NUM_PROMPTS)
-    reasons = (_reason_to_move_far(checker, some) for checker in checkers)
-    if reason := next(filter(None, reasons), None) or objection(flags):
-        return config, f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
-    line = (
-        "anchor: the checker only tests conditions and may accept nonsense, so the loss holds the model near its "
-        f"start (--kl_budget {KL_BUDGET:g}). If the model must move far, set --kl_loss_coefficient 0"
-    )
-    return with_derived(config, kl_loss_coefficient=KL_COEFFICIENT, kl_budget=KL_BUDGET), line
+    return next(filter(None, (_reason_of(checker, some) for checker in checkers)), "")
 
 
-def _is_undecided(config: OnPolicyConfig) -> bool:
-    """Whether this is RAFT on single responses, and neither the user nor a learned reward has decided its anchor."""
-    if not isinstance(config, AlignConfig) or config.algorithm.algorithm != "raft":
-        return False
-    if config.acting.acts or config.is_anchored:
-        return False
-    return is_open(config, "kl_loss_coefficient") and is_open(config, "kl_budget")
-
-
-def _reason_to_move_far(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
+def _reason_of(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
     spec = checker.spec
     if spec.kind == "rule":
         return None if spec.target in _RULES_OF_FREE_TEXT else f"rule:{spec.target} knows the right answer or its form"

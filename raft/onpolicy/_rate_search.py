@@ -18,9 +18,9 @@ from __future__ import annotations
 
 import math
 
-from raft.core._open_defaults import is_searched
+from raft.core._deciding import is_searched
 from raft.core.origins import given_settings
-from raft.onpolicy._defaults import rate_scale
+from raft.onpolicy._rate_rule import rate_scale
 from raft.onpolicy._step_state import LEAST_JUSTIFIED, MOST_EXTRAPOLATION, TEACHER_PER_TOKEN, sum_of_squares
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.step_size import StepSize

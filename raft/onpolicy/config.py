@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal
 
+from raft.core._deciding import Default, derive, usual
 from raft.core._giving_way import drop_derived
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import (
@@ -23,7 +24,7 @@ from raft.core.origins import Given, as_defaults
 from raft.data.reading import ReadingConfig
 from raft.data.tokens._sampled import SampledWith, loss_distribution_argument
 from raft.environments.config import ActingConfig
-from raft.onpolicy._defaults import ALIGN, OF_A_TASK, ON_POLICY, Default, derive, of_align, usual
+from raft.onpolicy._defaults import ALIGN, OF_A_TASK, ON_POLICY, of_align
 from raft.onpolicy.algorithm_config import (
     UNTIL_CORRECT,
     AlgorithmConfig,

@@ -100,7 +100,7 @@ def settle_prompts(
         num_dropped, total = counts.pop(TOO_LONG, 0), len(held_out_prompts)
         dropped = f"; {num_dropped} dropped (longer than {limit} tokens)" if num_dropped else ""
         print(f"{len(prompts)} training prompts from {named(config.raft.dataset_path)}, {total} held-out{dropped}")
-        if not is_given(config, "prompt_max_length"):
+        if task.is_limit_open:
             longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out_prompts))
             print(f"--prompt_max_length {limit}: the longest prompt that the run uses has {longest} tokens")
         for line in unused_prompts(config, len(prompts), num_held_out):

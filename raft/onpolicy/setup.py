@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
+from raft.core._deciding import decided
 from raft.core.environment import growing_heap
 from raft.core.errors import UserError
 from raft.core.folders import entries
-from raft.core.origins import with_derived
 from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import warn_once
@@ -82,7 +82,7 @@ def load_run(
     with progress.timed("loading"), growing_heap():
         tokenizer = load_tokenizer(config.model)
         template = ConversationTemplate(tokenizer, config.model.template)
-        config = with_derived(config, stop=config.sampling.stop or [*stop_strings(tokenizer)])
+        config = decided(config, stop_strings=[*stop_strings(tokenizer)])
         record_sampling(tokenizer, config.sampling.stop, tokenizer.init_kwargs.get(SYSTEM))
         config, task = settle_task(config, template, directory)  # it compares the prompts with that system message
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)

@@ -1,6 +1,6 @@
-"""The settings that a run takes from its data and its model, unless they are given.
+"""Measure a run's data and model, for the rows of the table of defaults that need those facts.
 
-They become part of the config before the run starts, so config.yaml stores them and a resumed run keeps them.
+Their settings become part of the config before the run starts, so config.yaml stores them and a resumed run keeps them.
 """
 
 from __future__ import annotations
@@ -8,15 +8,17 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from fractions import Fraction
 from functools import partial
 from typing import TypeVar
 
 from transformers import AutoModelForCausalLM
 
 from raft.core import distributed
+from raft.core._deciding import decided, is_open
 from raft.core.config import StageConfig
 from raft.core.errors import UserError
-from raft.core.origins import is_given, with_derived
+from raft.core.origins import with_derived
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
@@ -25,10 +27,9 @@ from raft.engine.engine import Engine
 from raft.models.loading import max_context_length
 from raft.models.lora import load_merged_config
 from raft.onpolicy._task import Task
-from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.earlier import _spaces_evaluations
 from raft.onpolicy.sampler_setup import _samples_by_layer_now
-from raft.rewards._learned import has_checker
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.length_limits import _is_chosen, response_limit
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
@@ -40,53 +41,32 @@ C = TypeVar("C", bound=OnPolicyConfig)
 _NUM_FIRST_RESPONSES = 16
 _LONGEST_ON_CPU, _LONGEST_ON_GPU = 256, 1024  # tokens; longer responses could turn a run of minutes into one of hours
 _SET_HIGHER = ". If this model needs longer responses, set a higher limit"
-_TRAINING_PER_HELD_OUT = 8  # responses that a run with --max_minutes samples for each held-out one
-_CHECKED_PER_HELD_OUT = 4  # the same for any run with checkers, whose training samples show its accuracy too
 
 
 def with_data_defaults(config: C, template: ConversationTemplate, task: Task, data: Dataset) -> C:
     """Record how many rows are held out, and choose the limit on prompts."""
-    if data.held_out_percentage is not None:
-        config = with_derived(config, validation_split_percentage=data.held_out_percentage)
-    if not task.is_limit_open:
-        return config
-    room = _context_length(config) - config.sampling.output_max_length
-    return with_derived(config, prompt_max_length=task.prompt_limit(data, template, room))
+
+    def needed() -> int:
+        return task.prompt_limit(data, template, _context_length(config) - config.sampling.output_max_length)
+
+    percentage = data.held_out_percentage or config.held_out.validation_split_percentage
+    return decided(config, held_out_percentage=percentage, needed_by_prompts=needed)
 
 
 def with_budget_defaults(config: C, num_prompts: int, num_held_out: int) -> C:
     """Let a run with ``--max_minutes`` plan for all of its prompts, and keep evaluations to a small part of a run."""
-    raft, has_budget = config.raft, config.raft.max_minutes is not None
-    if has_budget and not is_given(config, "num_raft_iteration"):
-        num_iterations = max(raft.num_raft_iteration, math.ceil(num_prompts / raft.num_prompts))
-        config = with_derived(config, num_raft_iteration=num_iterations)
-    if is_given(config, "eval_every_n_iterations"):
-        return config
-    if has_budget:
-        num_responses = num_held_out * _TRAINING_PER_HELD_OUT
-    elif _may_evaluate_rarely(config):
-        num_responses = num_held_out * _CHECKED_PER_HELD_OUT
-    else:
-        num_responses = 0
-    every = math.ceil(num_responses / (raft.num_prompts * raft.samples_per_prompt))
-    return with_derived(config, eval_every_n_iterations=max(config.held_out.eval_every_n_iterations, every))
-
-
-def _may_evaluate_rarely(config: OnPolicyConfig) -> bool:
-    """Whether this is a new run of RAFT with a checker, where no evaluation decides when to stop or what to keep."""
-    if not isinstance(config, AlignConfig) or not _spaces_evaluations():
-        return False
-    stopping = config.stopping
-    limits = (stopping.best_min_distinct_2, stopping.best_max_kl, stopping.best_max_length_ratio)
-    has_limit_for_best = any(limit is not None for limit in limits)
-    if stopping.early_stopping != "none" or has_limit_for_best:
-        return False
-    return config.algorithm.algorithm == "raft" and has_checker(vars(config.reward))
+    raft = config.raft
+    return decided(
+        config,
+        iterations_per_pass=math.ceil(num_prompts / raft.num_prompts),
+        held_out_share=Fraction(num_held_out, raft.num_prompts * raft.samples_per_prompt),
+        may_space=_spaces_evaluations(),
+    )
 
 
 def chooses_response_limit(config: OnPolicyConfig) -> bool:
     """Whether the model's first responses decide ``--output_max_length``."""
-    return not is_given(config, "output_max_length") and _can_measure_responses(config)
+    return is_open(config, "output_max_length") and _can_measure_responses(config)
 
 
 def _can_measure_responses(config: OnPolicyConfig) -> bool:
@@ -108,7 +88,7 @@ def fitted_to_longest_responses(config: C, longest_prompt: int, fit: Callable[[C
         except UserError:  # on all ranks
             if limit <= least:
                 raise
-            config = with_derived(config, output_max_length=max(least, limit // 4))
+            config = decided(config, needed_by_responses=max(least, limit // 4))
             continue
         if limit < wanted:  # only now is it known that the length was the cause
             warn_once(f"memory: responses of {wanted} tokens do not fit; trying {limit}")
@@ -121,7 +101,7 @@ def with_longest_responses(config: C, longest_prompt: int, *, on_gpu: bool) -> C
         return config
     room = _context_length(config) - longest_prompt
     longest = min(_LONGEST_ON_GPU if on_gpu else _LONGEST_ON_CPU, room)
-    return with_derived(config, output_max_length=max(config.sampling.output_max_length, longest))
+    return decided(config, needed_by_responses=max(config.sampling.output_max_length, longest))
 
 
 def with_response_limit(
@@ -138,19 +118,15 @@ def with_response_limit(
     """
     sampling, by_layer = config.sampling, _samples_by_layer_now(config, engine)
     if by_layer and config.backend.rollout_backend == "vllm":
-        if distributed.is_main():
-            reason = "the longest default, because the model is too large to sample before vLLM starts"
-            print(f"--output_max_length {sampling.output_max_length}: {reason}")
-        return config
+        reason = "the longest default, because the model is too large to sample before vLLM starts"
+        return decided(config, needed_by_responses=sampling.output_max_length, first_responses=reason)
     size = sampling.inference_batch_size_per_device or _NUM_FIRST_RESPONSES
     running = Running(NativeBackend(template.tokenizer), size, may_stream=False)
     weights = partial(engine.generating, by_layer=by_layer)
     sampler = ModelSampler(template, LiveModel(running, weights, UNLIMITED))
     guided = [guide.applied(prompt, template) for prompt in spread(prompts, _NUM_FIRST_RESPONSES)]
     limit, reason = _needed_by(sampler, guided, sampling.for_training(), least=least, seed=config.run.seed)
-    if distributed.is_main():
-        print(f"--output_max_length {limit}: {reason}")
-    return with_derived(config, output_max_length=limit)
+    return decided(config, needed_by_responses=limit, first_responses=reason)
 
 
 def _with_common_limit(config: C, asked: Mapping[str, tuple[Sampler, Sequence[Prompt]]], room: int) -> C:

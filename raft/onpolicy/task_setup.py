@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
-from raft.core import distributed
+from raft.core._deciding import decided
 from raft.core.config import require
 from raft.core.terminal import note
 from raft.data._kept_split import as_in_run
@@ -17,7 +18,7 @@ from raft.environments.agent import Agent, load_agent
 from raft.environments.config import ENVIRONMENT_REWARD
 from raft.onpolicy import _task, earlier
 from raft.onpolicy._first_ids import with_first_ids
-from raft.onpolicy._free_text import with_anchor_for_free_text
+from raft.onpolicy._free_text import reason_to_move_far
 from raft.onpolicy._unseen import SeenInRun, seen_at_start, unknown_training, with_earlier_split
 from raft.onpolicy._written import answered_first
 from raft.onpolicy.candidates import Candidates, load_candidates
@@ -99,9 +100,7 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     data = as_in_run(task.split({"prompt"}), directory)
     config, prompts, held_out, seen = settle_prompts(config, template, task, data, at_start)
     if not directory.resumes:
-        config, choice = with_anchor_for_free_text(config, prompts)
-        if choice and distributed.is_main():
-            print(choice)
+        config = decided(config, reason_to_move_far=partial(reason_to_move_far, config, prompts))
     prompts = with_first_ids(prompts, "dataset_path", task.dataset_path, directory)
     flag = "eval_dataset_path" if task.eval_dataset_path else "dataset_path"
     held_out = with_first_ids(held_out, flag, task.eval_dataset_path or task.dataset_path, directory)

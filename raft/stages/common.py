@@ -17,15 +17,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from raft.core import distributed, gpu, json_file, signals
-from raft.core._open_defaults import is_open
+from raft.core._deciding import decided, is_open, settings_of, with_defaults
 from raft.core._rank_0 import from_rank_0
 from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, StageConfig
 from raft.core.errors import UserError
-from raft.core.origins import given_settings, origin_of, with_derived
+from raft.core.origins import origin_of, with_derived
 from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
-from raft.core.resources import located, named
 from raft.core.shared_files import flattened
 from raft.data.chat import clock
 from raft.engine.checkpoint import check_resumable
@@ -34,12 +33,9 @@ from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy._anchoring import KL_COEFFICIENT, describe_anchor
-from raft.onpolicy._defaults import rate_scale
 from raft.onpolicy._more_time import with_more_iterations
 from raft.onpolicy._processes import check_processes
-from raft.onpolicy._rate_search import searches_its_rate
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
-from raft.onpolicy.step_size_config import describe_step_size
 from raft.planning._unquantised import warn_of_unquantised_experts
 from raft.rewards.references import reference_columns
 from raft.rewards.spec import RewardSpec, parse_specs
@@ -49,7 +45,6 @@ from raft.runs._stored_run import as_written
 from raft.runs.nodes import other_input, refuse_difference
 from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
 from raft.runs.trackers import check_trackers_installed, open_trackers
-from raft.stages._learning_rate import scales_first_rate
 from raft.stages._reporting import write_reports
 
 C = TypeVar("C", bound=StageConfig)
@@ -123,7 +118,9 @@ def _resolve_settings(config: C, run: RunDirectory) -> C:
     run.has_old_journal = formats.format_of(recorded) == 1
     recorded = formats.upgraded(recorded)
 
-    config = resume_policy.apply_recorded_settings(_with_defaults(config, recorded), recorded)
+    references = formats.with_references(settings_of(config), reference_columns).get("reference_columns")
+    config = with_defaults(config, flattened(recorded), references=references)
+    config = resume_policy.apply_recorded_settings(config, recorded)
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     config = with_derived(config, dtype=dtype)
     config = resolve_reward_dtype(config, recorded)
@@ -137,20 +134,6 @@ def _resolve_settings(config: C, run: RunDirectory) -> C:
     print_changed(changed)
     config = with_more_iterations(config, run, recorded)
     return preserve_step_size(run, config, recorded)
-
-
-def _with_defaults(config: Any, recorded: Mapping[str, Any]) -> Any:
-    """Give a config that a program has built the defaults that the parser derives. A resumed run keeps its own."""
-    given, shown = given_settings(config), flattened(to_dict(config))
-    choices = {name: value for name, value in given.items() if given.is_choice(name)}
-    if not is_open(config, "learning_rate"):
-        choices["learning_rate"] = config.training.learning_rate
-    derived = config.defaults_for(choices) if hasattr(config, "defaults_for") else {}
-    derived = formats.with_references(shown | derived, reference_columns)
-    new = {name: value for name, value in derived.items() if named(value) != shown[name] and is_open(config, name)}
-    if recorded:
-        new = {name: value for name, value in flattened(recorded).items() if name in new}
-    return with_derived(config, **{name: located(value) for name, value in new.items()})
 
 
 def print_changed(settings: Sequence[str]) -> None:
@@ -211,9 +194,7 @@ def resolve_reward_dtype(config: C, recorded: Mapping[str, Any]) -> C:
 
     A resumed run keeps the value that it recorded. In an old run that can be ``auto``, which depends on the hardware.
     """
-    if isinstance(config, OnPolicyConfig) and config.reward.reward_dtype == "auto" and "reward" not in recorded:
-        return with_derived(config, reward_dtype=config.model.dtype)
-    return config
+    return config if "reward" in recorded else decided(config, policy_dtype=config.model.dtype)
 
 
 def check_inputs_outside_output_dir(config: Any, directory: Path) -> None:
@@ -243,13 +224,8 @@ def unused_flags(config: Any) -> Iterator[str]:
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
-        if searches_its_rate(config) and not scales_first_rate(config):
-            origins = origin_of(config, "learning_rate"), origin_of(config, "target_step")
-            scale = rate_scale(vars(config.lora))
-            yield describe_step_size(config.step.target_step, training.learning_rate, *origins, scale)
         if config.algorithm.algorithm == "raft":
-            flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
-            if anchor := describe_anchor(flags, is_default=origin_of(config, "kl_loss_coefficient") == "default"):
+            if anchor := describe_anchor(settings_of(config), is_default=is_open(config, "kl_loss_coefficient")):
                 yield anchor
             elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
                 yield (

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
+from raft.core._deciding import decided
 from raft.core.config import ModelConfig
 from raft.core.terminal import warn_once
 from raft.engine._keeping import with_first_claim
@@ -47,7 +48,7 @@ from raft.stages._offline.new_tokens import warn_of_unreadable
 from raft.stages._offline.progress import Progress
 from raft.stages._reward import spoiled_pairs, weaknesses
 from raft.stages._reward.export import RewardExport
-from raft.stages._reward.fitted_head import FittedHead, is_fitted, with_default_head
+from raft.stages._reward.fitted_head import FittedHead, is_fitted
 from raft.stages._reward.loss import preference_loss
 from raft.stages._reward.pairs import check_margins, encode_pairs, pair_batching, within_context_of
 from raft.stages._reward.worst_pairs import worst_pairs
@@ -79,7 +80,7 @@ def main(config: RewardModelingConfig) -> Path:
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
-    config = config if run.resumes else with_default_head(with_length_of_data(config, data))
+    config = config if run.resumes else decided(with_length_of_data(config, data), is_new_run=True)
     config = fit(config, run, data.rows)
     classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     config = within_context_of(classifier, config)

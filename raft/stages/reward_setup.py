@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
+from raft.core._deciding import decided
 from raft.core.argument import to_dict
 from raft.core.errors import UserError
-from raft.core.origins import is_given, with_derived
 from raft.core.precision import EXACT, resolve_dtype
 from raft.data.earlier import format_to_read
 from raft.engine.build import loading_for
@@ -55,9 +55,7 @@ def pair_reader(config: RewardModelingConfig, *, needs_weights: bool = True) -> 
 
 def _with_its_length(config: RewardModelingConfig, reader: PairReader) -> RewardModelingConfig:
     """Keep the ``max_length`` of a reward model that training continues, unless the user has set one."""
-    if reader.saved is None or is_given(config, "max_length"):
-        return config
-    return with_derived(config, max_length=reader.reading.max_length)
+    return decided(config, own_length=reader.saved and reader.reading.max_length)
 
 
 def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int | None = 1) -> Any:

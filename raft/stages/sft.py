@@ -12,7 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raft.core.origins import with_derived
+from raft.core import distributed
+from raft.core._deciding import decided
 from raft.core.terminal import note
 from raft.data import _seen
 from raft.data.chat.templates import ConversationTemplate
@@ -32,8 +33,9 @@ from raft.engine.sums import Sums
 from raft.models._ordinary_tokens import with_ordinary
 from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
-from raft.onpolicy.task_file import _decoding_in
+from raft.onpolicy.task_file import _decoding_in, _matches_references
 from raft.runs.formats import follows_its_rules
+from raft.runs.resume_policy import step_size
 from raft.runs.run_directory import RunDirectory
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages._offline.checks import Checks
@@ -43,9 +45,9 @@ from raft.stages._offline.data_set import load_data_set, seen_in_run, within_con
 from raft.stages._offline.evidence import held_out_texts
 from raft.stages._offline.new_tokens import NewTokens
 from raft.stages._offline.writing_check import NUM_SURVEYED, WritingCheck, is_free_text
-from raft.stages._sft.anchor import SftAnchor, with_default_anchor
-from raft.stages._sft.enough_steps import with_enough_steps
+from raft.stages._sft.anchor import SftAnchor
 from raft.stages._sft.kept_tokens import KeptTokens
+from raft.stages._sft.labels import are_labels
 from raft.stages._sft.rows import KINDS, advise_holding_out, load_data, response_limit, unpack_if_unsupported
 from raft.stages.common import open_run
 from raft.stages.fitting import fit
@@ -139,13 +141,13 @@ def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
     template = ConversationTemplate(tokenizer, config.model.template)
     if not run.resumes:
         config = with_length_of_data(config, data)
-        config = with_default_anchor(config, data.rows)
+        config = decided(config, has_plain_texts=any(row.kind == "text" for row in data.rows))
     kept = KeptTokens(run, template)
     train, held_out = load_data(config, template, run, data, kept)
     advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
     if data.held_out_percentage is not None:
-        config = with_derived(config, validation_split_percentage=data.held_out_percentage)
+        config = decided(config, held_out_percentage=data.held_out_percentage)
     rows = train, held_out, spread(train, NUM_SURVEYED), data.held_out or data.rows
     return config, _Data(*rows, template, is_chat_model, new, kept, seen, overlap, data.doubt)
 
@@ -156,7 +158,14 @@ def _with_steps(config: SFTConfig, run: RunDirectory, data: _Data) -> SFTConfig:
         data.train = packed_chats(data.train, config.data.max_length)
         note(f"--pack_conversations: {len(data.train)} rows of up to {config.data.max_length} tokens")
     elif not run.resumes:
-        config = with_enough_steps(config, run, data.train)
+        config = decided(
+            config,
+            num_trained_rows=len(data.train),
+            num_processes=distributed.world_size(),
+            are_labels=partial(are_labels, data.train),
+            has_one_answer=partial(_matches_references, config.data.task),
+        )
+        run.started_with |= step_size(config.training)  # which a resumed run keeps
     config = fit(config, run, data.train)
     num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in data.train)  # the model may unpack
     return with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 from raft.algorithms.ppo_config import _RUNS
+from raft.core._deciding import Default, derive
 from raft.core.argument import DRY_RUN, argument
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, check_at_least, require
 from raft.core.inputs import HasInputs, Inputs
@@ -16,7 +17,7 @@ from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens._loss_mask import TrainOn
 from raft.data.tokens._sampled import loss_distribution_argument
 from raft.data.tokens.encoding import Overlong
-from raft.onpolicy._defaults import SFT, Default, derive
+from raft.onpolicy._defaults import SFT
 from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
 from raft.stages._offline.stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import DataConfig

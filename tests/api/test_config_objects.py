@@ -62,8 +62,10 @@ def test_the_program_of_the_manuals_trains_on_long_rows_as_keywords_do(tiny_mode
 
 
 def test_a_reward_model_learns_from_an_object_as_from_keywords(tiny_model):
-    def words(chooser=Random(0)):  # noqa: B008
-        return " ".join(chooser.choices(["the", "cat", "dog", "sat", "on", "a", "mat", "and", "ran", "far", "from", "home"], k=3))
+    chooser = Random(0)
+
+    def words():
+        return " ".join(chooser.choices(["the", "cat", "dog", "sat", "on", "a", "mat"], k=3))
 
     pairs = ({"prompt": f"{i}", "chosen": f"{words()} good", "rejected": f"{words()} bad"} for i in range(80))
     write_jsonl(Path("pairs.jsonl"), pairs)

@@ -17,6 +17,9 @@ ORDER = (
     "functional",
 )  # fmt: skip
 
+TRAINERS = ("sft", "reward", "dpo", "align", "ppo")
+TAKE_FACTS = ("decided", "with_defaults", "with_learning_rate", "Facts")
+
 REPOSITORY = Path(__file__).parents[2]
 ROOT = REPOSITORY / "raft"
 
@@ -117,3 +120,26 @@ def imported_names(file):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.Attribute):
             yield node.attr
+
+
+CHANGE_SETTINGS = {
+    "the table of defaults": "core._deciding",
+    "reading flags, files and stored runs": "core.origins cli.arguments runs.resume_policy",
+    "what a stored run or model fixes": "stages._learning_rate onpolicy._more_time onpolicy._unseen",
+    "speed and memory": "stages.common stages.fitting onpolicy.sampler_setup",
+    "the path of the model": "cli._start cli._merged_start commands.before.plan",
+    "released functions, and the limit of raft evaluate": "algorithms.ppo_config onpolicy.task_defaults",
+}
+
+
+def test_only_the_table_decides_a_default():
+    changing = {name for name, file in MODULES.items() if {"with_derived", "with_origins"} & {*imported_names(file)}}
+    allowed = {f"raft.{name}" for names in CHANGE_SETTINGS.values() for name in names.split()}
+    assert changing | {"raft.core.origins"} == allowed, "add a row to raft/onpolicy/_defaults.py, and call decided"
+
+
+def test_some_stage_measures_each_fact_of_the_table():
+    rows = (row for command in COMMANDS.values() if command.name in TRAINERS for row in command.load(())[0].defaults)
+    nodes = (node for file in MODULES.values() for node in ast.walk(ast.parse(file.read_bytes())))
+    calls = (node for node in nodes if isinstance(node, ast.Call) and dotted(node.func) in TAKE_FACTS)
+    assert {fact for row in rows for fact in row.facts} <= {word.arg for call in calls for word in call.keywords}

@@ -8,8 +8,8 @@ import yaml
 from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.cli.arguments import parse
-from raft.core._open_defaults import opened
-from raft.onpolicy._free_text import with_anchor_for_free_text
+from raft.core._deciding import Facts, decisions_for, with_decisions
+from raft.onpolicy._free_text import reason_to_move_far
 from raft.onpolicy.config import AlignConfig
 from raft.rollout.prompts import Prompt
 from raft.runs.files import write_jsonl
@@ -58,7 +58,9 @@ def choice(flags, rows="words to use"):
         Prompt(text, ({"role": "user", "content": text},), [], {"wanted": value, "gold_answer": value, "task": "x"})
         for text, value in ROWS[rows]
     ]
-    config, line = with_anchor_for_free_text(opened(parse(AlignConfig, flags.split(), prog="")), prompts)
+    config = parse(AlignConfig, flags.split(), prog="")
+    decisions = decisions_for(config, Facts(reason_to_move_far=reason_to_move_far(config, prompts)))
+    config, line = with_decisions(config, decisions), next((one.reason for one in decisions.values()), None)
     return config.algorithm.kl_loss_coefficient, config.algorithm.kl_budget, line
 
 

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -18,12 +19,13 @@ from typing import Any
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.before.plan_config import STAGES
 from raft.core import distributed
+from raft.core._deciding import decided
 from raft.core.argument import with_flags, with_settings
 from raft.core.config import require
 from raft.core.origins import with_derived
 from raft.models.lora import needs_merged_copy
 from raft.models.pretrained import model_in, silence_libraries
-from raft.onpolicy._free_text import with_anchor_for_free_text
+from raft.onpolicy._free_text import reason_to_move_far
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
 from raft.planning._remedies import tried_remedies
@@ -117,9 +119,9 @@ def _with_open_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyCon
     """Plan for the most that the run may choose by itself: the longest responses, and all iterations."""
     prompts, held_out = prompts_of(config)
     config = with_budget_defaults(config, len(prompts), len(held_out))
-    config, _ = with_anchor_for_free_text(config, prompts)
+    config = decided(config, reason_to_move_far=partial(reason_to_move_far, config, prompts))
     longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out))
-    config = with_derived(config, prompt_max_length=max(config.sampling.prompt_max_length, longest))
+    config = decided(config, needed_by_prompts=max(config.sampling.prompt_max_length, longest))
     config = with_longest_responses(config, longest, on_gpu=machine.on_gpu)
     if chooses_response_limit(config):
         limit = config.sampling.output_max_length

@@ -11,6 +11,7 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.steps.steps_config import SampledModel
 from raft.core import json_file
 from raft.core._choices import KEY, as_recorded
+from raft.core._deciding import Default, derive
 from raft.core.argument import argument
 from raft.core.config import RunConfig, check_at_least, require
 from raft.core.errors import UserError
@@ -21,7 +22,7 @@ from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import load_yaml
 from raft.onpolicy._defaults import ANY_LENGTH as ANY_LENGTH
-from raft.onpolicy._defaults import EVALUATE, Default, derive
+from raft.onpolicy._defaults import EVALUATE
 from raft.onpolicy.config import AlignConfig, SamplingConfig
 from raft.onpolicy.rejection_config import GuidanceConfig
 from raft.onpolicy.task_file import _EVALUATED

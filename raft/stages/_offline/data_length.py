@@ -1,16 +1,16 @@
-"""Raise the default ``--max_length`` to what the data needs, within the model's context and the memory."""
+"""Measure the ``--max_length`` that the data needs, within the model's context and the memory."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
-from raft.core._open_defaults import is_open
+from raft.core._deciding import decided
 from raft.core.argument import with_flags
 from raft.core.errors import UserError
-from raft.core.origins import with_derived
 from raft.core.terminal import note
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
@@ -35,15 +35,17 @@ Encoder = Callable[..., Sequence[Any]]
 
 
 def with_length_of_data(config: Any, data: Dataset, machine: Machine | None = None) -> Any:
-    """Settle the limit of a new run, on all ranks. With ``--overlong drop``, the usual limit selects the rows."""
-    if not is_open(config, "max_length") or config.data.overlong == "drop":
-        return config
+    """Settle the limit of a new run, on all ranks."""
+    return decided(config, needed_by_rows=partial(_needed, config, data, machine))
+
+
+def _needed(config: Any, data: Dataset, machine: Machine | None) -> int:
     machines = distributed.all_gather(machine or this_machine(Path(), distributed.world_size()))
     machine, length = min(machines, key=lambda one: one.free), config.data.max_length
     if distributed.is_main():
         with distributed.alone():
             length = _choose(config, data, machine)
-    return with_derived(config, max_length=distributed.broadcast(length))
+    return int(distributed.broadcast(length))
 
 
 def _choose(config: Any, data: Dataset, machine: Machine) -> int:
@@ -55,10 +57,8 @@ def _choose(config: Any, data: Dataset, machine: Machine) -> int:
         length = wanted = needed_length(map(_num_tokens, encode(longest, max_length=LONGEST)), context)
     except UserError:  # loading and tokenising all rows report it
         return usual
-    while length > usual and not _fits(with_derived(config, max_length=length), longest, encode, machine):
+    while length > usual and not _fits(with_flags(config, {"max_length": length}), longest, encode, machine):
         length = UNIT * (2 * length // (3 * UNIT))
-    if length > usual:
-        note(f"--max_length: raised from {usual} to {length}, for the long rows of the data")
     if max(length, usual) < wanted:
         note(f"--max_length {wanted} would suit the data, but may not fit into the memory: see --dry_run")
     return max(length, usual)

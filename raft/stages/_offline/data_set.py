@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
 
 from raft.core import distributed
-from raft.core.origins import is_given, with_derived
+from raft.core._deciding import decided
 from raft.core.terminal import note, warn_once
 from raft.data import _seen
 from raft.data._kept_split import as_in_run
@@ -38,14 +39,7 @@ def context_of(config: Any) -> int:
 
 def within_context(config: Any, *, resumes: bool = False) -> Any:
     """Lower the default ``max_length`` to the context of the language model. A resumed run keeps its own."""
-    if is_given(config, "max_length") or resumes:
-        return config
-    context = context_of(config)
-    if config.data.max_length <= context:
-        return config
-    if distributed.is_main():
-        print(f"--max_length: lowered from {config.data.max_length} to {context}, the model's context")
-    return with_derived(config, max_length=context)
+    return config if resumes else decided(config, context=partial(context_of, config))
 
 
 def seen_in_run(

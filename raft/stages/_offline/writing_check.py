@@ -40,7 +40,7 @@ from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
 from raft.stages._offline.checks import TOO_LARGE, Checks
 from raft.stages._offline.general_texts import general_rows, perplexity_factor
-from raft.stages._sft.enough_steps import LONGEST_LABEL, SHORT, are_labels
+from raft.stages._sft.labels import LONGEST_LABEL, SHORT, are_labels
 
 NUM_EXAMPLES, NUM_DECODED, EXAMPLE_TOKENS = 3, 16, 32
 LEAST_ROWS, MOST_ROWS, SHARE = 24, 200, 1 / 10  # short responses that are checked, and their part of the trained rows

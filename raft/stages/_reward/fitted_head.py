@@ -18,8 +18,6 @@ from torch import nn
 
 from raft.core import distributed
 from raft.core._extras import is_known_to_all
-from raft.core._open_defaults import is_open
-from raft.core.origins import with_derived
 from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.engine import Engine
@@ -134,11 +132,6 @@ class FittedHead:
             self.engine.deepspeed.empty_partition_cache()  # DeepSpeed keeps gathered copies of small weights
         with full_weights([self.layer.weight], changed=True):
             self.layer.weight.data.copy_(weight)
-
-
-def with_default_head(config: RewardModelingConfig) -> RewardModelingConfig:
-    """Let a new run fit its head. The flag's declared default must stay, because stored runs are compared with it."""
-    return with_derived(config, score_head_init="fitted") if is_open(config, "score_head_init") else config
 
 
 def is_fitted(classifier: Any, config: RewardModelingConfig) -> bool:

@@ -7,7 +7,6 @@ predictions on one of them, with the KL of RAFT's anchor. The texts have no chat
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cached_property
@@ -19,12 +18,10 @@ import torch
 from raft.algorithms._anchored_loss import kl_loss, predictions, with_predictions
 from raft.core import distributed
 from raft.core._extras import extra, failing_together
-from raft.core._open_defaults import is_open
-from raft.core.origins import given_settings, with_derived
+from raft.core.origins import given_settings
 from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
@@ -32,12 +29,10 @@ from raft.engine.loop import rows_per_step
 from raft.engine.micro_batches import micro_batches
 from raft.engine.sums import Sums
 from raft.models.loading import max_context_length
-from raft.onpolicy._anchoring import SFT_COEFFICIENT
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
 from raft.stages._offline.checks import TOO_LARGE, fits_whole
 from raft.stages._offline.general_texts import Forgetting
-from raft.stages._sft.enough_steps import tuned_flags
 from raft.stages.sft_config import SFTConfig
 
 TOLERATED = 1.15  # factor on the perplexity of general text, up to which a run is plain SFT
@@ -47,15 +42,6 @@ STEPS_PER_TEXT, ROWS_PER_TEXT, USES_PER_TEXT = 2, 8, 2
 FIRST_LOOK = 4  # the step after which a run first measures its forgetting
 _WRITTEN_TOGETHER, _READ_TOGETHER = 64, 8
 _TOKENS, _SKETCHES, _START = "anchor/tokens", "anchor/sketches", "anchor/start"  # in the engine's snapshot
-
-
-def with_default_anchor(config: SFTConfig, rows: Sequence[Row]) -> SFTConfig:
-    """Give a new run the anchor, unless its user has set the rate or the steps, or its data has plain texts."""
-    if not is_open(config, "kl_loss_coefficient"):
-        return config
-    if tuned_flags(config) or any(row.kind == "text" for row in rows):
-        return config
-    return with_derived(config, kl_loss_coefficient=SFT_COEFFICIENT)
 
 
 @dataclass(frozen=True)

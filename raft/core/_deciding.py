@@ -1,0 +1,229 @@
+"""Decide a run's settings from a table of defaults, what the user gave, and what was measured.
+
+:func:`decide` is the only code that reads the rows. The parser calls it without any fact. A stage measures, and passes
+each fact to :func:`decided` as soon as it is known, because a later measurement needs the earlier settings::
+
+    config = decided(config, context=2048)
+
+A setting is *open* if no one has set it. The learning rate is the exception: a stage's ``main`` trains at the rate that
+its config shows, unless a command or a function of the API has opened it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import ChainMap
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, NamedTuple, TypeVar
+
+from raft.core.origins import Given, given_settings, with_derived
+from raft.core.resources import located, named
+
+C = TypeVar("C")
+RATE = "learning_rate"
+_PLACEHOLDERS: tuple[Any, ...] = ("auto", None, [])
+
+
+class Facts(dict[str, Any]):
+    """Measurements by name. One that is a function is taken when a row first reads it, on all ranks alike."""
+
+    def __getitem__(self, name: str) -> Any:
+        if callable(fact := super().__getitem__(name)):
+            self[name] = fact = fact()
+        return fact
+
+    def is_taken(self, name: str) -> bool:
+        """Whether a fact is known without measuring it."""
+        return not callable(self.get(name))
+
+
+class Flags(ChainMap[str, Any]):
+    """What a row can read: the chosen flags in ``maps[0]``, and then the defaults so far.
+
+    Attributes:
+        fixed: the flags that are not open. They include the defaults of a repeated run, which no one has chosen.
+    """
+
+    facts = Facts()
+    fixed: Collection[str] = ()
+
+
+@dataclass(frozen=True)
+class Derived:
+    """A condition or a value that follows from other flags, or from facts.
+
+    Attributes:
+        text: for the help and the manual. A condition completes "with ...".
+        reads: the flags on which it depends, separated by spaces. A repeated run decides again if one has changed.
+        facts: those that it needs, separated by spaces.
+    """
+
+    text: str
+    reads: str
+    function: Callable[[Flags], Any]
+    facts: str = ""
+
+
+@dataclass(frozen=True)
+class Default:
+    """The default of a flag if all conditions in ``when`` hold. Later rows override earlier ones.
+
+    Attributes:
+        why: for the manual.
+        says: makes the run's line from the flags and the new value.
+    """
+
+    flag: str
+    when: tuple[Derived, ...]
+    value: Any
+    why: str
+    says: Callable[[Flags, Any], str] | None = None
+
+    @property
+    def reads(self) -> set[str]:
+        """The flags on which the row depends."""
+        return {name for part in self._derived for name in part.reads.split()}
+
+    @property
+    def facts(self) -> set[str]:
+        """The measurements that the row needs."""
+        return {name for part in self._derived for name in part.facts.split()}
+
+    @property
+    def _derived(self) -> list[Derived]:
+        return [part for part in (*self.when, self.value) if isinstance(part, Derived)]
+
+    def follows(self, changed: set[str], flags: Flags) -> bool:
+        """Whether the row reads a changed flag, and none of its other conditions rules it out."""
+        others = (one for one in self.when if changed.isdisjoint(one.reads.split()) and not one.facts)
+        return not self.reads.isdisjoint(changed) and all(condition.function(flags) for condition in others)
+
+
+class Decision(NamedTuple):
+    """A setting, and the line that gives the run's reason for it; "" if it needs none."""
+
+    value: Any
+    reason: str
+
+
+def decide(
+    rows: Iterable[Default], given: Mapping[str, Any], shown: Mapping[str, Any], facts: Facts, fixed: Collection[str]
+) -> dict[str, Decision]:
+    """Apply the rows that need these facts. Without facts, apply those that follow from the given flags alone.
+
+    Args:
+        given: what the user chose.
+        shown: the values before these decisions. A config's groups have those of the rows without any condition.
+        fixed: the flags whose rows are skipped, so that nothing is measured for them.
+    """
+    decisions: dict[str, Decision] = {}
+    defaults: dict[str, Any] = {}
+    flags = Flags(dict(given), defaults, dict(shown))
+    flags.facts, flags.fixed = facts, fixed
+
+    @cache  # a condition may import the user's reward
+    def holds(condition: Derived) -> bool:
+        return bool(condition.function(flags))
+
+    for row in rows:
+        is_due = bool(row.facts) and row.facts <= facts.keys() if facts else bool(row.when) and not row.facts
+        if is_due and row.flag not in fixed and all(map(holds, row.when)):
+            value = row.value.function(flags) if isinstance(row.value, Derived) else row.value
+            decisions[row.flag] = Decision(value, row.says(flags, value) if row.says else "")
+            if not facts:  # a measured row builds on the usual value, and not on another measured one
+                defaults[row.flag] = value
+    return decisions
+
+
+def derive(rows: Iterable[Default], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults that follow from the given flags."""
+    return {flag: decision.value for flag, decision in decide(rows, given, {}, Facts(), ()).items()}
+
+
+def usual(rows: Iterable[Default]) -> dict[str, Any]:
+    """Return the defaults that have no condition, for the groups of a config."""
+    return {row.flag: row.value for row in rows if not row.when and not isinstance(row.value, Derived)}
+
+
+def default_in(run: Mapping[str, Any], rows: Sequence[Default], flag: str, declared: Any) -> Any:
+    """Return what a run with these flags gets if it omits ``flag``, or the description of a measured value."""
+    given = {name: value for name, value in run.items() if name != flag}
+    flags = Flags(given, derive(rows, given))
+    for row in reversed(rows):
+        if row.flag == flag and all(not condition.facts and condition.function(flags) for condition in row.when):
+            value = flags.get(flag, row.value)
+            return row.value.text if row.facts or isinstance(value, Derived) else value
+    return declared
+
+
+# ------------------------------------------------------------------ the same for a config
+
+
+def decisions_for(config: Any, facts: Facts, *, as_if_open: Collection[str] = ()) -> dict[str, Decision]:
+    """Decide the open settings of a config that follow from these facts."""
+    shown, rows = settings_of(config), getattr(config, "defaults", ())
+    fixed = {row.flag for row in rows if row.flag not in as_if_open and not is_open(config, row.flag)}
+    return decide(rows, choices_in(config), shown, facts, fixed) if facts else {}
+
+
+def with_decisions(config: C, decisions: Mapping[str, Decision]) -> C:
+    """Return the config with these settings, which remain defaults."""
+    return with_derived(config, **{flag: decision.value for flag, decision in decisions.items()})
+
+
+def decided(config: C, **facts: Any) -> C:
+    """Return the config with the settings that follow from these facts, and print their reasons on rank 0."""
+    decisions = decisions_for(config, Facts(facts))
+    for reason in dict.fromkeys(decision.reason for decision in decisions.values()):
+        if reason and os.environ.get("RANK", "0") == "0":
+            print(reason)
+    return with_decisions(config, decisions)
+
+
+def with_defaults(config: Any, recorded: Mapping[str, Any], **facts: Any) -> Any:
+    """Give a config that a program has built the defaults that the parser derives. A resumed run keeps its own."""
+    given, choices, shown = given_settings(config), choices_in(config), settings_of(config)
+    if not is_open(config, RATE):
+        choices[RATE] = shown[RATE]
+    derived = config.defaults_for(choices) if hasattr(config, "defaults_for") else {}
+    derived |= {flag: decision.value for flag, decision in decisions_for(config, Facts(facts)).items()}
+    new = {flag: value for flag, value in derived.items() if flag not in (*given, RATE) and value != named(shown[flag])}
+    if recorded:
+        new = {flag: value for flag, value in recorded.items() if flag in new}
+    return with_derived(config, **{flag: located(value) for flag, value in new.items()})
+
+
+def settings_of(config: Any) -> dict[str, Any]:
+    """Return the value of each flag."""
+    return {name: value for group in vars(config).values() for name, value in vars(group).items()}
+
+
+def choices_in(config: Any) -> Given:
+    """Return the settings that someone chose, for this run or for the stored one that it comes from."""
+    given = given_settings(config)
+    return given.only(given.is_choice)
+
+
+def is_open(config: Any, flag: str) -> bool:
+    """Whether a run may replace the value of a flag. A placeholder, as in ``--reward_dtype auto``, is always open."""
+    group = next((group for group in vars(config).values() if flag in vars(group)), None)
+    if group is None:
+        return False
+    if getattr(group, flag) in _PLACEHOLDERS:
+        return True
+    return Given._sources_of(group).get(flag, "default") == ("open" if flag == RATE else "default")
+
+
+def opened(config: C) -> C:
+    """Open the default rate of a config that a command has just parsed for itself."""
+    for group in vars(config).values():
+        if RATE in vars(group) and Given._sources_of(group).get(RATE, "default") == "default":
+            Given._sources_of(group)[RATE] = "open"
+    return config
+
+
+def is_searched(given: Given, flag: str = RATE) -> bool:
+    """Whether a default rate is only the start of a search, and was not fitted to the model as in 1.4.0."""
+    return given._source(flag) == "searched"
