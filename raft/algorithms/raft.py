@@ -11,7 +11,7 @@ This code deviates from the paper in six ways. The optimizer and the learning-ra
 iteration to the next. Held-out responses have a temperature of their own. The loss can have that of the samples: see
 ``raft.data.tokens._sampled``. Without ``--learning_rate``, the run chooses its rate: see ``raft.onpolicy.step_size``.
 With a learned reward or a checker of free text, an anchor holds the policy back: see ``raft.functional._anchor``.
-With a checker, unsolved prompts get a second try: see ``raft.onpolicy._second_try``.
+With a checker, unsolved prompts may get a second try: see ``raft.onpolicy._second_try``.
 
     raft align --collection_strategy local --num_samples_per_prompt 8
 """
@@ -39,6 +39,7 @@ from raft.engine.losses import next_token_loss
 from raft.functional import selection
 from raft.functional.step_size import selection_kl
 from raft.models.dropout import disable_dropout
+from raft.onpolicy._written import ranking_of
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.rounds import max_samples
@@ -126,7 +127,7 @@ def select(config: RaftConfig, samples: Sequence[Sample], generator: np.random.G
         keys = [(sample.prompt_index, sample.text) for sample in samples]
     return selection.select(
         config.collection_strategy,
-        rewards_of(samples),
+        ranking_of(samples),
         [sample.prompt_index for sample in samples],
         config.raft_batch_size * config.num_kept,
         generator,

@@ -89,6 +89,8 @@ class Since(Enum):
     STUCK_RESPONSES = 9, "responses that are stuck on one symbol or word keep a model out of best/"
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
     PATIENT_SEARCH = 11, "only a whole iteration, or a step beyond the limit, ends the search for a rate"
+    COMMON_TEXT = 11, "the second try compares prompts without their common text, whose words still count elsewhere"
+    WRITTEN_FIRST = 11, "a correct response that the user has written ranks above the samples, also as an example"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""

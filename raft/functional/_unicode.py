@@ -28,6 +28,7 @@ _UNSPACED_LETTER = regex.compile(rf"(?V1){_UNSPACED}")
 _IDEOGRAPH = regex.compile(r"\p{Ideographic}")
 _OTHER_WIDTH = regex.compile(r"[\p{Decomposition_Type=Wide}\p{Decomposition_Type=Narrow}]+")
 _BOUNDARY = regex.compile(rf"(?V1)(?!{_MARK})(?:(?<![{_SPACED}_]{_MARK}{{0,9}})|(?![{_SPACED}_]))")
+_END_OF_CLAUSE = regex.compile(r"(?V1)\n|[\p{Terminal_Punctuation}--\p{ASCII}]|[.,:;!?](?![0-9A-Za-z])")
 _TURKIC = str.maketrans("Iİ", "ıi")
 
 
@@ -61,6 +62,11 @@ def words_of(text: str) -> list[str]:
 def alphanumeric_runs(text: str) -> list[str]:
     """List the words of a text as ``\\w+`` counts them in English: ``don't`` is two, and ``snake_case`` is one."""
     return list(_ALPHANUMERIC.findall(text))
+
+
+def clauses_of(text: str) -> list[str]:
+    """Split a text at line breaks, and at punctuation such as commas and full stops. ``1,000.5`` stays whole."""
+    return list(_END_OF_CLAUSE.split(text))
 
 
 def spaced(text: str) -> str:

@@ -13,6 +13,7 @@ The state changes only after an iteration's training, so a run that resumes insi
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass, replace
@@ -24,7 +25,7 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message, assistant
 from raft.data.split import spread
-from raft.functional._resemblance import Words, boilerplate, typical_resemblance
+from raft.functional._resemblance import CommonText, Words, typical_resemblance
 from raft.onpolicy._solutions import (
     MAX_EXAMPLE_TOKENS,
     Solution,
@@ -33,8 +34,8 @@ from raft.onpolicy._solutions import (
     key_of,
     setting_of,
     shows_thoughts,
+    text_in,
     with_new_solutions,
-    words_in,
 )
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.progress import Progress
@@ -50,6 +51,8 @@ _ENOUGH_TRIES = 16  # prompts, to judge whether it pays
 _WORTH = 2  # a prompt that only the examples solve teaches more than one that the model solves now and then
 _TRAINING_COST = 3  # of a token, as a multiple of reading it
 _PAUSE = 4  # a pause lasts until the run has this many times its iterations
+_SETTING = "the same system message and tools"
+_DO_NOT_FIT = f"no example fits before its prompt. Examples may add {MAX_EXAMPLE_TOKENS:,} tokens, within the context"
 
 
 def may_have_second_try(config: OnPolicyConfig) -> bool:
@@ -59,13 +62,16 @@ def may_have_second_try(config: OnPolicyConfig) -> bool:
     return has_checker(vars(config.reward))
 
 
-def has_second_try(config: AlignConfig, rewards: Rewards) -> bool:
-    """Whether the flags and the rewards allow a second try. Raise UserError if a run must have it, and cannot."""
+def reason_against_second_try(config: AlignConfig, rewards: Rewards) -> str | None:
+    """Say why the flags or the rewards rule a second try out. Raise UserError if a run must have it, and cannot."""
     if config.pool.second_try == "false":
-        return False
-    objection = _objection_of_flags(config) or _objection_of_rewards(rewards)
+        return "--second_try is false"
+    objection = _objection_of_flags(config) or _objection_of_rewards(rewards)  # "got X, expected Y"
     require(not objection or config.pool.second_try == "auto", f"--second_try true: {objection}.")
-    return not objection
+    if objection is None:
+        return None
+    found, _, _ = objection.removeprefix("got ").partition(", expected ")
+    return f"it does not work with {found}"
 
 
 def _objection_of_rewards(rewards: Rewards) -> str | None:
@@ -133,6 +139,7 @@ class SecondTry:
     Args:
         guide: the user's own help while sampling, which stays.
         room: the most tokens that the policy's context has for a prompt.
+        common_text: finds the text that the prompts have in common.
     """
 
     def __init__(
@@ -144,41 +151,80 @@ class SecondTry:
         prompts: Sequence[Prompt],
         held_out: Sequence[Prompt],
         room: int,
+        common_text: type[CommonText],
     ) -> None:
         self._config, self._progress, self._template, self._guide, self._room = config, progress, template, guide, room
         distinct = {key_of(prompt): prompt for prompt in spread(prompts, _NUM_COMPARED)}
-        texts = [words_in(prompt.messages) for prompt in distinct.values()]
-        ignored, settings = boilerplate(texts), map(setting_of, distinct.values())
-        in_their_settings = zip(settings, (words - ignored for words in texts), strict=True)
-        self._resemblance = typical_resemblance([_marked(words, setting) for setting, words in in_their_settings])
-        self._index = SolutionIndex(ignored)
+        texts = [text_in(prompt.messages) for prompt in distinct.values()]
+        common, settings = common_text(texts), map(setting_of, distinct.values())
+        words = [common.wording(text).own for text in texts]
+        self._resemblance = typical_resemblance([*map(_marked, words, settings)])
+        self._has_own_words = 2 * sum(map(bool, words)) > len(words)
+        self._num_prompts, self._num_alone = _count_alone(prompts)
+        self._index = SolutionIndex(common)
         self._num_shared = _common_length([prompt.tokens for prompt in distinct.values()])
         self._shows_thoughts = shows_thoughts(template)
         self._held_out = {*map(key_of, held_out)}
         self._is_forced = config.pool.second_try == "true"
         self._longest = max(len(prompt.tokens) for prompt in prompts)
+        self._has_explained = False
+        self._lack = ""  # why the iteration's unsolved prompts have no examples
 
     def reason_against(self, rewards: Rewards) -> str | None:
         """Say why the run should do without it. The whole task decides, as a new kind is far from solved ones."""
+        if self._num_alone == self._num_prompts:
+            return f"no two prompts have {_SETTING}, as a prompt and its examples must"
         if self._is_forced:
             return None
+        reason = self._reason_to_skip(rewards)
+        return reason and f"{reason}. --second_try true forces it"
+
+    def _reason_to_skip(self, rewards: Rewards) -> str | None:
         if paid := next((named.name for named in rewards.sources if named.source.is_paid), None):
             return f"the scores of {paid} may cost money"
-        if self._resemblance < _ALIKE:
-            return "few prompts have most of their words in common with another, apart from numbers and their template"
-        return None
+        if self._resemblance >= _ALIKE:
+            return None
+        if 2 * self._num_alone >= self._num_prompts:
+            return f"few prompts have {_SETTING} as another, as a prompt and its examples must"
+        if not self._has_own_words:
+            return "the prompts differ in little but their numbers, so examples would show nothing new"
+        return (
+            "the prompts are too different to be examples for each other (apart from common instructions, a typical "
+            f"one shares {int(100 * self._resemblance)}% of its words with the nearest one, and needs {_ALIKE:.0%})"
+        )
+
+    @property
+    def announcement(self) -> str:
+        """The line with which a run starts, if it has the second try."""
+        line = "second try: unsolved prompts are sampled again, after the run's own solutions to similar ones"
+        if self._num_alone:
+            line += f". {self._num_alone} of {self._num_prompts} prompts get none, because no other has {_SETTING}"
+        return line
 
     def prompts(self, samples: Sequence[Sample]) -> dict[int, Helped]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
-        unsolved = _unsolved(samples)
-        if not unsolved or self._progress.iteration <= self._record.paused_until:
+        unsolved, self._lack = _unsolved(samples), ""
+        if not unsolved:
+            return {}
+        if self._progress.iteration <= (until := self._record.paused_until):
+            self._lack = f"it solved too few prompts for its work, and is paused until iteration {until + 1}"
             return {}
         self._index.hold([solution for solution in self._solutions(samples) if solution.key not in self._held_out])
+        examples = {number: self._index.examples_for(prompt) for number, prompt in unsolved.items()}
         chosen = {}
         for number, prompt in unsolved.items():
-            if helped := self._helped(prompt, self._index.examples_for(prompt)):
+            if helped := self._helped(prompt, examples[number]):
                 chosen[number] = helped
+        if not chosen:
+            self._lack = _DO_NOT_FIT if any(examples.values()) else self._reason_for_no_examples(samples)
         return chosen
+
+    def _reason_for_no_examples(self, samples: Sequence[Sample]) -> str:
+        if any(solution.key not in self._held_out for solution in self._solutions(samples)):
+            return f"no other solved prompt has {_SETTING} as an unsolved one"
+        if _solved(samples):
+            return "the correct responses so far are too long or incomplete, and cannot be examples"
+        return "the run has no correct response yet to show as an example"
 
     def batch_size(self, prompts: Iterable[Prompt]) -> int:
         """Count the responses to these prompts whose KV cache is no larger than the planned one of the first round."""
@@ -193,13 +239,22 @@ class SecondTry:
         self._progress.memory[_SOLUTIONS] = [vars(solution) for solution in self._solutions(samples)]
         latest = self._record_of(samples)
         if not latest.num_tried:
-            return {}, ""
+            return {}, self._explanation()
         metrics = {"second_try/num_prompts": latest.num_tried, "second_try/num_solved": latest.num_solved}
         if self._is_forced:
             return metrics, ""
         record, line = self._judged(replace(self._record, paused_until=0).plus(latest))
         self._progress.memory[_RECORD] = vars(record)
+        if line:
+            self._has_explained = True
         return metrics, line
+
+    def _explanation(self) -> str:
+        """Say why the unsolved prompts got no second try, the first time that this happens."""
+        if self._has_explained or not self._lack:
+            return ""
+        self._has_explained = True
+        return f"no second try in iteration {self._progress.iteration}, because {self._lack}"
 
     def _judged(self, record: _Record) -> tuple[_Record, str]:
         """Start a new record once this one can tell. Pauses grow with the run, so new trials cost little."""
@@ -269,6 +324,12 @@ def _unsolved(samples: Sequence[Sample]) -> dict[int, Prompt]:
     """Find the prompts that have a wrong response, and no correct one from any source."""
     wrong = {sample.prompt_index: sample.prompt for sample in samples if sample.correct is False}
     return {number: wrong[number] for number in sorted(wrong.keys() - _solved(samples))}
+
+
+def _count_alone(prompts: Sequence[Prompt]) -> tuple[int, int]:
+    """Count the distinct prompts, and those of them for which no other one can be an example."""
+    sizes = Counter({key_of(prompt): setting_of(prompt) for prompt in prompts}.values())
+    return sizes.total(), sum(size == 1 for size in sizes.values())
 
 
 def _marked(words: Words, setting: str) -> Words:

@@ -14,7 +14,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import read, with_thoughts
 from raft.data.chat.tool_calls import schemas_of, with_calls
 from raft.data.dialogues import PREFILL, Message, assistant, user
-from raft.functional._resemblance import WordIndex, Words, distinct_words, resemblance
+from raft.functional._resemblance import CommonText, Wording, WordingIndex, Words, distinct_words, resemblance
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
@@ -35,6 +35,7 @@ class Solution:
         key: see :func:`key_of`.
         setting: see :func:`setting_of`.
         turns: the other messages of the prompt.
+        is_written: whether the user wrote the answer.
     """
 
     prompt_id: str
@@ -42,6 +43,7 @@ class Solution:
     setting: str
     turns: Sequence[Message]
     answer: str
+    is_written: bool = False
 
 
 def key_of(prompt: Prompt) -> str:
@@ -49,9 +51,9 @@ def key_of(prompt: Prompt) -> str:
     return digest([prompt.messages])
 
 
-def words_in(messages: Iterable[Message]) -> Words:
-    """List the words of a prompt, without those of its system message."""
-    return distinct_words("\n".join(message["content"] for message in messages if message["role"] != "system"))
+def text_in(messages: Iterable[Message]) -> str:
+    """Join the messages of a prompt, without its system message."""
+    return "\n".join(message["content"] for message in messages if message["role"] != "system")
 
 
 def is_solution(sample: Sample) -> bool:
@@ -70,19 +72,24 @@ def shows_thoughts(template: ConversationTemplate) -> bool:
 def with_new_solutions(
     stored: Sequence[Mapping[str, Any]], samples: Sequence[Sample], *, keeps_thoughts: bool
 ) -> list[Solution]:
-    """Add the best correct response to each prompt of an iteration, and keep the latest ``MAX_SOLUTIONS``."""
+    """Add the best correct response to each prompt of an iteration, and keep the latest ``MAX_SOLUTIONS``.
+
+    Those that the user has written come last, so that they stay in a full store, and win a tie between examples.
+    """
     solutions = {fields["key"]: Solution(**fields) for fields in stored}
     best: dict[int, Sample] = {}
     for sample in filter(_can_be_example, samples):
         rival = best.setdefault(sample.prompt_index, sample)
-        if (sample.reward or 0.0) > (rival.reward or 0.0):
+        if (sample.is_written, sample.reward or 0.0) > (rival.is_written, rival.reward or 0.0):
             best[sample.prompt_index] = sample
     for sample in best.values():
         solution = _solution_of(sample, _as_example(sample, keeps_thoughts))
+        if solutions.get(solution.key, solution).is_written and not solution.is_written:
+            continue
         if len(solution.answer) + sum(len(turn["content"]) for turn in solution.turns) <= _MAX_CHARACTERS:
             solutions.pop(solution.key, None)
             solutions[solution.key] = solution
-    return [*solutions.values()][-MAX_SOLUTIONS:]
+    return sorted(solutions.values(), key=lambda solution: solution.is_written)[-MAX_SOLUTIONS:]
 
 
 def _can_be_example(sample: Sample) -> bool:
@@ -106,7 +113,7 @@ def _whole_response(sample: Sample) -> str:
 def _solution_of(sample: Sample, answer: str) -> Solution:
     prompt = sample.prompt
     turns = [{"role": turn["role"], "content": turn["content"]} for turn in prompt.messages if turn["role"] != "system"]
-    return Solution(prompt.prompt_id, key_of(prompt), setting_of(prompt), turns, answer)
+    return Solution(prompt.prompt_id, key_of(prompt), setting_of(prompt), turns, answer, sample.is_written)
 
 
 def setting_of(prompt: Prompt) -> str:
@@ -119,24 +126,24 @@ class SolutionIndex:
     """Solutions by the words of their prompts.
 
     Args:
-        ignored: words that do not make two prompts similar.
+        common: the text that does not make two prompts similar.
     """
 
-    def __init__(self, ignored: Words) -> None:
-        self._ignored = ignored
-        self._words: dict[str, Words] = {}
+    def __init__(self, common: CommonText) -> None:
+        self._common = common
+        self._words: dict[str, Wording] = {}
         self._by_setting: dict[str, list[Solution]] = {}
-        self._indexes: dict[str, WordIndex] = {}
+        self._indexes: dict[str, WordingIndex] = {}
 
     def hold(self, solutions: Sequence[Solution]) -> None:
         """Index these solutions in place of the earlier ones. Only new prompts are split into words."""
         known = self._words
-        self._words = {one.key: known.get(one.key) or words_in(one.turns) - self._ignored for one in solutions}
+        self._words = {one.key: known.get(one.key) or self._common.wording(text_in(one.turns)) for one in solutions}
         self._by_setting = defaultdict(list)
         for solution in solutions:
             self._by_setting[solution.setting].append(solution)
         self._indexes = {
-            setting: WordIndex([self._words[solution.key] for solution in some])
+            setting: WordingIndex([self._words[solution.key] for solution in some])
             for setting, some in self._by_setting.items()
         }
 
@@ -145,8 +152,8 @@ class SolutionIndex:
         setting, key = setting_of(prompt), key_of(prompt)
         if setting not in self._indexes:
             return []
-        found = self._indexes[setting].nearest(words_in(prompt.messages) - self._ignored, _NUM_NEAREST)
-        nearest = (self._by_setting[setting][place] for place, _ in found)
+        found = self._indexes[setting].nearest(self._common.wording(text_in(prompt.messages)), _NUM_NEAREST)
+        nearest = (self._by_setting[setting][place] for place in found)
         different, repeating, answers = list[Solution](), list[Solution](), list[Words]()
         for solution in (solution for solution in nearest if solution.key != key):
             answer = distinct_words(solution.answer)

@@ -19,7 +19,7 @@ from raft.onpolicy._unsolved import reason_of
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samplers.interface import Draw, Sampler, text_samples
-from raft.rollout.samples import Sample
+from raft.rollout.samples import Sample, rewards_of
 from raft.runs.provenance import digest
 
 _COLUMNS = ("prompt", "response")
@@ -31,14 +31,18 @@ _Key = tuple[str, tuple[str, ...]]  # the system message, and the other messages
 class WrittenResponses(Sampler):
     """A file whose rows have a ``prompt``, as messages or as a text, and a ``response``. Blank responses are skipped.
 
+    Args:
+        held_out: the run's held-out prompts, which the file must not teach.
+
     Attributes:
         responses: the place in the file and the text of each response, by its prompt.
     """
 
     is_recorded = True
 
-    def __init__(self, path: str, flag: str, encoding: str | None = None) -> None:
+    def __init__(self, path: str, flag: str, encoding: str | None = None, held_out: Sequence[Prompt] = ()) -> None:
         self.where = f"{flag} {path}"
+        self._held_out = {key for prompt in held_out for key in _keys_of(prompt)}
         self.responses: dict[_Key, list[tuple[str, str]]] = defaultdict(list)
         if not os.path.isfile(path):
             raise UserError(f"{self.where}: file not found.")
@@ -58,12 +62,16 @@ class WrittenResponses(Sampler):
     def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
         """Count the most responses to one prompt. Report the rows whose prompt the run does not train on."""
         known = {key for prompt in prompts for key in _keys_of(prompt)}
-        unknown = [found[0][0] for key, found in self.responses.items() if key not in known]
+        unused = {key: found[0][0] for key, found in self.responses.items() if key not in known}
+        held_out = [source for key, source in unused.items() if key in self._held_out]
+        unknown = [source for key, source in unused.items() if key not in self._held_out]
         expected = "a training prompt of --dataset_path, word for word, as unsolved.jsonl has it"
-        if len(unknown) == len(self.responses):
-            raise UserError(f"{self.where}: {unknown[0]}: found an unknown prompt, expected {expected}.")
-        if unknown:
-            warn_once(f"{self.where}: ignoring {', '.join(unknown[:10])} ({len(unknown)} in all): expected {expected}")
+        if len(unused) == len(self.responses):
+            fault = f"{unknown[0]}: found an unknown prompt" if unknown else f"{held_out[0]}: found a held-out prompt"
+            raise UserError(f"{self.where}: {fault}, expected {expected}.")
+        for sources, reason in ((unknown, f"expected {expected}"), (held_out, "held-out prompts are never trained on")):
+            if sources:
+                warn_once(f"{self.where}: ignoring {', '.join(sources[:10])} ({len(sources)} in all): {reason}")
         return max(len(self._to(prompt)) for prompt in prompts)
 
     def answers(self, prompt: Prompt) -> bool:
@@ -94,6 +102,17 @@ def answered_first(prompts: Sequence[Prompt], samplers: Iterable[Sampler], seed:
     drawn = sorted((prompts[place] for place in places), key=lambda one: not any(file.answers(one) for file in files))
     by_place = dict(zip(places, drawn, strict=True))
     return [by_place[place] for place in range(len(prompts))]
+
+
+def ranking_of(samples: Sequence[Sample]) -> list[float]:
+    """Return the values to select by: the rewards, but the user's correct responses rank above all others.
+
+    A checker cannot tell a lucky guess from a solution, and a penalty on length even prefers the guess.
+    """
+    rewards = [sample.reward for sample in samples if sample.reward is not None]
+    lead = 1 + max(rewards, default=0.0) - min(rewards, default=0.0)
+    pairs = zip(samples, rewards_of(samples), strict=True)
+    return [reward + lead if sample.is_written and sample.correct else reward for sample, reward in pairs]
 
 
 def _cells(row: object, source: str, *, is_json: bool) -> tuple[object, str]:

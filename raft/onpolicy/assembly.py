@@ -16,7 +16,7 @@ from raft.environments.episodes import acting
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.onpolicy import earlier
-from raft.onpolicy._second_try import SecondTry, has_second_try
+from raft.onpolicy._second_try import SecondTry, reason_against_second_try
 from raft.onpolicy._unseen import SeenInRun
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.candidates import Candidates
@@ -157,13 +157,22 @@ def _phases(loaded: Loaded, kind: type[Phases], template: ConversationTemplate) 
 
 
 def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTemplate) -> SecondTry | None:
-    if not (isinstance(config, AlignConfig) and has_second_try(config, loaded.rewards)):
+    """Build the second try. A run of RAFT with a checker says that it has one, or why it has none."""
+    if not isinstance(config, AlignConfig):
+        return None
+    if reason := reason_against_second_try(config, loaded.rewards):
+        if config.needs.pool and loaded.rewards.checkers:
+            _announce(f"no second try, because {reason}")
         return None
     room = max_context_length(loaded.engines["policy"].module.config) - config.sampling.output_max_length
-    second_try = SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)
-    line = "second try: unsolved prompts are sampled again, after the run's own solutions to similar ones"
-    if reason := second_try.reason_against(loaded.rewards):
-        line = f"no second try, because {reason}. --second_try true forces it"
+    second_try = SecondTry(
+        config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room, earlier.parts().common
+    )
+    reason = second_try.reason_against(loaded.rewards)
+    _announce(f"no second try, because {reason}" if reason else second_try.announcement)
+    return None if reason else second_try
+
+
+def _announce(line: str) -> None:
     if distributed.is_main():
         print(line)
-    return None if reason else second_try

@@ -149,7 +149,11 @@ def _encode_answer(messages: Sequence[Message], answer: Message, template: Conve
 
 
 def load_candidates(
-    config: OnPolicyConfig, prompts: Sequence[Prompt], template: ConversationTemplate, agent: Agent | None
+    config: OnPolicyConfig,
+    prompts: Sequence[Prompt],
+    template: ConversationTemplate,
+    agent: Agent | None,
+    held_out: Sequence[Prompt] = (),
 ) -> list[Candidates]:
     """Load the sources of ``--candidates``; raise UserError if one does not exist."""
     if not isinstance(config, AlignConfig):
@@ -161,7 +165,7 @@ def load_candidates(
         require(name != POLICY and name not in sources, f"{FLAG}: the name {name} is taken; write NAME={target}.")
         if names_file(target):
             require(agent is None, f"{FLAG}: got a file with tools or an environment, expected column:NAME.")
-            sampler: Sampler = WrittenResponses(target, FLAG, config.reading.encoding)
+            sampler: Sampler = WrittenResponses(target, FLAG, config.reading.encoding, held_out)
         else:
             sampler = load_sampler(target, FLAG, options)
         sources[name] = Candidates(

@@ -237,8 +237,14 @@ class Collector:
             draw = Draw(config.run.seed, "sampling", self.progress.iteration, first_id)
             with self.progress.timed("sampling"):
                 responses = source.sample(prompts, config.sampling.for_training(), draw)
-                candidates += renumbered(responses, numbers)
+            if isinstance(source.sampler, WrittenResponses):
+                self._mark_as_written(responses)
+            candidates += renumbered(responses, numbers)
         return candidates
+
+    def _mark_as_written(self, responses: Sequence[Sample]) -> None:
+        for sample in responses:
+            sample.is_written = True
 
     def score(self, phase: Phase, samples: Sequence[Sample]) -> None:
         """Set the reward of each sample of a round: combine its scores, subtract penalties, and apply discard rules."""

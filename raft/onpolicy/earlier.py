@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from raft.core.versions import Since
+from raft.functional._resemblance import CommonText, Wording, boilerplate, distinct_words
 from raft.models.movement import record_of, rounding_kl
 from raft.onpolicy._rate_search import RateSearch
 from raft.onpolicy.collecting import Collector
@@ -36,6 +37,7 @@ class Parts:
         max_characters: of the held-out responses whose diversity is measured, which ``best/`` may depend on.
         compares_best: whether a model that the comparison calls worse is kept out of ``best/``.
         records_learned: whether the run records which of its sources are learned.
+        common: finds the text that the second try ignores when it compares prompts.
     """
 
     schedule: type[Schedule] = Schedule
@@ -50,6 +52,7 @@ class Parts:
     step_size: type[StepSize] = RateSearch
     compares_best: bool = True
     records_learned: bool = True
+    common: type[CommonText] = CommonText
 
 
 def _spaces_evaluations() -> bool:
@@ -62,13 +65,20 @@ def _step_control() -> type[StepSize]:
     return _Format10Search if Since.BOUNDED_STEPS.applies() else _Format6StepSize
 
 
+def _collector() -> type[Collector]:
+    if Since.WRITTEN_FIRST.applies():
+        return Collector
+    return _Format10Collector if Since.RANKED_CUT_OFF.applies() else _Format6Collector
+
+
 def parts() -> Parts:
     """Translate the format of the run."""
     latest = Parts(
         step_size=_step_control(),
-        collector=Collector if Since.RANKED_CUT_OFF.applies() else _Format6Collector,
+        collector=_collector(),
         compares_best=Since.USABLE_BEST.applies(),
         records_learned=Since.DECLARED_REWARDS.applies(),
+        common=CommonText if Since.COMMON_TEXT.applies() else _Format10CommonText,
     )
     if Since.BOUNDED_DIVERSITY.applies():
         return latest
@@ -103,11 +113,28 @@ class _PhasesFromTheStart(Phases):
         return self.progress.iteration - 1
 
 
-class _Format6Collector(Collector):
+class _Format10Collector(Collector):
+    """Treats the responses that the user has written like any other candidates."""
+
+    def _mark_as_written(self, responses: Sequence[Sample]) -> None:
+        pass
+
+
+class _Format6Collector(_Format10Collector):
     """Never takes back the discarding of a response that was cut off."""
 
     def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         pass
+
+
+class _Format10CommonText(CommonText):
+    """Ignores the words that nearly all prompts have, wherever they occur."""
+
+    def __init__(self, texts: Sequence[str]) -> None:
+        self._ignored = boilerplate([*map(distinct_words, texts)])
+
+    def wording(self, text: str) -> Wording:
+        return Wording(distinct_words(text) - self._ignored)
 
 
 class _Format10Search(RateSearch):

@@ -112,7 +112,7 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     benchmarks = Benchmarks(config, template)
     adopt_template(template, (prompt.messages for prompt in prompts), directory)
     guide, num_guiding = load_guide(config, prompts, template)
-    candidates = load_candidates(config, prompts, template, agent)
+    candidates = load_candidates(config, prompts, template, agent, held_out)
     prompts = answered_first(prompts, (source.sampler for source in candidates), config.run.seed)
     inputs = _Inputs(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, (), seen)
     return config, inputs

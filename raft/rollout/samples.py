@@ -119,6 +119,7 @@ class Sample:
         aborted: why it could not be continued or encoded, as ``cause: details``. It then counts as cut off.
         example_ids: in a second try, the IDs of the prompts whose solutions stood before its own prompt.
         called_in_tokens: the calls that its model's tokens have, if there are any. The text may lack a part of them.
+        is_written: whether the user wrote it, in a file of ``--candidates``.
     """
 
     sample_id: int
@@ -148,6 +149,7 @@ class Sample:
     judge_reasons: dict[str, str] = field(default_factory=dict)
     example_ids: tuple[str, ...] = ()
     called_in_tokens: Called | None = None
+    is_written: bool = False
 
     @property
     def reading(self) -> Reading:

@@ -1,6 +1,7 @@
 """Unsolved prompts get a second try after the run's own solutions, where that pays."""
 
 import json
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -12,7 +13,7 @@ from transformers import AutoTokenizer
 
 from benchmarks.same_run import differences
 from raft.cli import main as cli
-from raft.functional._resemblance import WordIndex, distinct_words, resemblance
+from raft.functional._resemblance import CommonText, WordIndex, distinct_words, resemblance
 from raft.onpolicy._solutions import MAX_SOLUTIONS, SolutionIndex, with_new_solutions
 from raft.reports.page.texts import text_of
 from raft.rollout.prompts import Prompt
@@ -43,6 +44,10 @@ rarely.correct_score = 1
 async def paid(responses, kind):
     return never(responses, kind)
 
+def written(responses, kind):
+    return [text == "written" for text in responses]
+
+written.correct_score = 1
 lucky.correct_score = never.correct_score = with_help.correct_score = paid.correct_score = 1
 
 def length(responses):
@@ -84,6 +89,17 @@ def tries(name, iteration=1):
 
 def counts(name):
     return [row.get("second_try/num_prompts", 0) for row in rows_of(Path(name, "run"), "samples/num")]
+
+
+def reason(capsys):
+    """The only line that says why a run has no second try."""
+    (line,) = (line for line in capsys.readouterr().out.splitlines() if "no second try" in line)
+    return line
+
+
+def as_of_1_4(name):
+    file = Path(name, "run/environment.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 10, "rules": 10}))
 
 
 @pytest.fixture
@@ -164,15 +180,147 @@ def test_prompts_that_are_unlike_each_other_get_none_unless_it_is_forced(command
     rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
     write_jsonl(Path("rows.jsonl"), rows)
     assert cli.main(command("auto", f"{SMALL} --num_raft_iteration 1", "never")) == 0
-    assert "no second try, because few prompts have most of their words in common" in capsys.readouterr().out
+    assert "because the prompts are too different to be examples for each other" in reason(capsys)
     assert cli.main(command("forced", f"{SMALL} --num_raft_iteration 1 --second_try true", "never")) == 0
     assert (counts("auto"), counts("forced")) == ([0], [12])
 
 
-def test_prompts_with_a_system_message_each_are_unlike_each_other(command, capsys):
-    write_jsonl(Path("rows.jsonl"), [row | {"system": row["prompt"]} for row in read_jsonl(Path("rows.jsonl"))])
-    assert cli.main(command("own", f"{SMALL} --num_raft_iteration 1", "never")) == 0
-    assert "no second try, because few prompts" in capsys.readouterr().out
+@pytest.mark.parametrize(
+    ("flags", "change", "expected"),
+    [
+        ("--second_try false", {}, ", because --second_try is false"),
+        ("--collection_strategy top", {}, ", because it does not work with --collection_strategy top"),
+        ("--second_try true", {"system": "{prompt}"}, ", because no two prompts have the same system message"),
+        ("", {"system": "{kind}"}, " in iteration 1, because no other solved prompt has the same system message"),
+        ("", {"prompt": "What is {prompt_id} + 1?"}, ", because the prompts differ in little but their numbers"),
+        ("--candidates mine.jsonl", {"prompt": "zq " * 100 + "{prompt}"}, " in iteration 1, because no example fits"),
+    ],
+    ids=["off", "another flag", "a system message each", "none of its system message", "only numbers", "too long"],
+)
+def test_a_run_without_one_says_why_once(command, flags, change, expected, capsys):
+    rows = read_jsonl(Path("rows.jsonl"))[:12]
+    write_jsonl(Path("rows.jsonl"), [row | {key: text.format(**row) for key, text in change.items()} for row in rows])
+    write_jsonl(Path("mine.jsonl"), [read_jsonl(Path("rows.jsonl"))[0] | {"response": "a"}])
+    flags += f" {SMALL} --raft_batch_size 12 --prompt_max_length 400"
+    assert cli.main(command("none", flags, "never")) == 0
+    assert counts("none") == [0, 0]
+    assert reason(capsys).startswith(f"no second try{expected}")
+
+
+def test_a_run_counts_the_prompts_that_can_have_no_example(command, capsys):
+    alone = {"system": "Be brief.", "prompt": "lazy dog", "kind": "hard"}
+    write_jsonl(Path("rows.jsonl"), [*read_jsonl(Path("rows.jsonl"))[1:], alone])
+    assert cli.main(command("one", f"{SMALL} --num_raft_iteration 1", "never")) == 0
+    assert "1 of 24 prompts get none, because no other has the same system message" in capsys.readouterr().out
+    assert counts("one") == [12]
+
+
+KINDS = ("total stock below {}?", "total price below {}?", "top stock below {}?", "top price above {}?")
+TERMS = "total, top, stock, price, below and above"
+CHINESE_KINDS = ("库存总和低于{}吗？", "价格总和低于{}吗？", "库存最高低于{}吗？", "价格最高高于{}吗？")
+
+
+def asked(text, *earlier):
+    turns = [{"role": ("user", "assistant")[i % 2], "content": turn} for i, turn in enumerate([*earlier, text])]
+    return {"prompt": turns}
+
+
+LAYOUTS = {  # the kinds of question, and a row for a question and its number among those of its kind
+    "before and after": (KINDS, lambda text, n: asked(f"We use {TERMS}.\n{text}\nMind stock and price.")),
+    "between fields": (KINDS, lambda text, n: asked(f"Shop {n} has total top stock price below above {text}")),
+    "few-shot": (KINDS, lambda text, n: asked("".join(f"Q: {kind.format(1)} A: x\n" for kind in KINDS) + f"Q: {text}")),
+    "one of three": (KINDS, lambda text, n: asked(f"{('We use', 'Here you find', 'Mind these')[n]} {TERMS}: {text}")),
+    "earlier turn": (KINDS, lambda text, n: asked(text, f"We use {TERMS}.", "Yes.")),
+    "chinese": (CHINESE_KINDS, lambda text, n: asked(f"库存总和低于，价格总和，库存最高低于，价格最高高于。{text}")),
+}
+
+
+@pytest.fixture
+def taught(command, talkative_model):
+    """A command whose only correct responses are written ones, to the first prompt of each kind."""
+    shutil.copytree(talkative_model, "model")
+    settings = json.loads(Path("model/config.json").read_text())
+    Path("model/config.json").write_text(json.dumps(settings | {"max_position_embeddings": 2048}))
+
+    def make(name, layout, flags=""):
+        kinds, row_of = LAYOUTS[layout]
+        rows = [
+            row_of(text.format(n + 1), n) | {"prompt_id": f"{kind}-{n}", "kind": kind}
+            for n in range(3)
+            for kind, text in enumerate(kinds)
+        ]
+        write_jsonl(Path("rows.jsonl"), rows)
+        write_jsonl(Path("mine.jsonl"), [row | {"response": "written"} for row in rows[:4]])
+        usual = f"{SMALL} --model_name_or_path model --candidates mine.jsonl --raft_batch_size 12"
+        return command(name, f"{usual} --num_raft_iteration 1 --output_max_length 8 {flags}", "written")
+
+    return make
+
+
+def of_same_kind(name, iteration=1):
+    """For each prompt with a second try, whether its nearest example is of its kind."""
+    nearest = {row["prompt_id"]: row["example_ids"][-1] for row in tries(name, iteration)}
+    return [example[0] == prompt[0] for prompt, example in nearest.items()]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_common_text_does_not_spoil_the_choice_of_examples(taught, layout):
+    assert cli.main(taught("common", layout)) == 0
+    assert of_same_kind("common") == [True] * 8
+
+
+def test_unrelated_texts_get_the_examples_with_their_instructions(command):
+    tasks = ("Say which of the two words is longer.", "Put both into a short and simple sentence.")
+    rows = [
+        {"prompt": f"{tasks[i // 6]} {'abcdefghijkl'[i]} {'uvwxyz'[i % 6]}", "kind": ("easy", "hard")[(i + i // 6) % 2]}
+        for i in range(12)
+    ]
+    write_jsonl(Path("rows.jsonl"), [row | {"prompt_id": i} for i, row in enumerate(rows)])
+    flags = f"{SMALL} --raft_batch_size 12 --num_raft_iteration 1 --second_try true"
+    assert cli.main(command("two", flags, "never")) == 0
+    assert {int(row["example_ids"][-1]) // 6 == int(row["prompt_id"]) // 6 for row in tries("two")} == {True}
+
+
+def test_a_run_of_1_4_keeps_its_choice_of_examples(taught):
+    flags = "--second_try true --save_every_n_iterations 1"
+    assert cli.main(taught("old", "earlier turn", flags)) == 0
+    as_of_1_4("old")
+    assert cli.main(taught("old", "earlier turn", f"{flags} --num_raft_iteration 2 --resume")) == 0
+    assert sum(of_same_kind("old", 2)) == 2, "all words are ignored, so the latest solution is the nearest"
+
+
+def test_a_written_response_is_not_displaced(command, rollouts, talkative_model):
+    """Each easy prompt has correct samples, which the penalty ranks above the longer written response."""
+    Path("penalty.py").write_text("def short(responses):\n    return [-(text == 'written') for text in responses]\n")
+    write_jsonl(Path("mine.jsonl"), [{"prompt": f"{TOPICS[0]} 0", "response": "written"}])
+    flags = f"{SMALL} --output_max_length 8 --candidates mine.jsonl --save_every_n_iterations 1 --second_try true"
+    flags += " --reward rewards.py:never penalty.py:short"
+    assert cli.main(command("mine", flags)) == 0
+    as_of_1_4("mine")
+    assert cli.main(command("mine", f"{flags} --num_raft_iteration 3 --resume")) == 0
+
+    def trained_on(iteration):
+        its = [row for row in samples("mine", iteration) if row["prompt_id"] == "0"]
+        assert len({row["reward"] for row in its if row["reward"] is not None}) == 2, "a sample has a higher reward"
+        return [row.get("source", "policy") for row in its if row["selected"]]
+
+    assert [*map(trained_on, (1, 2, 3))] == [["mine.jsonl"], ["mine.jsonl"], ["policy"]]
+    tokenizer = AutoTokenizer.from_pretrained(talkative_model)
+    for iteration in (1, 2):
+        shown = zip(tries("mine", iteration)[::2], rollouts[iteration - 1][0], strict=True)
+        of_its_kind = [(row, tokens) for row, tokens in shown if int(row["prompt_id"]) % 3 == 0]
+        assert [row["example_ids"][-1] for row, _ in of_its_kind] == ["0"] * 4
+        assert all("written" in tokenizer.decode(tokens) for _, tokens in of_its_kind)
+
+
+def test_a_resumed_run_remembers_its_pause(command, capsys):
+    flags = f"--learning_rate 0 {SMALL} --num_raft_iteration 9 --save_every_n_iterations 3"
+    with interrupted("record", 4):
+        assert cli.main(command("paused", flags, "never")) == 130
+    assert "no second try" not in capsys.readouterr().out, "the line of the pause has said why"
+    assert cli.main(command("paused", f"{flags} --resume", "never")) == 0
+    assert counts("paused") == [12, 12, 0, 0, 0, 0, 0, 0, 12]
+    assert reason(capsys).endswith("is paused until iteration 9")
 
 
 def test_a_prompt_of_a_new_kind_gets_one_too(command):
@@ -265,7 +413,7 @@ def solved(text, answer, index=0, tail="", **keys):
 
 
 def index_of(samples):
-    index = SolutionIndex(frozenset())
+    index = SolutionIndex(CommonText([]))
     index.hold(with_new_solutions([], samples, keeps_thoughts=True))
     return index
 
@@ -314,9 +462,18 @@ def test_the_index_agrees_with_a_comparison_of_all_pairs():
     random = Random(0)
     texts = [distinct_words(" ".join(random.choices("abcdefghij", k=random.randrange(6)))) for _ in range(60)]
     for words in texts:
-        expected = sorted((resemblance(words, other) for other in texts), reverse=True)[:5]
-        assert [value for _, value in WordIndex(texts).nearest(words, 5)] == pytest.approx(expected)
+        expected = [resemblance(words, other) for other in texts]
+        assert [*WordIndex(texts).resemblances(words)] == pytest.approx(expected)
     assert resemblance(distinct_words("Costs 12, or more?"), distinct_words("costs 7 or less")) == 3 / 5
+
+
+def test_a_written_response_stays_in_the_store():
+    mine = solved("q", "written")
+    mine.is_written = True
+    stored = [*map(vars, with_new_solutions([], [mine], keeps_thoughts=True))]
+    later = [solved("q", "lucky"), *(solved(f"q {i}", "a", i) for i in range(1, MAX_SOLUTIONS + 1))]
+    solutions = with_new_solutions(stored, later, keeps_thoughts=True)
+    assert [one.answer for one in solutions if one.prompt_id == "q"] == ["written"]
 
 
 def test_the_store_is_bounded_and_keeps_the_latest():
@@ -328,7 +485,7 @@ def test_the_store_is_bounded_and_keeps_the_latest():
         stored = json.loads(json.dumps([*map(vars, solutions)]))
     assert len(solutions) == MAX_SOLUTIONS
     assert [one.prompt_id for one in solutions[-1500:]] == [sample.prompt.prompt_id for sample in batch]
-    index, start = SolutionIndex(frozenset()), time.process_time()
+    index, start = SolutionIndex(CommonText([])), time.process_time()
     index.hold(solutions)
     assert all(len(index.examples_for(sample.prompt)) == 4 for sample in batch[:200])
     assert time.process_time() - start < 2, "10 ms for each lookup"

@@ -118,9 +118,11 @@ def test_the_file_can_be_answered_as_a_table_of_pandas(align):
 
 
 def test_a_table_of_typed_prompts_works_too(align):
-    Path("mine.csv").write_bytes("\ufeffPrompt;Response\r\nquestion  10 ;thank you\r\nquestion 77;x\r\n".encode())
+    table = "\ufeffPrompt;Response\r\nquestion  10 ;thank you\r\nquestion 77;x\r\ncat;never\r\n"
+    Path("mine.csv").write_bytes(table.encode())
     printed = align("--candidates mine.csv --num_raft_iteration 1")
-    assert "ignoring mine.csv:3 (1 in all)" in printed
+    assert "ignoring mine.csv:3 (1 in all): expected a training prompt" in printed
+    assert "ignoring mine.csv:4 (1 in all): held-out prompts are never trained on" in printed
     assert "thank you" not in by_answer("run/unsolved.jsonl")
 
 
@@ -128,7 +130,8 @@ def test_a_table_of_typed_prompts_works_too(align):
     ("row", "message"),
     [
         ({"prompt": "question 1", "response": " "}, 'found no response, expected a text in the column "response"'),
-        ({"prompt": "cat", "response": "never"}, "mine.jsonl:1: found an unknown prompt, expected a training prompt"),
+        ({"prompt": "cat", "response": "never"}, "mine.jsonl:1: found a held-out prompt, expected a training prompt"),
+        ({"prompt": "cow", "response": "never"}, "mine.jsonl:1: found an unknown prompt, expected a training prompt"),
         ({"question": "question 1", "response": "a"}, 'expected a row with the columns "prompt" and "response"'),
         ({"prompt": "question 1", "response": {"a": 1}}, 'mine.jsonl:1: field "response": got'),
         ({"prompt": "question 1", "response": "So \boxed{3}"}, r"found \boxed, which JSON reads as a control"),
