@@ -18,11 +18,11 @@ With a checker, unsolved prompts may get a second try: see ``raft.onpolicy._seco
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import fmean
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -30,7 +30,7 @@ import torch
 from raft.algorithms._anchored_loss import anchored_loss, budget_of, checked_for_noise, with_reference
 from raft.algorithms._earlier import read_selected
 from raft.core import distributed
-from raft.core.config import TrainingConfig
+from raft.core.config import TrainingConfig, require
 from raft.data.tokens._sampled import fitted_as_sampled
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
@@ -42,6 +42,7 @@ from raft.models.dropout import disable_dropout
 from raft.onpolicy._written import ranking_of
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
+from raft.onpolicy.needs import NEEDS, Needs
 from raft.onpolicy.rounds import max_samples
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.step_size import Evidence
@@ -63,11 +64,20 @@ class Raft(Configured):
     reads_reference: bool = False
     penalizes: bool = False
     initial: list[torch.Tensor] = field(default_factory=list, compare=False)
+    needs: ClassVar[Needs] = NEEDS["raft"]
+
+    def select(self, samples: Sequence[Sample], generator: np.random.Generator) -> list[int]:
+        """Return the indices of the samples to train on. Of equally good ones, the earlier is kept.
+
+        A subclass can select otherwise, but no discarded sample, and at most b times ``--keep_per_prompt``. All ranks
+        must return the same, so take random numbers from ``generator``.
+        """
+        return select(self.config.raft, samples, generator)
 
     def update(self, run: OnPolicyRun, samples: Sequence[Sample]) -> dict[str, Any]:
         """Keep the best samples (lines 6 and 7 of Algorithm 1), and fine-tune on them (line 8)."""
         generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
-        indices = select(self.config.raft, samples, generator)
+        indices = _checked(self.select(samples, generator), samples, self.config)
         selected = run.keep(samples, indices)
 
         pool_metrics = {}
@@ -134,6 +144,18 @@ def select(config: RaftConfig, samples: Sequence[Sample], generator: np.random.G
         texts=keys,
         per_prompt=config.num_kept,
     )
+
+
+def _checked(indices: Iterable[int], samples: Sequence[Sample], config: AlignConfig) -> list[int]:
+    """Refuse a selection for which the run has planned no steps, or whose rewards are unknown."""
+    where, kept = f"--algorithm {config.algorithm.algorithm}: select", sorted({*map(int, indices)})
+    for i in kept:
+        require(0 <= i < len(samples), f"{where} returned {i}, expected an index from 0 to {len(samples) - 1}.")
+        reason = samples[i].discarded
+        require(not reason, f"{where} returned sample {i}, which is discarded ({reason}), expected only others.")
+    most = config.raft.raft_batch_size * config.raft.num_kept
+    require(len(kept) <= most, f"{where} returned {len(kept)} samples, expected at most {most}: see --keep_per_prompt.")
+    return kept
 
 
 def _evidence(

@@ -20,9 +20,13 @@ _ALGORITHMS: dict[str, Make] = {"raft": Raft, **dict.fromkeys(ESTIMATORS, Policy
 
 
 def register(name: str, make: Make, needs: Needs | None = None) -> None:
-    """Add an algorithm as ``--algorithm NAME``; without ``needs``, it has the flags of a policy gradient."""
+    """Add an algorithm as ``--algorithm NAME``.
+
+    Args:
+        needs: by default those that its class declares as ``needs``, or else those of a policy gradient.
+    """
     _ALGORITHMS[name] = make
-    if needs:
+    if isinstance(needs := needs or getattr(make, "needs", None), Needs):
         NEEDS[name] = needs
 
 

@@ -15,6 +15,7 @@ from raft.core.config import TrainingConfig
 from raft.core.resources import GYM, held_out_of
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS
 from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT, SFT_COEFFICIENT, has_learned_reward, objection
+from raft.onpolicy._like_raft import is_like_raft, starts_like_raft
 from raft.onpolicy._rate_rule import has_large_weights, rate_scale, scaled_rate, why_scaled
 from raft.onpolicy._teachers import TEACHERS
 from raft.onpolicy.needs import ONLINE_DPO, needs_of
@@ -69,9 +70,13 @@ def _algorithms(flags: Mapping[str, Any]) -> list[str]:
     return str(flags.get("algorithm", "raft")).split(",")
 
 
+def _is_like_raft(flags: Flags) -> bool:
+    return is_like_raft(",".join(_algorithms(flags)))
+
+
 def _finds_its_rate(flags: Flags) -> bool:
     given = flags.maps[0]
-    if _algorithms(flags)[0] != "raft" or "learning_rate" in given:
+    if not starts_like_raft(_algorithms(flags)[0]) or "learning_rate" in given:
         return False
     is_default_run = given.keys().isdisjoint({*OF_A_TASK, "model_name_or_path", "use_lora", "target_step"})
     if is_default_run:  # raft:default has a measured rate
@@ -81,7 +86,7 @@ def _finds_its_rate(flags: Flags) -> bool:
 
 def _has_raft_recipe(flags: Flags) -> bool:
     is_default_run = flags.maps[0].keys().isdisjoint(OF_A_TASK)  # raft:default has settings of its own
-    return _algorithms(flags) == ["raft"] and not is_default_run
+    return _is_like_raft(flags) and not is_default_run
 
 
 def _is_anchored(flags: Flags) -> bool:
@@ -101,7 +106,7 @@ def _checks_free_text(flags: Flags) -> bool:
 def _may_anchor(flags: Flags) -> bool:
     """Whether this is RAFT with checkers, and neither the user nor a learned reward has decided its anchor."""
     is_decided = flags["kl_loss_coefficient"] or "kl_loss_coefficient" in flags.fixed or "kl_budget" in flags.fixed
-    return _algorithms(flags) == ["raft"] and not is_decided and flags.facts["reason_to_move_far"] is not None
+    return _is_like_raft(flags) and not is_decided and flags.facts["reason_to_move_far"] is not None
 
 
 def _why_no_anchor(flags: Flags) -> str | None:
@@ -159,7 +164,7 @@ OTHER_CHECKERS = Derived(
 )
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
 ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
-DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: _algorithms(flags)[0] == ONLINE_DPO)
+DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: needs_of(_algorithms(flags)[0])[0].pairs)
 SWITCH = Derived("two algorithms", "algorithm", lambda flags: len(_algorithms(flags)) > 1)
 SMALL_ADAPTER = Derived(
     "--use_lora, except PiSSA and OLoRA",

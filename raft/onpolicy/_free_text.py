@@ -16,12 +16,12 @@ from raft.functional._resemblance import boilerplate
 from raft.functional._unicode import folded, words_of
 from raft.onpolicy.config import OnPolicyConfig
 from raft.rewards._learned import specs_in
+from raft.rewards._roles import has_reference
 from raft.rewards.kinds import Kind, kind_of
 from raft.rollout.prompts import Prompt
 
 _NUM_PROMPTS = 256  # that are read to tell conditions from references
 _MOST = 0.9
-_RULES_OF_FREE_TEXT = ("instructions",)
 _NAMES_OF_ANSWERS = {"answer", "label", "solution", "reference", "gold", "truth", "correct"}
 _ENDINGS_OF_ANSWERS = {"expected", "output", "result", "response", "completion", "target"}  # but not output_format
 
@@ -38,9 +38,9 @@ def reason_to_move_far(config: OnPolicyConfig, prompts: Sequence[Prompt]) -> str
 
 def _reason_of(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
     spec = checker.spec
-    if spec.kind == "rule":
-        return None if spec.target in _RULES_OF_FREE_TEXT else f"rule:{spec.target} knows the right answer or its form"
-    if spec.kind != "function":
+    if (is_declared := has_reference(spec)) is not None:
+        return f"rule:{spec.target} knows the right answer or its form" if is_declared else None
+    if spec.kind not in ("function", "rule"):
         return f"{spec.name} may know the right answers"
     columns = dict.fromkeys(column for prompt in prompts for column in prompt.extra)
     counted = (column for column in columns if _is_named_as_answer(column) or _varies(column, prompts))

@@ -26,6 +26,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message, assistant
 from raft.data.split import spread
 from raft.functional._resemblance import CommonText, Words, typical_resemblance
+from raft.onpolicy._like_raft import starts_like_raft
 from raft.onpolicy._solutions import (
     MAX_EXAMPLE_TOKENS,
     Solution,
@@ -83,7 +84,7 @@ def _objection_of_rewards(rewards: Rewards) -> str | None:
 
 
 def _objection_of_flags(config: AlignConfig) -> str | None:
-    if config.algorithm.algorithm.split(",")[0] != "raft":
+    if not starts_like_raft(config.algorithm.algorithm):
         return f"got --algorithm {config.algorithm.algorithm}, expected raft"
     if config.acting.acts:
         return "got tools, an environment or replies, expected single responses"

@@ -1,6 +1,6 @@
 """The interface of an algorithm, which is the update step of the on-policy loop.
 
-``raft.algorithms.raft.Raft`` is the shortest example. docs/architecture.md explains how to add another one.
+``raft.algorithms.online_dpo`` has a short example. docs/architecture.md explains how to add another one.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
 from raft.core.origins import is_given
 from raft.core.preference_config import PreferenceLossConfig
+from raft.onpolicy._like_raft import is_like_raft
 from raft.onpolicy.needs import needs_of
 
 UNTIL_CORRECT = "until_correct"
@@ -73,12 +74,12 @@ class AlgorithmConfig:
     def __post_init__(self) -> None:
         check_at_least(1, self, "updates_per_iteration")
         check_at_least(0, self, "kl_loss_coefficient", "entropy_coefficient", "kl_budget")
-        if self.kl_budget and self.algorithm != "raft":
+        if self.kl_budget and not is_like_raft(self.algorithm):
             drop_derived(self, "kl_loss_coefficient", "kl_budget")
         elif is_given(self, "kl_loss_coefficient"):
             drop_derived(self, "kl_budget")
         require(
-            self.algorithm == "raft" or not self.kl_budget,
+            is_like_raft(self.algorithm) or not self.kl_budget,
             f"--kl_budget: got {self.kl_budget:g} with --algorithm {self.algorithm}, expected raft.",
         )
         require(0 < self.clip_low <= 1, f"--clip_low: got {self.clip_low}, expected a number in (0, 1].")
@@ -97,7 +98,7 @@ class AlgorithmConfig:
     def check_unused(self) -> None:
         """Raise UserError if a flag for policy gradients is set."""
         others = "a policy gradient, such as raft++ or grpo"
-        of_anchor = ("kl_loss_coefficient", "kl_budget") if self.algorithm == "raft" else ()
+        of_anchor = ("kl_loss_coefficient", "kl_budget") if is_like_raft(self.algorithm) else ()
         check_unchanged(self, self.algorithm, expected=others, but=("algorithm", *OF_THE_SWITCH, *of_anchor))
 
     def alone(self, name: str) -> AlgorithmConfig:

@@ -25,6 +25,7 @@ from raft.data.reading import ReadingConfig
 from raft.data.tokens._sampled import SampledWith, loss_distribution_argument
 from raft.environments.config import ActingConfig
 from raft.onpolicy._defaults import ALIGN, OF_A_TASK, ON_POLICY, of_align
+from raft.onpolicy._like_raft import is_like_raft
 from raft.onpolicy.algorithm_config import (
     UNTIL_CORRECT,
     AlgorithmConfig,
@@ -467,7 +468,7 @@ class AlignConfig(OnPolicyConfig):
                 "--switch_when entropy requires --kl_num_responses > 0.",
             )
             return
-        if algorithm != "raft":
+        if not self.needs.is_like_raft:
             check_unchanged(self.step, algorithm, expected="raft")
         if not self.needs.pairs:
             check_unchanged(self.dpo, algorithm, expected=f"--algorithm {ONLINE_DPO}")
@@ -507,7 +508,7 @@ class AlignConfig(OnPolicyConfig):
     @property
     def is_anchored(self) -> bool:
         """See :class:`OnPolicyConfig`."""
-        return self.algorithm.algorithm == "raft" and self.algorithm.kl_loss_coefficient > 0
+        return is_like_raft(self.algorithm.algorithm) and self.algorithm.kl_loss_coefficient > 0
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:

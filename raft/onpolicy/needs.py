@@ -23,6 +23,7 @@ class Needs:
         pairs: it trains on preference pairs, and reads the flags of the group ``dpo``.
         trains_once: it calls ``run.train`` once per iteration, so the schedule can fit the steps that it takes.
         defaults, lora_defaults: of flags, without and with ``--use_lora``, where they differ from the table's.
+        is_like_raft: it is ``Raft`` or a subclass, and so gets RAFT's defaults, step control, anchor and second try.
     """
 
     ratios: bool = True
@@ -34,6 +35,7 @@ class Needs:
     trains_once: bool = False
     defaults: Mapping[str, Any] = field(default_factory=dict)
     lora_defaults: Mapping[str, Any] = field(default_factory=dict)
+    is_like_raft: bool = False
 
     @property
     def logprobs(self) -> bool:
@@ -50,7 +52,7 @@ _GRADIENT = Needs(trains_once=True)
 _BY_BATCH_FLAGS = replace(_GRADIENT, ratios=False, own_steps=False)
 PPO = replace(_GRADIENT, own_steps=False, differences=True)
 NEEDS = {
-    "raft": replace(_BY_BATCH_FLAGS, selects=True),
+    "raft": replace(_BY_BATCH_FLAGS, selects=True, is_like_raft=True),
     "raft++": replace(_GRADIENT, selects=True),
     "reinforce": _GRADIENT,
     **dict.fromkeys(("reinforce-rej", "rloo", "grpo", "dr-grpo"), replace(_GRADIENT, groups=True, differences=True)),

@@ -11,6 +11,7 @@ from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.origins import Origin, origin_of
 from raft.onpolicy._defaults import FIRST_RATE, HIGHEST_RATE, TARGET_STEP
+from raft.onpolicy._like_raft import starts_like_raft
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,7 @@ def overruled_in_files(given: Mapping[str, Any]) -> set[str]:
         return set()
     if origin_of(given, "learning_rate") == "user":
         return {"target_step"}
-    is_raft = given.get("algorithm", "raft").split(",")[0] == "raft"
+    is_raft = starts_like_raft(given.get("algorithm", "raft"))
     is_of_run = all(origin_of(given, name) == "file" for name in ("adam_epsilon", "changed_inputs"))
     is_first_rate = (
         is_of_run and given["target_step"] == TARGET_STEP and given.get("learning_rate") in FIRST_RATE.values()

@@ -12,6 +12,7 @@ from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import warn_once
+from raft.onpolicy._like_raft import is_like_raft
 from raft.onpolicy._unsolved import FILE as OF_ITERATION
 from raft.onpolicy._unsolved import key_of
 from raft.runs.files import read_jsonl, write_jsonl
@@ -52,7 +53,7 @@ def advice_on_unsolved(settings: Mapping[str, Any]) -> str:
     """Say what the user can do with the file. A written response cannot stand for an episode."""
     if any(map(settings.get, ("tools", "environment", "reply"))):
         return "Check that they can be solved."
-    run = "a new run" if settings.get("algorithm") == "raft" else "a new run of raft align --algorithm raft"
+    run = "a new run" if is_like_raft(str(settings.get("algorithm"))) else "a new run of raft align --algorithm raft"
     return f"Check their references, write responses for a few into a copy, and pass it as --candidates to {run}."
 
 

@@ -8,8 +8,6 @@ from raft.data._readers import Role
 from raft.rewards.builtin_rules import RULES
 from raft.rewards.spec import RewardSpec
 
-_ROLES = {"exact": Role.ANSWERS, "math": Role.ANSWER, "json": Role.JSON, "sql": Role.STRUCTURE, "code": Role.STRUCTURE}
-
 
 def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
     """Return the role of each checked column. If rules differ about one, each reads its text in its own way."""
@@ -18,7 +16,7 @@ def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
         if spec.kind != "rule" or spec.target not in RULES:
             continue
         column, _, field = spec.options.get("column", RULES[spec.target].default_column).partition(".")
-        role = Role.INDEX if spec.options.get("index_from") else _ROLES.get(spec.target, Role.VALUE)
+        role = Role.INDEX if spec.options.get("index_from") else RULES[spec.target].role
         if field and role is not Role.JSON:
             role = Role.STRUCTURE
         if column:
@@ -29,3 +27,8 @@ def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
 def checks_calls(specs: Iterable[RewardSpec]) -> bool:
     """Whether a rule compares calls with those that the data has."""
     return any(spec.kind == "rule" and spec.target in RULES and RULES[spec.target].takes_calls for spec in specs)
+
+
+def has_reference(spec: RewardSpec) -> bool | None:
+    """Return what a rule's row declares; None for any other source."""
+    return RULES[spec.target].has_reference if spec.kind == "rule" and spec.target in RULES else None

@@ -12,6 +12,7 @@ from dataclasses import MISSING, dataclass, fields
 from typing import Any, TypeVar
 
 from raft.core.errors import UserError, nearest
+from raft.data._readers import Role
 from raft.rewards._calls_rule import CallsRule
 from raft.rewards._json_rule import JsonRule
 from raft.rewards.answers.rules import Exact, Math
@@ -37,6 +38,9 @@ class RuleRow:
         takes_results: whether a reference may also be only a result, such as a number, which SFT should not train on.
         takes_json: whether a reference is a JSON value, so that it is never read as messages.
         takes_calls: whether the answers of a conversation are its references, so that each of them is a prompt.
+        has_reference: whether it compares a response with a right answer or with tests, and does not only test the
+            conditions of a prompt. None: a run tells that from its columns, as for a function.
+        role: how the cells of its column are read.
     """
 
     rule_class: Callable[..., Rule]
@@ -44,6 +48,8 @@ class RuleRow:
     takes_results: bool = False
     takes_json: bool = False
     takes_calls: bool = False
+    has_reference: bool | None = None
+    role: Role = Role.VALUE
 
     @property
     def default_column(self) -> str:
@@ -61,14 +67,14 @@ RULES = {
     "eos": RuleRow(EOS),
     "language": RuleRow(Language),
     "refusal": RuleRow(Refusal),
-    "math": RuleRow(Math, takes_responses=True, takes_results=True),
-    "exact": RuleRow(Exact, takes_responses=True),
-    "json": RuleRow(JsonRule, takes_responses=True, takes_json=True),
-    "calls": RuleRow(CallsRule, takes_responses=True, takes_calls=True),
-    "code": RuleRow(Code),
-    "sql": RuleRow(Sql, takes_responses=True, takes_results=True),
-    "instructions": RuleRow(Instructions),
-    "reasoning_gym": RuleRow(ReasoningGym),
+    "math": RuleRow(Math, takes_responses=True, takes_results=True, has_reference=True, role=Role.ANSWER),
+    "exact": RuleRow(Exact, takes_responses=True, has_reference=True, role=Role.ANSWERS),
+    "json": RuleRow(JsonRule, takes_responses=True, takes_json=True, has_reference=True, role=Role.JSON),
+    "calls": RuleRow(CallsRule, takes_responses=True, takes_calls=True, has_reference=True),
+    "code": RuleRow(Code, has_reference=True, role=Role.STRUCTURE),
+    "sql": RuleRow(Sql, takes_responses=True, takes_results=True, has_reference=True, role=Role.STRUCTURE),
+    "instructions": RuleRow(Instructions, has_reference=False),
+    "reasoning_gym": RuleRow(ReasoningGym, has_reference=True),
 }
 
 

@@ -33,6 +33,7 @@ from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy._anchoring import KL_COEFFICIENT, describe_anchor
+from raft.onpolicy._like_raft import is_like_raft
 from raft.onpolicy._more_time import with_more_iterations
 from raft.onpolicy._processes import check_processes
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -224,7 +225,7 @@ def unused_flags(config: Any) -> Iterator[str]:
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
-        if config.algorithm.algorithm == "raft":
+        if is_like_raft(config.algorithm.algorithm):
             if anchor := describe_anchor(settings_of(config), is_default=is_open(config, "kl_loss_coefficient")):
                 yield anchor
             elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):

@@ -37,6 +37,7 @@ from raft.onpolicy.pass_rates import without_solved
 from raft.onpolicy.refusals import check_discarding, check_first_rewards, check_signal
 from raft.onpolicy.scoring import apply_discard_rules, apply_judges, assign_rewards
 from raft.onpolicy.setup import load_run_agent, load_scorers
+from raft.rewards._roles import has_reference
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale
@@ -51,7 +52,6 @@ from raft.rollout.samples import POLICY, Sample
 
 LONGER = 4  # times the maximum length, for responses that were cut off
 MOST_LONGER = 32
-OF_ANSWERS = ("math", "exact", "code", "sql")  # rules
 
 
 @dataclass
@@ -196,7 +196,7 @@ def _about(config: ProbeConfig, rewards: Rewards, main: Trial) -> dict[str, Any]
         "at_chance": at_chance if len(at_chance) == len(rewards.sources) else [],
         "idle": idle_sources(rewards, main.samples),
         "rates": [spec.name for spec in rules],
-        "checking_judges": [spec.name for spec in rules if spec.target in OF_ANSWERS],
+        "checking_judges": [spec.name for spec in rules if has_reference(spec)],
         "may_be_checker": len(rewards.sources) == len(undeclared(rewards)) == 1,
     }
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT
+from raft.onpolicy._like_raft import is_like_raft
 from raft.onpolicy.needs import needs_of
 from raft.reports._verdict.measures import MAX_REPEATED, REPEATED_N
 from raft.reports.metrics_log import number
@@ -86,7 +87,7 @@ def _against_empty_responses(settings: Mapping[str, Any]) -> Remedy:
 
 def _stay_closer(settings: Mapping[str, Any]) -> Remedy:
     action = "stay closer to the start"
-    if _is_ppo(settings) or _algorithm(settings) != "raft":
+    if _is_ppo(settings) or not is_like_raft(_algorithm(settings)):
         return Remedy(f"{action} with a higher --kl_coefficient")
     weight, budget = (number(settings.get(name)) for name in ("kl_loss_coefficient", "kl_budget"))
     if weight > 0 and budget > 0:
