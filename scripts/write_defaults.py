@@ -30,7 +30,7 @@ TITLES = {
 
 def marked_up(text: str) -> str:
     """Set flags as code, and link to benchmarks."""
-    text = re.sub(r"--\w+( 0| none)?", r"`\g<0>`", text)
+    text = re.sub(r"--\w+( 0| none| truncate)?", r"`\g<0>`", text)
     return re.sub(r"benchmarks/\w+\.md", r"[benchmark](../\g<0>)", text)
 
 

@@ -22,7 +22,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import fmean
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -42,7 +42,6 @@ from raft.models.dropout import disable_dropout
 from raft.onpolicy._written import ranking_of
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
-from raft.onpolicy.needs import NEEDS, Needs
 from raft.onpolicy.rounds import max_samples
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.step_size import Evidence
@@ -64,7 +63,6 @@ class Raft(Configured):
     reads_reference: bool = False
     penalizes: bool = False
     initial: list[torch.Tensor] = field(default_factory=list, compare=False)
-    needs: ClassVar[Needs] = NEEDS["raft"]
 
     def select(self, samples: Sequence[Sample], generator: np.random.Generator) -> list[int]:
         """Return the indices of the samples to train on. Of equally good ones, the earlier is kept.

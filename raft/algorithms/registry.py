@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from raft.algorithms.online_dpo import OnlineDpo
 from raft.algorithms.policy_gradient import PolicyGradient
 from raft.algorithms.raft import Raft
 from raft.core.errors import UserError, nearest
+from raft.core.terminal import note
 from raft.functional.advantages import ESTIMATORS
 from raft.onpolicy.algorithm import Algorithm
 from raft.onpolicy.config import AlignConfig
@@ -23,11 +25,20 @@ def register(name: str, make: Make, needs: Needs | None = None) -> None:
     """Add an algorithm as ``--algorithm NAME``.
 
     Args:
-        needs: by default those that its class declares as ``needs``, or else those of a policy gradient.
+        needs: by default RAFT's for a subclass of ``Raft`` with its own ``select``, and otherwise those of a policy
+            gradient. Only a class that keeps ``Raft.update`` can be like RAFT, because that method applies the anchor
+            and measures the step.
     """
+    keeps_update = getattr(make, "update", None) is Raft.update
+    if needs is None and keeps_update and getattr(make, "select", None) is not Raft.select:
+        needs = NEEDS["raft"]
+    is_like_raft = bool(needs and needs.is_like_raft and keeps_update)
+    if isinstance(make, type) and issubclass(make, Raft) and not is_like_raft:
+        remedy = 'pass raft.onpolicy.needs.NEEDS["raft"]' if keeps_update else "override select, and not update"
+        note(f"--algorithm {name} has neither RAFT's defaults nor its step control. To get them, {remedy}")
     _ALGORITHMS[name] = make
-    if isinstance(needs := needs or getattr(make, "needs", None), Needs):
-        NEEDS[name] = needs
+    if needs:
+        NEEDS[name] = replace(needs, is_like_raft=is_like_raft)
 
 
 def algorithm_of(config: AlignConfig) -> Plan:

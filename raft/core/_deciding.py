@@ -164,7 +164,7 @@ def default_in(run: Mapping[str, Any], rows: Sequence[Default], flag: str, decla
 def decisions_for(config: Any, facts: Facts, *, as_if_open: Collection[str] = ()) -> dict[str, Decision]:
     """Decide the open settings of a config that follow from these facts."""
     shown, rows = settings_of(config), getattr(config, "defaults", ())
-    fixed = {row.flag for row in rows if row.flag not in as_if_open and not is_open(config, row.flag)}
+    fixed = {row.flag for row in rows} - _open_flags(config) - {*as_if_open}
     return decide(rows, choices_in(config), shown, facts, fixed) if facts else {}
 
 
@@ -183,13 +183,18 @@ def decided(config: C, **facts: Any) -> C:
 
 
 def with_defaults(config: Any, recorded: Mapping[str, Any], **facts: Any) -> Any:
-    """Give a config that a program has built the defaults that the parser derives. A resumed run keeps its own."""
+    """Give a config that a program has built the defaults that the parser derives. A resumed run keeps its own.
+
+    Args:
+        facts: for the rows that add to a flag's value, and so apply even if it is given.
+    """
     given, choices, shown = given_settings(config), choices_in(config), settings_of(config)
     if not is_open(config, RATE):
         choices[RATE] = shown[RATE]
     derived = config.defaults_for(choices) if hasattr(config, "defaults_for") else {}
-    derived |= {flag: decision.value for flag, decision in decisions_for(config, Facts(facts)).items()}
-    new = {flag: value for flag, value in derived.items() if flag not in (*given, RATE) and value != named(shown[flag])}
+    new = {flag: value for flag, value in derived.items() if flag in shown and flag not in (*given, RATE)}
+    new |= {flag: one.value for flag, one in decisions_for(config, Facts(facts), as_if_open=shown).items()}
+    new = {flag: value for flag, value in new.items() if value != named(shown[flag])}
     if recorded:
         new = {flag: value for flag, value in recorded.items() if flag in new}
     return with_derived(config, **{flag: located(value) for flag, value in new.items()})
@@ -208,12 +213,15 @@ def choices_in(config: Any) -> Given:
 
 def is_open(config: Any, flag: str) -> bool:
     """Whether a run may replace the value of a flag. A placeholder, as in ``--reward_dtype auto``, is always open."""
-    group = next((group for group in vars(config).values() if flag in vars(group)), None)
-    if group is None:
-        return False
-    if getattr(group, flag) in _PLACEHOLDERS:
-        return True
-    return Given._sources_of(group).get(flag, "default") == ("open" if flag == RATE else "default")
+    return flag in _open_flags(config)
+
+
+def _open_flags(config: Any) -> set[str]:
+    given = given_settings(config)
+    is_opened = any(Given._sources_of(group).get(RATE) == "open" for group in vars(config).values())
+    settings = settings_of(config).items()
+    unset = {flag for flag, _ in settings if flag not in given and (flag != RATE or is_opened)}
+    return unset | {flag for flag, value in settings if value in _PLACEHOLDERS}
 
 
 def opened(config: C) -> C:

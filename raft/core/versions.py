@@ -91,6 +91,7 @@ class Since(Enum):
     PATIENT_SEARCH = 11, "only a whole iteration, or a step beyond the limit, ends the search for a rate"
     COMMON_TEXT = 11, "the second try compares prompts without their common text, whose words still count elsewhere"
     WRITTEN_FIRST = 11, "a correct response that the user has written ranks above the samples, also as an example"
+    DECLARED_ALGORITHMS = 11, "RAFT under another name has the second try"
 
     def applies(self, version: int | None = None) -> bool:
         """Whether a format has this rule; by default, the format that is being followed."""

@@ -24,6 +24,7 @@ _NUMBER = "0"
 _NEARLY_ALL = 0.9
 _MANY, _MIN_MANY = 0.05, 3  # the fraction and the number of texts that must have a clause, for it to be an instruction
 _MIN_SHARED = 6  # words; fewer are a turn of phrase, such as "on average"
+_MIN_OWN = 5  # words of a typical text; fewer are values, such as names, and the shared clauses are then the question
 
 
 def distinct_words(text: str) -> Words:
@@ -75,10 +76,15 @@ class CommonText:
         self._num_many = max(_MIN_MANY, _MANY * len(texts))
         self._everywhere = boilerplate([*map(frozenset, clauses)])
         self._template = boilerplate([frozenset(_numbered(self._split(of_text)[0])) for of_text in clauses])
+        self._has_questions = np.median([len(self._parts(of_text).own) for of_text in clauses]) >= _MIN_OWN
 
     def wording(self, text: str) -> Wording:
         """Take the common text out of a text."""
-        variable, shared = self._split(_clauses(text))
+        parts = self._parts(_clauses(text))
+        return parts if self._has_questions else Wording(parts.own | parts.shared)
+
+    def _parts(self, clauses: Sequence[tuple[_Clause, int]]) -> Wording:
+        variable, shared = self._split(clauses)
         own = {word for word, _ in {*_numbered(variable)} - self._template}
         if (_NUMBER, 1) in self._template:  # a longer list of numbers is not another kind of question
             own.discard(_NUMBER)

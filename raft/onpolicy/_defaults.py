@@ -213,7 +213,7 @@ SHORT_CONTEXT = Derived(
     lambda flags: flags.facts["context"] < flags["max_length"],
     "context",
 )
-KEEPS_LONG_ROWS = Derived("the default --overlong", "overlong", lambda flags: flags.get("overlong") != "drop")
+KEEPS_LONG_ROWS = Derived("--overlong truncate", "overlong", lambda flags: flags.get("overlong") != "drop")
 TRAINED_REWARD_MODEL = Derived(
     "a reward model to continue", "model_name_or_path", lambda flags: flags.facts["own_length"], "own_length"
 )
@@ -309,7 +309,7 @@ _IN_BUDGET = Derived(
     "held_out_share",
 )
 _ENOUGH_STEPS = Derived("enough for 150 steps, up to 5", "", _enough_epochs, "num_trained_rows num_processes")
-_FOR_LONG_ROWS = _measured("1,024, or more for long rows", _PROMPTS, "needed_by_rows")
+_FOR_LONG_ROWS = _measured("1,024, or more for long rows, within the model's context", _PROMPTS, "needed_by_rows")
 _FOR_LONG_PAIRS = _measured("512, or more for long pairs", _PROMPTS, "needed_by_rows")
 _CONTEXT = _measured("the model's context", "", "context")
 _OWN_LENGTH = _measured("that model's limit", "", "own_length")
@@ -448,7 +448,7 @@ SFT = (
 )
 REWARD = (
     Default("learning_rate", (), 3e-4, "With few pairs, a higher one gained nothing"),
-    Default("learning_rate", (ADAPTER, MANY_PAIRS, LARGE_WEIGHTS), _scaled("9e-4", 3), _REWARD_MODELS, why_scaled),
+    Default("learning_rate", (MANY_PAIRS, LARGE_WEIGHTS), _scaled("9e-4", 3), _REWARD_MODELS, why_scaled),
     Default("learning_rate", (ALL_WEIGHTS,), 1e-5, _UNTUNED),
     Default("learning_rate", (ALL_WEIGHTS, LARGE_WEIGHTS), _SCALED, "As in raft sft", why_scaled),
     Default("score_head_init", (), Derived("fitted", "", lambda _: "fitted", "is_new_run"), _REWARD_MODELS),

@@ -208,7 +208,7 @@ class SecondTry:
         if not unsolved:
             return {}
         if self._progress.iteration <= (until := self._record.paused_until):
-            self._lack = f"it solved too few prompts for its work, and is paused until iteration {until + 1}"
+            self._lack = f"it solved too few prompts for its work, and is {self._pause(until)}"
             return {}
         self._index.hold([solution for solution in self._solutions(samples) if solution.key not in self._held_out])
         examples = {number: self._index.examples_for(prompt) for number, prompt in unsolved.items()}
@@ -264,12 +264,13 @@ class SecondTry:
         if record.pays:
             return _Record(), ""
         until = _PAUSE * self._progress.iteration
-        is_for_good = until >= self._config.raft.num_raft_iteration
-        line = "second try: " + ("stopped" if is_for_good else f"paused until iteration {until + 1}")
-        line += f". It solved {record.num_solved} of {record.num_tried} prompts"
+        line = f"second try: {self._pause(until)}. It solved {record.num_solved} of {record.num_tried} prompts"
         if record.num_missed >= 1:
             line += f", and the same work finds about {record.num_missed:.0f} new prompts to learn from"
         return _Record(paused_until=until), line
+
+    def _pause(self, until: int) -> str:
+        return "stopped" if until >= self._config.raft.num_raft_iteration else f"paused until iteration {until + 1}"
 
     def _record_of(self, samples: Sequence[Sample]) -> _Record:
         helped = [sample for sample in samples if sample.example_ids]

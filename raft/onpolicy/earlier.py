@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from raft.core.versions import Since
 from raft.functional._resemblance import CommonText, Wording, boilerplate, distinct_words
@@ -38,6 +38,7 @@ class Parts:
         compares_best: whether a model that the comparison calls worse is kept out of ``best/``.
         records_learned: whether the run records which of its sources are learned.
         common: finds the text that the second try ignores when it compares prompts.
+        tries_again: whether the run may have a second try, by the name of its algorithm.
     """
 
     schedule: type[Schedule] = Schedule
@@ -53,6 +54,7 @@ class Parts:
     compares_best: bool = True
     records_learned: bool = True
     common: type[CommonText] = CommonText
+    tries_again: Callable[[str], bool] = field(default=lambda name: True)
 
 
 def _spaces_evaluations() -> bool:
@@ -79,6 +81,7 @@ def parts() -> Parts:
         compares_best=Since.USABLE_BEST.applies(),
         records_learned=Since.DECLARED_REWARDS.applies(),
         common=CommonText if Since.COMMON_TEXT.applies() else _Format10CommonText,
+        tries_again=lambda name: Since.DECLARED_ALGORITHMS.applies() or name.split(",")[0] == "raft",
     )
     if Since.BOUNDED_DIVERSITY.applies():
         return latest

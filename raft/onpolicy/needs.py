@@ -23,7 +23,7 @@ class Needs:
         pairs: it trains on preference pairs, and reads the flags of the group ``dpo``.
         trains_once: it calls ``run.train`` once per iteration, so the schedule can fit the steps that it takes.
         defaults, lora_defaults: of flags, without and with ``--use_lora``, where they differ from the table's.
-        is_like_raft: it is ``Raft`` or a subclass, and so gets RAFT's defaults, step control, anchor and second try.
+        is_like_raft: it trains with ``Raft.update``, and so has RAFT's defaults, step control, anchor and second try.
     """
 
     ratios: bool = True

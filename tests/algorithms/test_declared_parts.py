@@ -1,7 +1,7 @@
 """A run decides by what an algorithm or a rule declares, and never by its name."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -64,7 +64,7 @@ class HasLetter:
 
 
 def test_raft_under_another_name_trains_the_same_weights(align):
-    registry.register("mine", Raft)
+    registry.register("mine", Raft, NEEDS["raft"])
     flags = {"reward": has_letter, "num_raft_iteration": 2, "second_try": "true"}
     plain, other = align("plain", **flags), align("other", algorithm="mine", **flags)
 
@@ -72,6 +72,21 @@ def test_raft_under_another_name_trains_the_same_weights(align):
     assert (plain["target_step"], plain["kl_budget"]) == (4, 6)
     assert any("second_try/num_prompts" in row for row in read_jsonl(Path("other/metrics.jsonl")))
     assert not differences(Path("plain/final"), Path("other/final"), re.compile(r"(?!.*safetensors).*"))
+
+
+def test_other_subclasses_keep_their_released_settings_and_are_told_so(align, capsys):
+    class OwnUpdate(Raft):
+        def update(self, run, samples):
+            return super().update(run, samples[::2])
+
+    registry.register("own", OwnUpdate, replace(NEEDS["raft"], lora_defaults={"critic_learning_rate": 1e-5}))
+    assert "To get them, override select, and not update" in capsys.readouterr().err
+    settings = align("own", algorithm="own", reward=has_letter)
+    assert [settings[name] for name in ("learning_rate", "target_step", "kl_budget")] == [5e-5, 0, 0]
+
+    registry.register("undeclared", Raft)
+    assert 'To get them, pass raft.onpolicy.needs.NEEDS["raft"]' in capsys.readouterr().err
+    assert align("undeclared", algorithm="undeclared", reward=has_letter, updates_per_iteration=2)["target_step"] == 0
 
 
 def test_the_manuals_selection_keeps_the_shortest_of_the_best(align):

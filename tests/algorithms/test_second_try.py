@@ -281,6 +281,21 @@ def test_unrelated_texts_get_the_examples_with_their_instructions(command):
     assert {int(row["example_ids"][-1]) // 6 == int(row["prompt_id"]) // 6 for row in tries("two")} == {True}
 
 
+def test_a_repeated_question_counts_for_more_than_the_names_before_it(command):
+    questions = ("What is the mean of the two counts?", "Who has the larger of the two counts?")
+    names = (("Sue", "pens"), ("Tom", "cups"), ("Ann", "hats"), ("Bob", "keys"))
+    rows = [
+        {"prompt_id": f"{kind}-{i}", "prompt": f"{name} has {i} {things} and then {kind + 5}. {question}"}
+        | {"kind": ("easy", "hard")[(i + kind) % 2]}  # each unsolved prompt has a solved one with its names
+        for kind, question in enumerate(questions)
+        for i, (name, things) in enumerate(names)
+    ]
+    write_jsonl(Path("rows.jsonl"), rows)
+    flags = f"{SMALL} --raft_batch_size 8 --num_raft_iteration 1 --second_try true"
+    assert cli.main(command("names", flags, "never")) == 0
+    assert {*of_same_kind("names")} == {True}
+
+
 def test_a_run_of_1_4_keeps_its_choice_of_examples(taught):
     flags = "--second_try true --save_every_n_iterations 1"
     assert cli.main(taught("old", "earlier turn", flags)) == 0

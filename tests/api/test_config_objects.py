@@ -1,6 +1,7 @@
 """A config object means what the same keywords mean. A stage's ``main`` differs only in its learning rate."""
 
 import re
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
@@ -10,7 +11,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raft
 from benchmarks.same_run import differences
-from raft.core.argument import with_flags
+from raft.core.argument import argument, with_flags
+from raft.core.config import TrainingConfig
 from raft.core.shared_files import flattened
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
@@ -94,10 +96,20 @@ def test_only_main_keeps_the_rate_that_an_object_shows(tiny_model):
     assert max(rates) == pytest.approx(config.training.learning_rate)
 
 
+def test_the_default_of_a_subclass_is_its_authors_choice(tiny_model):
+    @dataclass(frozen=True)
+    class Longer(TrainingConfig):
+        num_train_epochs: int = argument(3, "Passes.")
+
+    write_jsonl(Path("labels.jsonl"), [{"prompt": f"{i}", "response": "ab"[i % 2]} for i in range(8)])
+    flags = {"model_name_or_path": tiny_model, "dataset_path": "labels.jsonl", "skip": ["checks"], "output_dir": "run"}
+    assert settings_of(sft.main(with_flags(SFTConfig(training=Longer()), flags)))["num_train_epochs"] == 3
+
+
 def test_main_of_raft_has_the_recipe_and_a_resumed_run_keeps_what_it_had(tiny_model):
-    write_jsonl(Path("rows.jsonl"), [{"prompt": f"Say {i}", "answer": "a"} for i in range(40)])
+    write_jsonl(Path("rows.jsonl"), [{"prompt": f"Say {i}", "answer": "a", "hint": "b"} for i in range(40)])
     flags = {"model_name_or_path": tiny_model, "dataset_path": "rows.jsonl", "reward": ["rule:exact"]}
-    flags |= {"num_raft_iteration": 1, "output_max_length": 2}
+    flags |= {"num_raft_iteration": 1, "output_max_length": 2, "reference_columns": ["hint"]}
     config = with_flags(AlignConfig(), flags)
     raft.align(output_dir="keywords", learning_rate=config.training.learning_rate, **flags)
     align.main(with_flags(config, {"output_dir": "main"}))
