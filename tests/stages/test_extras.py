@@ -182,9 +182,9 @@ def test_a_failure_of_the_default_anchor_is_a_warning(train, monkeypatch, capsys
 @pytest.mark.parametrize(
     ("command", "place", "name"),
     [
-        ("sft", "stages._offline.writing_check.general_rows", "the writing check"),
+        ("sft", "stages._offline.writing_check.Forgetting", "the writing check"),
         ("sft", "stages._offline.writing_check.generate", "the check of responses"),
-        (DPO, "stages._offline.writing_check.perplexity_factor", "the writing check"),
+        (DPO, "stages._offline.general_texts.Forgetting.factor", "the writing check"),
         ("dpo --output_max_length 2", "stages.dpo.sampled_kl", "the KL"),
         (REWARD, "stages._reward.weaknesses.find", "the search for weaknesses"),
         (REWARD, "stages.reward_modeling.worst_pairs", "the list of the worst pairs"),
@@ -215,7 +215,7 @@ def test_a_run_ends_without_any_of_its_reports(train, monkeypatch, capsys, line)
 
 def test_other_tests_see_such_a_bug(train, monkeypatch):
     monkeypatch.setenv(STRICT, "1")
-    monkeypatch.setattr("raft.stages._offline.writing_check.general_rows", bug)
+    monkeypatch.setattr("raft.stages._offline.writing_check.Forgetting", bug)
     with pytest.raises(KeyError, match="oops"):
         train("sft --max_steps 1")
 
@@ -323,7 +323,8 @@ run("reward", f"{lines['reward']} {short} {adapter} --score_head_init fitted")
 run("align", lines["background"])
 checks.gathers_whole = lambda *_: distributed.is_main()
 run("large", f"reward --max_steps 1 {adapter} --score_head_init small")
-writing_check.perplexity_factor = lambda *_: 1 / 0
+factor = writing_check.Forgetting.factor
+writing_check.Forgetting.factor = lambda forgetting: factor(forgetting) / 0
 run("failing", "dpo --max_steps 1")
 print(json.dumps(counts))
 """

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.build import num_embeddings
-from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
-from raft.engine.micro_batches import evaluation_batches
+from raft.engine.sums import LossFn, Sums
 from raft.models.loading import max_context_length
 
 GENERAL_TEXTS = (
@@ -26,32 +25,23 @@ GENERAL_TEXTS = (
 )
 
 
-def general_rows(model: Any, template: ConversationTemplate) -> list[TokenRow]:
-    """Encode the texts that a model can read."""
-    context, limit = max_context_length(model.config), num_embeddings(model)
-    texts = (template.encode_document(text)[:-1][:context] for text in GENERAL_TEXTS)
-    return [TokenRow(ids, [True] * len(ids)) for ids in texts if len(ids) > 1 and max(ids) < limit]
-
-
-def perplexity_factor(loss_before: float, loss_after: float) -> float:
-    """Compute by how much the perplexity has grown."""
-    return math.exp(min(loss_after - loss_before, 50.0))
-
-
 class Forgetting:
-    """A comparison with the model that the engine has when this is built. All ranks use it together."""
+    """A comparison with the model as it is when this is built. ``evaluate`` averages a loss of that model over rows."""
 
-    def __init__(self, engine: Engine, template: ConversationTemplate, batching: Batching) -> None:
-        self.engine, self.batching = engine, batching
-        self.rows = general_rows(engine.module, template)
+    def __init__(
+        self, model: Any, template: ConversationTemplate, evaluate: Callable[[Sequence[TokenRow], LossFn], Sums]
+    ) -> None:
+        context, limit = max_context_length(model.config), num_embeddings(model)
+        texts = (template.encode_document(text)[:-1][:context] for text in GENERAL_TEXTS)
+        self.rows = [TokenRow(ids, [True] * len(ids)) for ids in texts if len(ids) > 1 and max(ids) < limit]
+        self.evaluate = evaluate
         self.initial_loss = self._loss() if self.rows else math.nan
 
     def factor(self) -> float | None:
         """Measure the factor on the perplexity; None if the model cannot read the texts."""
         if not self.rows:
             return None
-        return perplexity_factor(self.initial_loss, self._loss())
+        return math.exp(min(self._loss() - self.initial_loss, 50.0))
 
     def _loss(self) -> float:
-        batches = evaluation_batches(self.rows, self.batching, **self.engine.batch_limits)
-        return self.engine.evaluate(batches, next_token_loss)["loss"]
+        return self.evaluate(self.rows, next_token_loss)["loss"]

@@ -39,7 +39,7 @@ from raft.reports._verdict.measures import repeats_itself
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
 from raft.stages._offline.checks import TOO_LARGE, Checks
-from raft.stages._offline.general_texts import general_rows, perplexity_factor
+from raft.stages._offline.general_texts import Forgetting
 from raft.stages._sft.labels import LONGEST_LABEL, SHORT, are_labels
 
 NUM_EXAMPLES, NUM_DECODED, EXAMPLE_TOKENS = 3, 16, 32
@@ -114,8 +114,7 @@ class _Comparison:
         self.decoded = self.examples + (self._more_prompts() if self.is_free_text else [])
         self.limit = self._limit(max_tokens)
         self.labels = spread(self.trained, NUM_LABELS) if are_chosen and are_labels(self.trained) else []
-        self.general = general_rows(engine.module, template)
-        self.general_loss = self._general_loss() if self.general else math.nan
+        self.forgetting = Forgetting(engine.module, template, self._evaluate)
         self.added = {*own_tokens(self.tokenizer).values(), *self.tokenizer.convert_tokens_to_ids([*named])}
         self.added -= {*self.ends}
         if checks.is_whole:
@@ -124,14 +123,12 @@ class _Comparison:
 
     def results(self) -> dict[str, Any]:
         """Measure the trained model."""
-        found = {"forgetting": perplexity_factor(self.general_loss, self._general_loss())} if self.general else {}
+        factor = self.forgetting.factor()
+        found = {} if factor is None else {"forgetting": factor}
         if self.checks.is_whole:
             return found | self._of_responses()
         self.checks.omitted[RESPONSES] = TOO_LARGE
         return found
-
-    def _general_loss(self) -> float:
-        return self._evaluate(self.general, next_token_loss)["loss"]
 
     def _of_responses(self) -> dict[str, Any]:
         responses = self._responses() if self.before else []

@@ -7,6 +7,7 @@ predictions on one of them, with the KL of RAFT's anchor. The texts have no chat
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cached_property
@@ -26,8 +27,8 @@ from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
-from raft.engine.micro_batches import micro_batches
-from raft.engine.sums import Sums
+from raft.engine.micro_batches import evaluation_batches, micro_batches
+from raft.engine.sums import LossFn, Sums
 from raft.models.loading import max_context_length
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
@@ -69,7 +70,7 @@ class SftAnchor:
         self.is_asked = given_settings(config).is_choice("kl_loss_coefficient")
         self.forgetting: Forgetting | None = None  # also after a failure
         with self._attempt():
-            self.forgetting = Forgetting(engine, template, batching)
+            self.forgetting = Forgetting(engine.module, template, self._evaluate)
         if self.forgetting is None:
             return
         is_whole = fits_whole(engine)
@@ -123,6 +124,9 @@ class SftAnchor:
 
     def _attempt(self) -> AbstractContextManager[object, bool]:
         return extra("the anchor", is_joint=True, is_asked=self.is_asked)
+
+    def _evaluate(self, rows: Sequence[TokenRow], loss_fn: LossFn) -> Sums:
+        return self.engine.evaluate(evaluation_batches(rows, self.batching, **self.engine.batch_limits), loss_fn)
 
     def _measure_forgetting(self) -> float | None:
         if self.forgetting is None:
