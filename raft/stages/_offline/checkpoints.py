@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -134,9 +133,3 @@ class Checkpoints:
         if self._is_asked and name == "best/":
             room += self._checkpoint_bytes
         return _keeping.may_write(self.run.path, name, size, final=final, room=room, minutes=minutes, taken=taken)
-
-
-def delete_precaution(run: Path) -> None:
-    """Delete the checkpoint of a run that has taken all its steps, if nobody asked for it; on rank 0."""
-    if (states := latest_states(run)) and all(state.get("precaution") for state in states):
-        shutil.rmtree((run / "checkpoints").rename(run / "checkpoints.part"))

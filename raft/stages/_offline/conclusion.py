@@ -8,13 +8,13 @@ from typing import Any
 
 from raft.core import distributed, json_file
 from raft.core._extras import extra
+from raft.engine._keeping import delete_precautions
 from raft.engine.export import export_again
 from raft.reports._supervised import screen_examples
 from raft.reports._verdict.held_out_rows import HeldOutRows
 from raft.reports._verdict.offline import OfflineRun
 from raft.runs.run_directory import RunDirectory
 from raft.stages._learning_rate import usual_rate
-from raft.stages._offline.checkpoints import delete_precaution
 from raft.stages._offline.checks import Checks
 from raft.stages._offline.progress import Progress
 from raft.stages._reporting import last_lines
@@ -47,7 +47,7 @@ def conclude(
             summary["verdict"] = verdict
     finish_run(run, engine, summary, has_card=has_card, skip=config.run.skip)
     if distributed.is_main() and not progress.stopped:
-        delete_precaution(run.path)
+        delete_precautions(run.path)
 
 
 def print_verdict(run: Path) -> None:
