@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
 from raft.core._extras import is_known_to_all
@@ -27,17 +27,31 @@ from raft.core.terminal import warn_once
 from raft.engine._time_limit import BYTES_PER_SECOND, has_time
 from raft.engine.checkpoint import STATE, latest_states
 from raft.engine.export import export_again
+from raft.internals.of_deepspeed import full_shape
 
-SAVED_PER_WEIGHT = 14  # bytes of a trained weight in a checkpoint: itself in bf16 and in fp32, and Adam's moments
+WEIGHTS_PER_MINUTE = 2**30 // 14  # trained weights whose checkpoint has about a GiB
 MAX_MINUTES = 30
 _BLOCK = 4096  # bytes
 T = TypeVar("T")
 _Deletion = Callable[[Path], str]  # deletes some files of a run, and names them
 
 
+def checkpoint_size(module: Any, zero_stage: int) -> int:
+    """Estimate a model's bytes in a checkpoint, over all ranks: trained weights, fp32 master weights, Adam's moments.
+
+    DeepSpeed also writes frozen weights with a second name, such as tied embeddings.
+    """
+    first, named = dict(module.named_parameters()), module.named_parameters(remove_duplicate=False)
+    trained = sum(full_shape(one).numel() for one in first.values() if one.requires_grad)
+    tied = sum(full_shape(one).numel() for name, one in named if name not in first and not one.requires_grad)
+    width: int = next(module.parameters()).element_size()
+    masters = 4 if zero_stage or width < 4 else 0
+    return trained * (width + masters + 8) + width * tied
+
+
 def usual_minutes(num_trained: int) -> int:
-    """Return the default time between two checkpoints: one minute per full GiB."""
-    return min(SAVED_PER_WEIGHT * num_trained // 2**30, MAX_MINUTES)
+    """Return the default time between two checkpoints."""
+    return min(num_trained // WEIGHTS_PER_MINUTE, MAX_MINUTES)
 
 
 def is_overdue(saved_at: float, minutes: float | None) -> bool:

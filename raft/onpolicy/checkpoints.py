@@ -23,8 +23,8 @@ from raft.core.memory import device_memory
 from raft.core.terminal import warn_once
 from raft.data import _seen
 from raft.engine._keeping import (
-    SAVED_PER_WEIGHT,
     before_best,
+    checkpoint_size,
     delete_best,
     delete_earlier_best,
     is_overdue,
@@ -61,7 +61,7 @@ def writes_in_background(flags: RaftConfig, num_trained: int, memory: int, *, on
 def minutes_between_checkpoints(flags: RaftConfig, num_trained: int) -> float | None:
     """Return the age of the last checkpoint at which the next one is due; None if only iterations count.
 
-    By default, a checkpoint waits one minute per full GiB. Small ones therefore follow every iteration.
+    By default, a checkpoint waits about one minute per GiB. Small ones therefore follow every iteration.
     """
     if flags.save_every_minutes:
         return flags.save_every_minutes
@@ -102,7 +102,7 @@ class Checkpoints:
     def guarding(self) -> Iterator[None]:
         """Enclose the loop. Start the thread that writes files, if the run uses one, and wait for it at the end."""
         if self._minutes and not self.config.raft.save_every_minutes:
-            size = f"about {SAVED_PER_WEIGHT * self._num_trained / 2**30:.1f} GiB"
+            size = f"about {self._checkpoint_bytes / 2**30:.1f} GiB"
             say(self.directory, f"--save_every_minutes {self._minutes}: a checkpoint has {size}")
         if not self._writes_in_background():
             with self._saving_when_stopped():
@@ -133,14 +133,12 @@ class Checkpoints:
 
     @property
     def _checkpoint_bytes(self) -> int:
-        """Weights in fp32 need no second copy, except under ZeRO."""
-        is_plain_fp32 = self.config.model.dtype == "fp32" and not self.engines["policy"].zero_stage
-        return (12 if is_plain_fp32 else SAVED_PER_WEIGHT) * self._num_trained
+        return sum(checkpoint_size(engine.module, engine.zero_stage) for engine in self.engines.values())
 
     @property
     def _ending_seconds(self) -> float:
         """The part of ``--max_minutes`` for the last files. A last ``best/`` shares those of ``final/``."""
-        minutes, checkpoint = self.config.raft.max_minutes or 0.0, SAVED_PER_WEIGHT * self._num_trained
+        minutes, checkpoint = self.config.raft.max_minutes or 0.0, self._checkpoint_bytes
         if self._is_asked:
             return seconds_to_write(minutes, self._export_bytes + checkpoint, [])
         return seconds_to_write(minutes, self._export_bytes, [] if self._minutes is None else [checkpoint])
@@ -156,7 +154,7 @@ class Checkpoints:
     def _bytes_to_come(self) -> int:
         """The space for ``final/``, the remaining samples, and a checkpoint that the user has asked for."""
         share_left = 1 - self.progress.iteration / max(1, self.config.raft.num_raft_iteration)
-        checkpoint = SAVED_PER_WEIGHT * self._num_trained if self._is_asked else 0
+        checkpoint = self._checkpoint_bytes if self._is_asked else 0
         return 2 * self._export_bytes + int(share_left * self.sample_bytes) + checkpoint
 
     def _has_failed(self, name: str) -> bool:
@@ -211,7 +209,7 @@ class Checkpoints:
         self.keep_best()
 
     def _save_after_iteration(self) -> None:
-        if self._is_asked or self._may_write("checkpoint", SAVED_PER_WEIGHT * self._num_trained):
+        if self._is_asked or self._may_write("checkpoint", self._checkpoint_bytes):
             saving = Extra("a default checkpoint", is_joint=True, is_asked=self._is_asked)
             self._attempts["checkpoint"] = saving
             with saving.attempt():

@@ -111,7 +111,7 @@ class RaftConfig:
     save_every_minutes: float = argument(
         0.0,
         "Write a checkpoint after an iteration if the last one is this old. Without this flag and "
-        "--save_every_n_iterations: one minute per full GiB of a checkpoint, at most 30.",
+        "--save_every_n_iterations: about one minute per GiB of a checkpoint, at most 30.",
         on_resume="free",
     )
     write_in_background: bool | None = argument(

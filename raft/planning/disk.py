@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from raft.engine._keeping import checkpoint_size
 from raft.onpolicy.checkpoints import minutes_between_checkpoints
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.rounds import max_samples
 from raft.planning._offline import has_default_checkpoints, may_keep_best
-from raft.planning.parts import Model, numel
+from raft.planning.parts import Model
 
 BYTES_PER_TOKEN = 10
 """In samples.jsonl, for the text and ID of a response token; 9.7 in English."""
@@ -75,12 +76,5 @@ def _models(config: Any, modules: Sequence[Any], *, num_checkpoints: int, num_ex
 
 
 def checkpoint_bytes(model: Model) -> int:
-    """Bytes of a model in a checkpoint, over all ranks: trained weights, fp32 master weights and Adam's moments.
-
-    DeepSpeed also writes frozen weights with a second name, such as tied embeddings.
-    """
-    first = {name for name, _ in model.module.named_parameters()}
-    named = model.module.named_parameters(remove_duplicate=False)
-    tied = sum(numel(one) for name, one in named if name not in first and not one.requires_grad)
-    masters = 4 if model.zero_stage or model.width < 4 else 0
-    return model.num_trained * (model.width + masters + 8) + model.width * tied
+    """Bytes of a model in a checkpoint, over all ranks."""
+    return checkpoint_size(model.module, model.zero_stage)

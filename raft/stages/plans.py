@@ -41,7 +41,6 @@ from raft.data.tokens.batching import (
 )
 from raft.data.tokens.encoding import TokenRow, encode_rows
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
-from raft.engine._keeping import SAVED_PER_WEIGHT
 from raft.engine.losses import next_token_loss
 from raft.engine.preferences import preference_loss
 from raft.functional._anchor import NUM_COMPARED
@@ -62,7 +61,7 @@ from raft.onpolicy.policy_metrics import ROWS_AT_ONCE
 from raft.onpolicy.setup import lends_base, micro_batches_per_step, needs_reference_copy
 from raft.planning._base import planned_base
 from raft.planning._batching import will_pack
-from raft.planning.disk import on_policy_disk, training_disk
+from raft.planning.disk import checkpoint_bytes, on_policy_disk, training_disk
 from raft.planning.machine import Machine
 from raft.planning.memo import remembered
 from raft.planning.models import language_model, score_model
@@ -269,7 +268,7 @@ def _on_policy_parts(
     disk = on_policy_disk(config, *trained, num_held_out=num_held_out, num_rows=algorithm.num_rows)
     unwritten = 0
     if not machine.on_gpu and writes_in_background(config.raft, policy.num_trained, machine.memory, on_gpu=False):
-        unwritten = SAVED_PER_WEIGHT * sum(model.num_trained for model in (policy, *critics))
+        unwritten = sum(map(checkpoint_bytes, (policy, *critics)))
     # Every rank has the sketches of all rows, in fp32.
     sketches = config.is_anchored * algorithm.num_rows * longest * 4 * _SKETCH_WIDTH
     num_logits = config.sampling.output_max_length * len(policy.module.get_input_embeddings().weight)

@@ -162,7 +162,7 @@ def test_a_new_best_policy_needs_no_checkpoint_and_a_resumed_run_gets_the_old_on
 
     monkeypatch.setattr("raft.onpolicy.progress.decide", always_better)
     monkeypatch.setattr(OnPolicyRun, "ask_to_stop", dies_in_iteration_5)
-    monkeypatch.setattr("raft.engine._keeping.SAVED_PER_WEIGHT", 2**30)
+    monkeypatch.setattr("raft.engine._keeping.WEIGHTS_PER_MINUTE", 1)
     flags = f"{ONE_STEP} --eval_every_n_iterations 1 --write_in_background true --lr_scheduler_type constant"
     align(flags, 2)
     assert "--save_every_minutes 30: a checkpoint has about" in capsys.readouterr().out
@@ -191,7 +191,7 @@ def test_a_checkpoint_inside_an_iteration_keeps_the_best_policy_of_the_whole_one
             raise UserError("killed")
 
     minutes, dies_in = [], 0
-    monkeypatch.setattr("raft.engine._keeping.SAVED_PER_WEIGHT", 2**30)
+    monkeypatch.setattr("raft.engine._keeping.WEIGHTS_PER_MINUTE", 1)
     flags = f"{SHORT} --eval_every_n_iterations 1 --lr_scheduler_type constant --save_steps 1"
     best_until(1)
     align(flags, 2)
