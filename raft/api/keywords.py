@@ -170,7 +170,7 @@ class _AlignRaft(TypedDict, total=False):
     save_total_limit: int
     keep_per_prompt: int | str
     export_every_n_iterations: int
-    save_every_minutes: float
+    save_every_minutes: float | None
     write_in_background: bool | None
     skip_solved: Text | None
     max_minutes: float | None
@@ -363,7 +363,7 @@ class _PpoRaft(TypedDict, total=False):
     save_total_limit: int
     keep_per_prompt: int | str
     export_every_n_iterations: int
-    save_every_minutes: float
+    save_every_minutes: float | None
     write_in_background: bool | None
     skip_solved: Text | None
     max_minutes: float | None

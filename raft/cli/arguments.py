@@ -28,7 +28,7 @@ from raft.core.terminal import warn_once
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
 from raft.rewards.references import reference_columns
 from raft.runs import formats
-from raft.runs._later_flags import is_of_run
+from raft.runs._later_flags import is_of_run, with_todays_default
 from raft.runs._moved import followed
 from raft.runs._stored_run import as_written, place_to_resume, run_of, run_of_config
 
@@ -398,7 +398,7 @@ def _read_mapping(
         if flag.name in values:
             raise UserError(f'{prefix}"{".".join(path)}" sets {flag.name} a second time')
         values[flag.name] = convert(flag, value, prefix + ".".join(path))
-    return values
+    return with_todays_default(values)
 
 
 def _entries(schema: Schema, mapping: Mapping[Any, Any]) -> Iterator[tuple[KeyPath, Any]]:

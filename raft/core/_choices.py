@@ -27,6 +27,7 @@ _SOURCES: dict[str, Any] = {
     "searched": "searched",
 }
 _ALL = 0.8  # of the flags are given only by the config.yaml of an earlier release, whose choices are unknown
+_ALWAYS_RECORDED = ("save_every_minutes",)  # its default has changed, so a missing entry marks the earlier one
 _Record = dict[str, tuple[str, str]]  # the kind and the checksum of each flag
 
 
@@ -39,7 +40,8 @@ def record_of(config: Any, groups: Mapping[str, Any]) -> str:
     for name, value in flattened(groups).items():
         kind = _kind_of(given, name)
         is_plain = kind == "derived" and _checksum(value) == _checksum(plain[name])
-        if not is_plain and name not in (KEY, "changed_inputs", *OF_A_START):
+        is_omitted = is_plain or name in (KEY, "changed_inputs", *OF_A_START)
+        if name in _ALWAYS_RECORDED or not is_omitted:
             entries[kind].append(f"{name}={_checksum(value)}")
     return "; ".join(" ".join([kind, *its]) for kind, its in entries.items() if its)
 
@@ -85,6 +87,11 @@ def was_derived(settings: Mapping[str, Any], name: str) -> bool:
     """Whether a run is known not to have been given a setting."""
     record = _read(settings)
     return bool(record) and record.get(name, ("derived",))[0] in ("derived", "searched")
+
+
+def recorded_names(settings: Mapping[str, Any]) -> set[str]:
+    """Name the settings that have an entry in the record; none if there is no record."""
+    return {*_read(settings)}
 
 
 def _read(settings: Mapping[str, Any]) -> _Record:

@@ -63,8 +63,8 @@ def minutes_between_checkpoints(flags: RaftConfig, num_trained: int) -> float | 
 
     By default, a checkpoint waits about one minute per GiB. Small ones therefore follow every iteration.
     """
-    if flags.save_every_minutes:
-        return flags.save_every_minutes
+    if flags.save_every_minutes is not None:
+        return flags.save_every_minutes or None
     if flags.save_every_n_iterations is not None:
         return None
     return usual_minutes(num_trained)

@@ -108,9 +108,9 @@ class RaftConfig:
         """The most responses to keep per prompt."""
         return num_kept(self.keep_per_prompt, self.collection_strategy)
 
-    save_every_minutes: float = argument(
-        0.0,
-        "Write a checkpoint after an iteration if the last one is this old. Without this flag and "
+    save_every_minutes: float | None = argument(
+        None,
+        "Write a checkpoint after an iteration if the last one is this old; 0: never. Without this flag and "
         "--save_every_n_iterations: about one minute per GiB of a checkpoint, at most 30.",
         on_resume="free",
     )

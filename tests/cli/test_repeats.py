@@ -63,6 +63,8 @@ def test_the_config_of_a_release_repeats_its_run(commit, stage):
     file = HERE / commit / f"{stage}.yaml"
     stated = {name: value for name, value in settings(file).items() if value not in ("auto", None)}
     again = repeat(stage, file)
+    if stated.get("save_every_minutes") == 0:  # the default of that time
+        stated["save_every_minutes"] = None
     assert {name: again[name] for name in stated} == stated
     before, now = json.loads((HERE / commit / "steps.json").read_text())[stage], steps_of("again")
     assert now["learning_rate"] == pytest.approx(before["learning_rate"], rel=1e-2)
@@ -93,6 +95,34 @@ def test_so_does_the_config_of_a_repeated_run_and_the_rate_from_which_it_searche
 
 def parsed(stage, file, flags):
     return parse(COMMANDS[stage].load(())[0], f"--config {file} --output_dir new {flags}".split(), prog=stage)
+
+
+@pytest.mark.parametrize("commit", ["4e0ae99", "7c48bc65", "d378c353"])
+@pytest.mark.parametrize("stage", ["align", "ppo"])
+def test_the_zero_minutes_that_a_release_wrote_as_its_default_do_not_mean_never(commit, stage):
+    file = HERE / commit / f"{stage}.yaml"
+    assert parsed(stage, file, "").raft.save_every_minutes is None
+    assert parsed(stage, file, "--save_every_minutes 0").raft.save_every_minutes == 0
+
+
+def test_a_resumed_run_of_a_release_keeps_its_checkpoints():
+    shutil.copytree(HERE.parent / "releases/7c48bc65", ".", dirs_exist_ok=True)
+    flags = ["--resume", "--output_dir", "align_checker_stopped"]
+    assert settings("align_checker_stopped/config.yaml")["save_every_minutes"] == 0
+    assert parse(COMMANDS["align"].load(())[0], flags, prog="align").raft.save_every_minutes is None
+
+
+def test_zero_minutes_mean_never_also_in_a_repeat_and_in_an_edited_file():
+    old = (HERE / "d378c353/align.yaml").read_text()
+    Path("old.yaml").write_text(old.replace("save_every_n_iterations: 0", "save_every_n_iterations: null"))
+    repeat("align", "old.yaml", run="usual")
+    repeat("align", "old.yaml", "--save_every_minutes", "0", run="never")
+    assert (Path("usual/checkpoints").exists(), Path("never/checkpoints").exists()) == (True, False)
+    Path("edited.yaml").write_text(
+        Path("usual/config.yaml").read_text().replace("save_every_minutes: null", "save_every_minutes: 0")
+    )
+    for file in ("never/config.yaml", "edited.yaml"):
+        assert parsed("align", file, "").raft.save_every_minutes == 0
 
 
 def test_a_run_of_1_3_0_still_searches_if_it_is_repeated_after_a_resume(capsys):

@@ -106,6 +106,7 @@ def test_auto_tries_vllm_for_a_small_model_if_the_run_is_long(num_iterations, is
         ({}, 1_500_000_000, 19),  # 21 GB are 19.6 GiB
         ({}, 7_600_000_000, 30),
         ({"save_every_minutes": 5}, 7_600_000_000, 5),
+        ({"save_every_minutes": 0}, 20_000_000, None),
         ({"save_every_n_iterations": 1}, 7_600_000_000, None),
     ],
 )

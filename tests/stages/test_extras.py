@@ -225,7 +225,7 @@ def test_off_means_off(train, clock, monkeypatch, stage):
     monkeypatch.setenv(STRICT, "1")
     for place in ("stages._offline.checks.fits_whole", "reports.canvas.save", "reports.curves.draw_align_curves"):
         monkeypatch.setattr(f"raft.{place}", bug)
-    off = "--save_every_n_iterations 0" if stage == "align" else "--save_every_minutes 0 --max_minutes 5"
+    off = "--save_every_minutes 0" if stage == "align" else "--save_every_minutes 0 --max_minutes 5"
     summary = train(f"{LINES[stage]} --skip best checks report {off}")
     assert not names() & {"best", "checkpoints", "plots", "report.html"}
     assert stage == "align" or summary["verdict"]["notes"][-1].endswith("--skip checks.")
