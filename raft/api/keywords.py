@@ -107,6 +107,7 @@ class _SftStopping(TypedDict, total=False):
     early_stopping: Literal["none", "level", "falling", "both"]
     early_stopping_patience: int
     early_stopping_min_gain: float
+    save_total_limit: int
 
 
 class _RewardData(TypedDict, total=False):

@@ -28,12 +28,13 @@ def training_disk(config: Any, *modules: Any, with_extras: bool = False) -> dict
         modules: the trained models, on the meta device or in their engines.
         with_extras: also count default checkpoints and ``best/``, which a run omits on a full disk.
     """
-    minutes = getattr(getattr(config, "stopping", None), "save_every_minutes", None)
+    stopping = getattr(config, "stopping", None)
+    minutes = getattr(stopping, "save_every_minutes", None)
     saves = config.data.save_steps or minutes or (with_extras and has_default_checkpoints(config))
-    num_exports = 1
+    keep, num_exports = getattr(stopping, "save_total_limit", 1) if saves else 0, 1
     if with_extras and may_keep_best(config):
-        num_exports += 2 if saves else 1  # a checkpoint keeps the best model of its time
-    return _models(config, modules, num_checkpoints=1 if saves else 0, num_exports=num_exports)
+        num_exports += 1 + keep  # a checkpoint keeps the best model of its time
+    return _models(config, modules, num_checkpoints=keep, num_exports=num_exports)
 
 
 def on_policy_disk(

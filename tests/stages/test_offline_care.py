@@ -129,6 +129,20 @@ def test_a_crash_loses_only_minutes(train, clock, flags, kept):
     assert Path("run/checkpoints").exists() == ("minutes" in flags)
 
 
+@pytest.mark.parametrize("command", COMMANDS)
+def test_the_latest_checkpoints_are_kept_also_on_resume(train, clock, command):
+    clock.at[4] = crash
+    train(f"{command} --max_steps 4 --save_steps 1 --save_total_limit 3 {LEAN}", code=130)
+    assert sorted(os.listdir("run/checkpoints")) == ["000001", "000002", "000003"]
+    train(f"{command.split()[0]} --resume")
+    assert sorted(os.listdir("run/checkpoints")) == ["000002", "000003", "000004"]
+
+
+def test_default_checkpoints_outlast_a_run_that_keeps_several(train, clock):
+    train(f"sft --num_train_epochs 3 --save_total_limit 2 {LEAN}")
+    assert sorted(os.listdir("run/checkpoints")) == ["000005", "000010"]
+
+
 def test_a_full_disk_costs_only_what_nobody_asked_for(train, clock, monkeypatch, capsys):
     monkeypatch.setattr("raft.engine._keeping.shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=0)))
     assert train(f"sft {OVERFITS}")["verdict"]["use"] == "final"

@@ -52,6 +52,7 @@ class Checkpoints:
         self._checkpoint_bytes = checkpoint_bytes(model)
         self._export_bytes = training_disk(self.config, self.engine.module)["models"]
         self._asked_minutes = stopping_flags(self.config).save_every_minutes
+        self._keep = stopping_flags(self.config).save_total_limit
         self._is_asked = bool(self._asked_minutes or self.config.data.save_steps)
         is_open = has_default_checkpoints(self.config)
         self._usual_minutes = max(LEAST_MINUTES, _keeping.usual_minutes(model.num_trained)) if is_open else None
@@ -67,7 +68,7 @@ class Checkpoints:
 
     def resume(self) -> None:
         """Restore the last checkpoint, and the best model of that time."""
-        state = load_latest({"model": self.engine}, self.run)
+        state = load_latest({"model": self.engine}, self.run, keep=self._keep)
         self.progress.restore(state)
         self.clock.restore(state)
         if state.get("held_out_digest", self.held_out_digest) != self.held_out_digest:  # losses of other rows
@@ -77,13 +78,13 @@ class Checkpoints:
             _keeping.restore_best(self.run.path, self.progress.exported_best)
 
     def save(self, *, is_precaution: bool = False) -> None:
-        """Write a checkpoint, unless this step has one. One that is only a precaution ends with the run."""
+        """Write a checkpoint, unless this step has one. A precaution ends with a run that keeps only one."""
         if (step := self.engine.num_steps) == self.saved_step:
             return
         state = self.progress.as_state() | self.clock.as_state() | {"held_out_digest": self.held_out_digest}
-        state |= {"num_held_out": self.num_held_out, "precaution": is_precaution}
+        state |= {"num_held_out": self.num_held_out, "precaution": is_precaution and self._keep == 1}
         self.before_save()
-        write = partial(save_checkpoint, {"model": self.engine}, self.run, step, state)
+        write = partial(save_checkpoint, {"model": self.engine}, self.run, step, state, keep=self._keep)
         if is_precaution:
             write()
         else:

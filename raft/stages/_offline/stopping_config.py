@@ -38,6 +38,9 @@ class OfflineStoppingConfig:
     early_stopping_min_gain: float = argument(
         0.0, "An improvement is a held-out loss that is lower by more than this.", on_resume="free"
     )
+    save_total_limit: int = argument(
+        1, "Checkpoints to keep; older ones are deleted. With more than 1, they outlast the run.", on_resume="free"
+    )
 
     def __post_init__(self) -> None:
         minutes = self.max_minutes
@@ -45,4 +48,4 @@ class OfflineStoppingConfig:
             minutes is None or 0 < minutes < math.inf, f"--max_minutes: got {minutes}, expected a finite number > 0."
         )
         check_at_least(0, self, "save_every_minutes", "early_stopping_min_gain")
-        check_at_least(1, self, "early_stopping_patience")
+        check_at_least(1, self, "early_stopping_patience", "save_total_limit")
