@@ -34,6 +34,14 @@ from raft.runs._stored_run import as_written, place_to_resume, run_of, run_of_co
 
 C = TypeVar("C")
 _SEVERAL_PATHS = "Separate several paths with commas: a.jsonl,b.jsonl."
+_SCRIPTS = {  # of the commands that share their work among processes
+    "raft sft": "run_finetune.sh",
+    "raft reward": "run_reward_modeling.sh",
+    "raft dpo": "run_dpo.sh",
+    "raft align": "run_raft_align.sh",
+    "raft ppo": "run_ppo.sh",
+    "raft score": "run_score.sh",
+}
 
 
 class UnknownFlags(UserError):
@@ -294,6 +302,8 @@ def _read_flags(schema: Schema, argv: Sequence[str], prog: str) -> tuple[list[st
     tokens = list(_tokens(schema, argv))
     known = {*schema.flags, *schema.negations, "config", "local_rank"}  # the last is from the deepspeed launcher
     if unknown := list(dict.fromkeys(name for name, _ in tokens if name not in known)):
+        if "nproc" in unknown:
+            raise UserError(f"unknown flag --nproc. {_instead_of_nproc(schema, prog)}")
         raise UnknownFlags(_describe_unknown(schema, unknown, prog))
     for name, values in tokens:
         if name == "config":
@@ -312,6 +322,14 @@ def _read_flags(schema: Schema, argv: Sequence[str], prog: str) -> tuple[list[st
                 raise UserError(f"--{name}: got {earlier[0]} and {values[0]}. {_SEVERAL_PATHS}")
             texts[flag.name] = (earlier if flag.is_list else []) + (values or [flag.options["bare"] or "true"])
     return files, texts
+
+
+def _instead_of_nproc(schema: Schema, prog: str) -> str:
+    if "num_processes" in schema.flags:  # a plan starts none
+        return "Use --num_processes."
+    if script := _SCRIPTS.get(prog):
+        return f"Use bash scripts/{script} --nproc N, or torchrun --nproc_per_node N -m {prog}"
+    return "Only the scripts in scripts/ take it, and start torchrun: see docs/clusters.md"
 
 
 def _describe_unknown(schema: Schema, names: Sequence[str], prog: str) -> str:

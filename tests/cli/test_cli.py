@@ -197,3 +197,17 @@ def test_the_name_of_an_algorithm_is_not_a_command(capsys: pytest.CaptureFixture
     assert len(ALGORITHMS) == 8
     assert main(["GRPO"]) == 2
     assert capsys.readouterr().err == 'raft: error: unknown command "GRPO": use raft align --algorithm grpo.\n'
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("align --nproc 2", "bash scripts/run_raft_align.sh --nproc N, or torchrun --nproc_per_node N -m raft align"),
+        ("sft --nproc=2 --bf16", "bash scripts/run_finetune.sh --nproc N"),
+        ("sample --nproc 2", "Only the scripts in scripts/ take it"),
+        ("align --dry_run --nproc 2", "Use --num_processes."),
+    ],
+)
+def test_nproc_points_to_the_scripts(line: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(line.split()) == 2
+    assert hint in capsys.readouterr().err
