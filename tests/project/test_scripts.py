@@ -56,7 +56,7 @@ case "$1 $2 $3" in
     "-m raft "*)
         printf '%s\\0' "${@:3}" >"$RECORD"
         echo "threads ${OMP_NUM_THREADS:-unset}" >>"$LOG" ;;
-    "-m torch.distributed.run "*)
+    "-m raft.cli._launcher "*)
         echo "torchrun ${*:3}" >>"$LOG"
         echo "signals ${PET_SIGNALS_TO_HANDLE:-all} $TORCH_ELASTIC_SHUTDOWN_TIMEOUT" >>"$LOG"
         echo "threads ${OMP_NUM_THREADS:-unset}" >>"$LOG" ;;
@@ -215,7 +215,7 @@ def test_the_exit_code_is_that_of_the_command(ready: Repository) -> None:
 
 # ---------------------------------------------------------------- processes
 
-TORCHRUN = ["torch.distributed.run", "--standalone", "--nproc_per_node"]
+TORCHRUN = ["raft.cli._launcher", "--standalone", "--nproc_per_node"]
 
 
 @pytest.mark.parametrize(

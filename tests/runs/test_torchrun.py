@@ -56,12 +56,13 @@ inspect.getmodule = lambda *_: None  # for the caller's name in each event, torc
 
 
 def launch(directory: Path, event: str) -> int:
-    """Run torchrun and return its exit code; it must end within a minute of the event."""
+    """Run torchrun as the scripts do, and return its exit code; it must end within a minute of the event."""
     script = directory / "rank.py"
     script.write_text(RANK)
     arguments = ["--standalone", "--nproc_per_node=2", script, directory, event]
-    with closing(Forked(("-m", "torch.distributed.run"), arguments, before=FORKING)) as launcher:
+    with closing(Forked(("-m", "raft.cli._launcher"), arguments, before=FORKING)) as launcher:
         code = launcher.wait(300)
+        assert event == "killed" or "Traceback" not in launcher.outputs[0][1].read_text()
     assert code is not None
     marker = directory / event
     assert not marker.exists() or time.monotonic() - float(marker.read_text()) < 60
@@ -69,10 +70,10 @@ def launch(directory: Path, event: str) -> int:
 
 
 def test_ranks_under_torchrun_end_in_time_and_lose_nothing(tmp_path: Path) -> None:
-    assert launch(tmp_path, "stopped") != 0
+    assert launch(tmp_path, "stopped") == 143
     assert [(tmp_path / f"code-{rank}").read_text() for rank in (0, 1)] == ["143", "143"]
     assert 5 <= len(list(tmp_path.glob("*-stopped"))) <= 6  # 0 to 4, and the other rank's current unit
-    assert launch(tmp_path, "killed") != 0
+    assert launch(tmp_path, "killed") == 1
     assert (tmp_path / "killed").exists()
     assert not list(tmp_path.glob("found-*"))
     run_ranks(RANK, 2, tmp_path, "complete")
