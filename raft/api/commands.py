@@ -28,7 +28,7 @@ from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
 from raft.core._deciding import opened
 from raft.core._kernels import hub_kernels_off
-from raft.core._once import start_command
+from raft.core._once import python_warnings_once, start_command
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.memory import free_after_oom
 from raft.core.origins import Given, given_settings
@@ -174,6 +174,7 @@ def _with_skipped(scored: list[dict[str, Any]], sources: list[str]) -> list[dict
 
 
 @hub_kernels_off()
+@python_warnings_once()
 def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:
     """Do what ``raft NAME`` does, with errors as exceptions; return what the command's ``main`` returns."""
     journal = sys.modules.get("raft.runs.journal")  # not imported yet: it imports torch

@@ -26,7 +26,7 @@ from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals
 from raft.core._deciding import opened
 from raft.core._kernels import hub_kernels_off
-from raft.core._once import start_command
+from raft.core._once import python_warnings_once, start_command
 from raft.core.errors import AlreadyComplete, UserError, nearest, place
 from raft.core.terminal import escape_unprintable, visible, without_passwords
 from raft.core.token_usage import showing_usage
@@ -71,6 +71,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 @hub_kernels_off()
+@python_warnings_once()
 def _run(argv: Sequence[str] | None) -> int:
     environment.set_defaults()
     escape_unprintable()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -24,6 +25,27 @@ def start_command() -> None:
     """Forget what earlier commands have printed."""
     for cached in _caches:
         cached.cache_clear()
+
+
+@contextmanager
+def python_warnings_once() -> Iterator[None]:
+    """Show each of Python's warnings once, such as those of a reward function.
+
+    Python forgets what it has shown whenever a library changes the filters, and for each new import of a file.
+    """
+    show, shown = warnings.showwarning, set[tuple[str, str, int]]()
+
+    def show_once(message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None) -> None:
+        if (key := (str(message), filename, lineno)) not in shown:
+            shown.add(key)
+            show(message, category, filename, lineno, file, line)
+
+    warnings.showwarning = show_once
+    try:
+        yield
+    finally:
+        if warnings.showwarning is show_once:  # the user's code may have installed its own
+            warnings.showwarning = show
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import shutil
+import warnings
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,20 @@ def test_every_command_in_a_process_gets_its_warning_once(capsys):
     for _ in range(2):
         published.scores("own.py:generous,correct=1", [("Hi", "Hello")])
         assert capsys.readouterr().err.count("more than its correct score") == 1
+
+
+def test_a_reward_that_is_loaded_twice_warns_once(capsys):
+    Path("own.py").write_text(
+        "import warnings\nwarnings.warn('imported')\n"
+        "def first(responses):\n    warnings.warn('called')\n    return [0.0] * len(responses)\n"
+        "second = first\n"
+    )
+    for _ in range(2):
+        with warnings.catch_warnings(record=True) as shown:
+            warnings.simplefilter("always")
+            raft.score([{"prompt": "Hi", "response": "Hello"}], reward=["own.py:first", "own.py:second", "rm", "b=rm"])
+        assert [str(one.message) for one in shown if one.filename.endswith("own.py")] == ["imported", "called"]
+        assert capsys.readouterr().err.count("rm has no reward_model.json") == 1
 
 
 def test_decoys_neither_cause_a_warning_nor_use_it_up(capsys):

@@ -49,6 +49,7 @@ from raft.reports._verdict.sources import Sources
 from raft.reports.evaluation import Result, _seen_warning, _summarize_rival, describe, describe_rows, summarize
 from raft.reports.page.evaluation import write_evaluation_page
 from raft.rewards.references import answer_column
+from raft.rewards.source import check_prompts
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Guide, Prompt, prompt_of
@@ -310,11 +311,11 @@ def _scorer(config: EvaluateConfig, agent: Agent | None, data: Dataset, evaluate
     if agent:
         rewards = agent.connect(rewards, judges)
     prompts = [*map(prompt_of, [*data.rows, *data.held_out])]
-    for scorers in (rewards, judges):
+    for named in (*rewards.sources, *judges.sources):  # separately, or the others would warn again
         try:
-            scorers.check_prompts(prompts)
+            check_prompts(named.source, prompts, named.flag)
         except UserError:  # the training rows of SFT need not suit the rewards
-            scorers.check_prompts(evaluated)
+            check_prompts(named.source, evaluated, named.flag)
     return _scorer_of(rewards, judges)
 
 

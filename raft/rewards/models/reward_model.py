@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -17,7 +16,7 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.core.precision import Dtype, resolve_dtype
-from raft.core.terminal import visible, warn_once
+from raft.core.terminal import warn_once
 from raft.core.versions import rules
 from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens.batching import collate_packed, pad_left, pad_right
@@ -368,11 +367,11 @@ def resolve_contract(
         label=label,
         assume_contract=assume_contract,
     )
-    if contract is None and distributed.is_main():
-        warning = f"warning: {name} has no reward_model.json; assuming {described(resolved, tokenizer)}"
+    if contract is None:
+        warning = f"{name} has no reward_model.json; assuming {described(resolved, tokenizer)}"
         if len(labels := classifier.config.id2label) > 1:
             warning += f": {'more' if resolved.sign > 0 else 'less'} of {labels[resolved.label]} counts as better"
-        print(visible(warning), file=sys.stderr)
+        warn_once(warning, in_trials=True)
     return resolved
 
 
