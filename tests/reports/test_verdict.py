@@ -119,6 +119,25 @@ def test_a_run_that_adapts_its_rate_is_repeated_with_a_smaller_target(tmp_path, 
     assert page_of(Path("run"))["runs"][0]["verdict"]["command"] == "raft drift run"
 
 
+@pytest.mark.parametrize("num_correct_at_first", [0, 1])
+@pytest.mark.parametrize(
+    ("settings", "command"),
+    [
+        ({}, "raft probe --config run/config.yaml"),
+        ({"gae_lambda": 0.95}, "raft evaluate run"),
+        ({"dataset_path": "python:dataset_path"}, "raft chat run/final"),
+    ],
+)
+def test_a_run_without_a_correct_sample_is_not_sent_to_drift(
+    tmp_path, monkeypatch, num_correct_at_first, settings, command
+):
+    monkeypatch.chdir(tmp_path)
+    evaluations = checked(num_correct_at_first, num=5), checked(0, num=5)
+    run = stored_run(Path("run"), *evaluations, last_metrics={"samples/accuracy": 0.0}, settings=settings)
+    assert (run.verdict["next_step"], run.verdict["notes"][-1]) == ("probe", "No training sample was correct.")
+    assert page_of(Path("run"))["runs"][0]["verdict"]["command"] == command
+
+
 def test_only_the_card_of_the_recommended_model_has_no_warning(tmp_path):
     settings = {"dataset_path": "prompts.jsonl"}
     stored_run(tmp_path, checked(50), checked(70), checked(40), best=1, settings=settings)

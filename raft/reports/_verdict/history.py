@@ -51,6 +51,14 @@ class History:
         return bool(training_warning(self.metrics))
 
     @property
+    def had_no_correct_sample(self) -> bool:
+        """Whether a checker called every training sample wrong, and the run had no other responses to learn from."""
+        rows = self.metrics.values()
+        accuracies = [row["samples/accuracy"] for row in rows if row.get("samples/accuracy") is not None]
+        had_help = self.settings.get("candidates") or any(row.get("second_try/num_solved") for row in rows)
+        return bool(accuracies) and not any(accuracies) and not had_help
+
+    @property
     def is_held_back(self) -> bool:
         """Whether the run has used up its budget of KL, so that more iterations would gain little."""
         return self.beyond_budget >= _HELD_BACK

@@ -67,9 +67,12 @@ class FinishedRun:
         return "read both models' answers to new prompts, without their names", ["compare", *models, *flags]
 
     def _probe(self) -> Command:
+        if self._is_in_memory:
+            purpose, arguments = self._try_model()
+            return f"call raft.probe with the same task to find out what would help, or {purpose}", arguments
         if self._is_repeatable and self._stage == "align":
             return "find out what would help", ["probe", "--config", self.path / "config.yaml"]
-        return self._show_drift()
+        return "read the responses and their scores", ["evaluate", self.path]
 
     def _show_drift(self) -> Command:
         return "see what changed in the responses", ["drift", self.path]

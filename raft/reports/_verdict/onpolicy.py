@@ -83,7 +83,10 @@ class OnPolicyResults:
         step = self._step_after_gain() if self._model_to_use == "final" else self._step_without_gain()
         trains_more = step.name in ("longer", "larger_steps")
         if trains_more and self.history.weak_reward:  # more training cannot mend the reward
-            return _Step("drift")
+            step = _Step("drift")
+        only_inspects = step.name in ("drift", "chat")
+        if only_inspects and self._final.outcome != BETTER and self.history.had_no_correct_sample:
+            return _Step("probe", [*step.reasons, findings.NONE_CORRECT])
         return step
 
     # ------------------------------------------------------------ the conditions of the model to use

@@ -18,6 +18,7 @@ from raft.reports.changes import describe_difference
 from raft.reports.metrics_log import number
 
 FAVOURS_WRONG = "The reward may favour wrong responses. Check its parts, and their --reward_weights."
+NONE_CORRECT = "No training sample was correct."
 WORSE_SAMPLES = "The training samples got worse during the run."
 _INSTEAD = {"initial": " Use the model that the run started from.", "best": " Use the run's best/.", "final": ""}
 _FEWEST_GAINED = 4  # prompts that must become correct, even if none becomes wrong, for an interval above zero
