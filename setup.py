@@ -92,6 +92,16 @@ def tested_versions() -> list[str]:
     return [line for line in lines if line.partition("==")[0] in names]
 
 
+def description() -> str:
+    """The README without relative links and pictures, which lead nowhere outside a clone. A link becomes its path."""
+    file = ROOT / "README.md"
+    text = file.read_text(encoding="utf-8") if file.exists() else ""
+    relative = r"\[([^]]*)\]\((?![a-z]+:|#)([^)#]*)[^)]*\)"
+    text = re.sub(rf"!{relative}", r"*\1* (`\2`)", text)
+    text = re.sub(relative, lambda link: f"`{link[2]}`" if link[1] == link[2] else f"{link[1]} (`{link[2]}`)", text)
+    return text and f"{text}\nPaths such as `docs/install.md` name files in the project's repository.\n"
+
+
 class BuildAfresh(build_py):
     """setuptools keeps the files of earlier builds, so an upgrade in the same clone would install deleted modules."""
 
@@ -102,12 +112,11 @@ class BuildAfresh(build_py):
 
 if __name__ == "__main__":
     version = re.search(r'__version__ = "(.+?)"', (ROOT / "raft" / "__init__.py").read_text(encoding="utf-8"))
-    readme = ROOT / "README.md"
     setup(
         name="raft-toolkit",
         version=version.group(1),
         description="Reward-ranked fine-tuning (RAFT) of language models: SFT, reward model, alignment",
-        long_description=readme.read_text(encoding="utf-8") if readme.exists() else "",
+        long_description=description(),
         long_description_content_type="text/markdown",
         license="Apache-2.0",
         packages=[*find_packages(include=["raft", "raft.*"]), *({} if IS_EDITABLE else RESOURCE_PACKAGES)],

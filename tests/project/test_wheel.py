@@ -60,6 +60,14 @@ def test_uv_finds_a_project_whose_requirements_are_those_of_setup_py(site: Path)
         assert f"\n{line}\n" in described
 
 
+def test_the_description_has_only_links_that_work_outside_the_repository(site: Path) -> None:
+    (described,) = (path.read_text() for path in site.glob("*.dist-info/METADATA"))
+    links = re.findall(r"\]\(([^)]*)\)", described)
+    assert links
+    assert all(link.startswith("https://") for link in links)
+    assert "(`docs/first_model.md`)" in described
+
+
 def test_every_name_has_its_file(site: Path) -> None:
     assert not (site / "raft/resources/data/reward_model").exists()
     for name, file in FILES.items():
