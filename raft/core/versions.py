@@ -66,6 +66,7 @@ class Since(Enum):
     BOS_OF_TOKENIZER = 8, "a reward model without a contract gets the BOS that only its tokenizer adds"
     DIVIDED_SCORING = 8, "the default batches of a reward model shrink until every rank has one"
     DECLARED_REWARDS = 9, "a source says whether it is learned, and no report guesses that from a server's scores"
+    RECORDED_HEAD = 11, "a reward model's contract has a few weights of its head, for the self-test"
     # Runs
     TREES_ON_GPUS = 3, "batches are not sorted by length for padding"
     SLOTS = 3, "responses stream through slots, and not in chunks"

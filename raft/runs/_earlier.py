@@ -21,6 +21,7 @@ CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("named experts and merged vision-language models", _ALL, "NAMED_WEIGHTS WHOLE_MERGE"),
     ("new tokens under ZeRO-3", "sft dpo", "ROWS_APART"),
     ("typed end tokens and votes in the data", _ALL, "PAIRS_AS_MEANT"),
+    ("the self-test of the score head", "reward", "RECORDED_HEAD"),
     ("the KL budget of long responses", "align", "FIXED_BUDGET"),
     ("declared learned rewards", _SAMPLING, "DECLARED_REWARDS"),
     ("answers such as 4.0 in tables", _SAMPLING, "WHOLE_FLOATS"),

@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import GPT2Config, GPT2ForSequenceClassification
 
+import raft
 from raft.cli import main as cli
 from raft.core.errors import UserError
 from raft.models.scoring import ScoringModel
@@ -313,6 +314,23 @@ def test_commands_run_the_self_test_unless_disabled(
     assert not (tmp_path / "scores.jsonl").exists()
     assert cli.main(["score", *flags, "--no_reward_self_test"]) == 0
     assert (tmp_path / "scores.jsonl").exists()
+
+
+@pytest.mark.parametrize("factor", [-1, 1.5])
+@pytest.mark.parametrize("flags", [{"validation_split_percentage": 0}, {"use_lora": True, "num_stored_examples": 0}])
+def test_a_changed_head_fails_whatever_the_scores_show(
+    tiny_model: str, tmp_path: Path, no_reports: None, flags: dict[str, Any], factor: float
+) -> None:
+    """Without examples, or with a difference within rounding, no score tells."""
+    rows = [{"prompt": f"Film {i}?", "chosen": "Fine.", "rejected": "Dull."} for i in range(8)]
+    short = {"max_steps": 1, "learning_rate": 1e-6, "score_head_init": "small", "skip": ["checks"], "dtype": "bf16"}
+    raft.reward_model(model_name_or_path=tiny_model, dataset_path=rows, output_dir=tmp_path, **short, **flags)
+    final = tmp_path / "final"
+    raft.score(rows, reward=str(final))
+    (file,) = final.glob("*.safetensors")
+    save_file({name: one * (factor if "score" in name else 1) for name, one in load_file(file).items()}, file)
+    with pytest.raises(UserError, match="its score head differs from head_weights"):
+        raft.score(rows, reward=str(final))
 
 
 def test_contract_from_a_flag(path: Path, preferences: str, tmp_path: Path) -> None:

@@ -18,6 +18,11 @@ def pairs_empty_prompts(version: int) -> bool:
     return not Since.SCORES_OF_CARDS.applies(version)
 
 
+def records_head() -> bool:
+    """Whether a run writes ``head_weights`` into its contracts."""
+    return Since.RECORDED_HEAD.applies()
+
+
 def as_digested(contract: Mapping[str, Any]) -> dict[str, Any]:
     """Remove the fields that a contract is older than, so that it keeps its digest."""
     is_absent = {"time": contract["time"] is None, "format": contract["format"] < 3, "bias": not contract["bias"]}

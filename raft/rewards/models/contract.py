@@ -88,6 +88,7 @@ class RewardContract:
         trained_probes: names of the probes that resemble the spoiled responses which it was trained on.
         margin: mean lead of the chosen response in the held-out pairs, if it is so small that runs must warn.
         is_unproven: whether the accuracy beats chance only if trained or repeated prompts count as evidence.
+        head_weights: a few weights of the score head, for the self-test.
 
     An invalid value raises UserError with the name of its field.
     """
@@ -120,6 +121,7 @@ class RewardContract:
     trained_probes: tuple[str, ...] = ()
     margin: float | None = None
     is_unproven: bool = False
+    head_weights: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
         for name, choices in CHOICES.items():
@@ -142,6 +144,10 @@ class RewardContract:
         are_names = isinstance(probes, list | tuple) and all(isinstance(name, str) for name in probes)
         _check("trained_probes", probes, are_names, "a list of names")
         object.__setattr__(self, "trained_probes", tuple(probes))
+        weights = self.head_weights
+        are_numbers = isinstance(weights, list | tuple) and all(map(_is_number, weights))
+        _check("head_weights", weights, are_numbers, "a list of numbers")
+        object.__setattr__(self, "head_weights", tuple(weights))
         if self.time is not None:
             _check("time", self.time, _is_time(self.time), "a time such as 2026-01-31T12:00:00, or null")
 
@@ -165,6 +171,8 @@ class RewardContract:
             del values["margin"]
         if not self.is_unproven:
             del values["is_unproven"]
+        if not self.head_weights:
+            del values["head_weights"]
         write_json(directory / FILE, values)
 
     @classmethod

@@ -79,7 +79,7 @@ class PairReader:
         if model.chat_template_kwargs:
             set_defaults(self.tokenizer, model.chat_template_kwargs)
         unknown: dict[str, Any] = dict.fromkeys(_OF_OLD_WEIGHTS)
-        return replace(contract, chat_template=None, examples=(), is_unproven=False, **unknown)
+        return replace(contract, chat_template=None, examples=(), head_weights=(), is_unproven=False, **unknown)
 
     def contract(self, max_length: int, **fields: Any) -> RewardContract:
         """Return the contract of the model; raise UserError if its template cannot render a dialogue."""

@@ -66,7 +66,7 @@ from raft.runs.provenance import digest, digest_of_file
 FLAG = "--reward_model_or_path"
 METADATA_FIELDS = (
     *("examples", "accuracy", "num_pairs", "score_mean", "score_std", "base_model", "data_rules"),
-    *("trained_probes", "margin", "is_unproven"),
+    *("trained_probes", "margin", "is_unproven", "head_weights"),
 )
 """Fields of a contract that do not affect scores, except that contract normalisation uses mean and std."""
 

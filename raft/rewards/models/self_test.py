@@ -1,14 +1,13 @@
 """The self-test of a reward model at load: does it score as it did when it was saved?
 
 It scores at most eight short texts in a batch and a few alone, which takes about a second on a CPU for 135M parameters.
-If the contract has examples, it compares with their scores; otherwise it can only find contradictory scores.
+It compares with the examples and the head's weights in the contract. Without them, it can only find contradictions.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from typing import Any, Protocol
 
 import numpy as np
@@ -18,7 +17,7 @@ from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.data.dialogues import Message
 from raft.data.tokens.preferences import PreferencePair
-from raft.models.scoring import Float32Head
+from raft.rewards.models._head import Head, watched_head
 from raft.rewards.models.contract import RewardContract, ScoredPair
 from raft.rewards.models.contract_tokenizer import HELLO, ContractTokenizer
 
@@ -47,6 +46,7 @@ TERMS_FACTOR = 8
 
 MAX_ROUNDING = 4
 """Of these terms in bf16, in standard deviations of scores. Without a limit, damaged weights would excuse any score."""
+_HEAD_TOLERANCE = 0.02  # of the norm of its stored weights; rounding to bf16 changes each by less than 0.008
 NUM_CONSIDERED = 24
 PAIRS_PER_BATCH = 4
 
@@ -134,7 +134,8 @@ def check_scores(model: Tested) -> float:
         (pair.messages, text) for pair in model.contract.examples for text in (pair.chosen, pair.rejected)
     ] or PROBES
     rows = [model.reader.encode(messages, response) for messages, response in texts]
-    batched, size = _scores_and_size(model, rows)
+    batched, head = _scores_and_head(model, rows)
+    size = min(TERMS_FACTOR * head.terms, MAX_ROUNDING * (model.contract.score_std or 0.0) / ROUNDING["bf16"])
     if not all(map(math.isfinite, batched)):
         raise _Failure("its scores are NaN or infinite; use --reward_dtype fp32, or restore its weights.")
     std = model.contract.score_std or max(float(np.std(batched)), 0.1 * max(map(abs, batched)))
@@ -151,25 +152,27 @@ def check_scores(model: Tested) -> float:
             "masked; set pad_token in its tokenizer and padding_side in reward_model.json."
         )
     check_examples(model.contract, batched, std, dtype, size)
+    _check_head(model.contract.head_weights, head.weights)
     return size
 
 
-def _scores_and_size(model: Tested, rows: Sequence[Sequence[int]]) -> tuple[list[float], float]:
-    """Score rows, and measure the terms of a head that ``raft reward`` trained: a fitted one can have large ones."""
-    if not model.contract.score_std:
-        return model.score_rows(rows), 0.0
-    norms = [0.0]
+def _scores_and_head(model: Tested, rows: Sequence[Sequence[int]]) -> tuple[list[float], Head]:
+    """Score rows, and measure a head that ``raft reward`` trained: a fitted one can have large terms."""
+    if not (model.contract.score_std or model.contract.head_weights):
+        return model.score_rows(rows), Head()
+    with watched_head(model.model) as head:
+        return model.score_rows(rows), head
 
-    def measure(head: Any, inputs: tuple[torch.Tensor, ...], _: Any) -> None:
-        terms = inputs[0].float()[..., None, :] * head.weight.float()
-        norms.append(float(terms.norm(dim=-1).nanmedian()))
 
-    with ExitStack() as hooks:
-        for layer in model.model.modules():
-            if isinstance(layer, Float32Head):
-                hooks.enter_context(layer.register_forward_hook(measure, prepend=True))  # before ZeRO-3 releases it
-        scores = model.score_rows(rows)
-    return scores, min(TERMS_FACTOR * max(norms), MAX_ROUNDING * model.contract.score_std / ROUNDING["bf16"])
+def _check_head(stored: Sequence[float], weights: Sequence[float]) -> None:
+    """Compare the weights themselves, because rounding can hide even a reversed ranking."""
+    if not stored or not weights:
+        return
+    tolerance = _HEAD_TOLERANCE * math.hypot(*stored) + 1e-6  # fp16 has few digits for tiny weights
+    if len(weights) != len(stored) or not math.dist(weights, stored) <= tolerance:
+        raise _Failure(
+            "its score head differs from head_weights in its contract; restore the weights that it was saved with."
+        )
 
 
 def _dtype_of(model: Tested) -> str:

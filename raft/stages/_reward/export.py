@@ -17,7 +17,10 @@ from raft.engine.sums import Sums
 from raft.models.scoring import (
     ScoringModel,
 )
+from raft.rewards.models._earlier import records_head
+from raft.rewards.models._head import watched_head
 from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_tokenizer import HELLO
 from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.models.self_test import choose_examples
 from raft.stages.reward_config import RewardModelingConfig
@@ -80,22 +83,22 @@ def measured_contract(
     metrics: Sums,
     base: str,
 ) -> RewardContract:
-    """Add the base model, the held-out results and a few held-out pairs to a contract."""
+    """Add the base model, the held-out results, a few held-out pairs and a few weights of the head to a contract."""
     contract = with_metrics(contract, metrics, len(held_out))
     if config.lora.use_lora:
         contract = replace(contract, base_model=config.model.model_name_or_path, base_model_fingerprint=base)
-    std = contract.score_std
-    if std is None or config.lora.bits:  # without bitsandbytes, scoring uses the unquantised base, and only warns
-        return contract
+    # Without bitsandbytes, scoring uses the unquantised base, and only warns.
+    std = None if config.lora.bits else contract.score_std
     with scoring(engine, tokenizer, contract) as scorer:
-        examples = choose_examples(
-            held_out,
-            scorer.score_rows,
-            count=config.data.num_stored_examples,
-            max_length=config.data.max_length,
-            spread=std,
-        )
-    return replace(contract, examples=examples)
+        if std is not None:
+            count, max_length = config.data.num_stored_examples, config.data.max_length
+            examples = choose_examples(held_out, scorer.score_rows, count=count, max_length=max_length, spread=std)
+            contract = replace(contract, examples=examples)
+        if records_head():
+            with watched_head(scorer.model) as head:
+                scorer.score_rows([scorer.reader.encode(*HELLO)])
+            contract = replace(contract, head_weights=head.weights)
+    return contract
 
 
 @contextmanager
