@@ -91,6 +91,7 @@ class Since(Enum):
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
     PATIENT_SEARCH = 11, "only a whole iteration, or a step beyond the limit, ends the search for a rate"
     COMMON_TEXT = 11, "the second try compares prompts without their common text, whose words still count elsewhere"
+    NAMED_ENDPOINTS = 11, "an endpoint is named after its model, and not after the value of its last option"
     WRITTEN_FIRST = 11, "a correct response that the user has written ranks above the samples, also as an example"
     DECLARED_ALGORITHMS = 11, "RAFT under another name has the second try"
 

@@ -162,6 +162,8 @@ def load_candidates(
     sources: dict[str, Candidates] = {}
     for text in config.pool.candidates:
         name, target = _name_and_target(text)
+        if name in sources and text.startswith("llm:"):  # one model with other options, such as max_tokens=64
+            name = re.split("[/:=]", text)[-1]
         require(name != POLICY and name not in sources, f"{FLAG}: the name {name} is taken; write NAME={target}.")
         if names_file(target):
             require(agent is None, f"{FLAG}: got a file with tools or an environment, expected column:NAME.")

@@ -16,6 +16,7 @@ CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("the search for a learning rate", "align", "PATIENT_SEARCH"),
     ("the examples of a second try", "align", "COMMON_TEXT DECLARED_ALGORITHMS"),
     ("the rank of written responses", "align", "WRITTEN_FIRST"),
+    ("the names of endpoints", _SAMPLING, "NAMED_ENDPOINTS"),
     ("reference calls, and tools in templates without them", _ALL, "REFERENCE_CALLS SERVED_CALLS"),
     ("contexts that RoPE scaling extends, and wrongly tied heads", _ALL, "SCALED_CONTEXT OWN_HEAD"),
     ("named experts and merged vision-language models", _ALL, "NAMED_WEIGHTS WHOLE_MERGE"),

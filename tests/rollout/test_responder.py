@@ -15,7 +15,7 @@ from raft.models.loading import max_context_length
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers.responder import Responder, fit, load_responder, load_template
-from raft.rollout.samplers.saved_model import find_sources, read_config, short_names
+from raft.rollout.samplers.saved_model import find_sources, read_config, sampler_names, short_names
 from tests.adapters import build_adapter
 
 FP32 = LoadingConfig(dtype="fp32")
@@ -166,3 +166,9 @@ def test_reward_models_and_directories_without_an_adapter_are_refused(
     build_adapter(tiny_model, tmp_path / "reward", reward=True)
     with pytest.raises(UserError, match=r"got the reward model .*/reward, expected a language model"):
         find_sources([("--models", str(tmp_path / "reward"))])
+
+
+@pytest.mark.parametrize("options", ["", ",cache=true", ',max_tokens=9,extra_body={"top_k": 1}'])
+def test_an_endpoint_is_named_after_its_model(options):
+    texts = [f"llm:http://127.0.0.1:8000/v1,model=owner/x{options}", "column:answer"]
+    assert sampler_names(texts, []) == ["x", "answer"]

@@ -12,6 +12,7 @@ from raft.rewards.spec import FUNCTION
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.earlier import SamplerFeatures, sampler_features
+from raft.rollout.samplers._earlier import names_endpoints_by_model
 from raft.rollout.samplers.interface import Sampler, as_sampler
 
 KINDS = {
@@ -49,6 +50,8 @@ def names_model(text: str) -> bool:
 
 def short_name(text: str) -> str:
     """Name a sampler by the end of its text: the folder, model, column or class."""
+    if names_endpoints_by_model() and (up_to_model := re.match("llm:.*?,model=[^,]*", text)):
+        text = up_to_model[0]
     return re.split("[/:=]", re.sub(r"(/final|/best)?/*$", "", text))[-1]
 
 
