@@ -141,7 +141,13 @@ def thumb_of(cell: object) -> bool | None:
 
 
 def _feedback_columns(row: Row) -> list[str]:
-    return [name for name in row.extra if plain_name(str(name)) in _FEEDBACK_COLUMNS]
+    """List the columns that may be thumbs. A checker's score is not one: 0 can mean correct."""
+    names = [name for name in row.extra if plain_name(str(name)) in _FEEDBACK_COLUMNS]
+    return [name for name in names if name != "score" or not _is_checked(row)]
+
+
+def _is_checked(row: Row) -> bool:
+    return "score" in row.extra and row.extra.get("verdict") in ("correct", "wrong")
 
 
 def _is_labelled(row: Row) -> bool:
@@ -156,6 +162,12 @@ def _flag_to_skip_by(column: str) -> str:
 
 def warn_of_thumbs(rows: Sequence[Row], say: Callable[[str], object]) -> None:
     """Count the thumbs down. Their rows stay: a thumb may be the class to predict, or judge an earlier response."""
+    checked = (row for row in rows if _is_checked(row) and row.kind == "conversation" and not _is_labelled(row))
+    if wrong := [row for row in checked if row.extra["verdict"] == "wrong"]:
+        say(
+            f"warning: verdict is wrong in {counted(wrong, rows)}, which are used like the others. "
+            "To train only on correct responses, delete these rows"
+        )
     rated = [row for row in rows if _feedback_columns(row) and row.kind == "conversation" and not _is_labelled(row)]
     for column in dict.fromkeys(name for row in rated for name in _feedback_columns(row)):
         cells = {str(row.extra.get(column)) for row in rated}

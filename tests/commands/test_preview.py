@@ -223,3 +223,15 @@ def test_user_errors_are_one_sentence(chats: Path, tiny_model: str, capsys: pyte
     assert "found a conversation" in preview(capsys, *flags, "--stage", "reward", code=2)
     assert "--max_length: got 1, expected an integer >= 2." in preview(capsys, *flags, "--max_length", 1, code=2)
     assert "directory not found: nowhere" in preview(capsys, chats, "--model_name_or_path", "nowhere", code=2)
+
+
+@pytest.mark.parametrize("last", ["2", "3"])
+def test_the_zero_of_a_checker_is_not_a_thumb_down(tiny_model, tmp_path, capsys, last):
+    rows = [{"prompt": "What is 1 + 1?", "answer": "2", "response": text} for text in ("2", "It is 2.", last)]
+    asked, scored = tmp_path / "asked.jsonl", tmp_path / "scored.jsonl"
+    asked.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    assert main(["score", f"--dataset_path={asked}", "--reward=rule:math", f"--output_file={scored}"]) == 0
+    assert main(["preview", f"--model_name_or_path={tiny_model}", f"--dataset_path={scored}"]) == 0
+    printed = capsys.readouterr().out
+    assert "warning: score is" not in printed
+    assert ("warning: verdict is wrong in 1 of 3 rows" in printed) == (last == "3")
