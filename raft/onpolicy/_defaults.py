@@ -105,7 +105,8 @@ def _checks_free_text(flags: Flags) -> bool:
 
 def _may_anchor(flags: Flags) -> bool:
     """Whether this is RAFT with checkers, and neither the user nor a learned reward has decided its anchor."""
-    is_decided = flags["kl_loss_coefficient"] or "kl_loss_coefficient" in flags.fixed or "kl_budget" in flags.fixed
+    is_set = flags["kl_loss_coefficient"] or "kl_loss_coefficient" in flags.fixed or "kl_budget" in flags.fixed
+    is_decided = is_set or has_learned_reward(flags)
     return _is_like_raft(flags) and not is_decided and flags.facts["reason_to_move_far"] is not None
 
 
