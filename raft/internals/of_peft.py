@@ -23,6 +23,7 @@ from raft.core._kernels import wants_hub_kernels
 from raft.functional.frozen_linear import frozen_linear
 from raft.functional.rounding import narrow
 from raft.internals._half_weights import KeptCopies, Product
+from raft.internals._lora_layers import lora_layers
 from raft.internals.of_torch import _gains_from_packing, linear_with
 from raft.internals.patching import hidden, patched
 
@@ -124,7 +125,7 @@ def merged_copies(model: nn.Module, *, kept: KeptCopies | None = None) -> Iterat
     from peft.tuners.lora import Linear
 
     with ExitStack() as stack, torch.no_grad():
-        for layer in adapted_layers(model).values():
+        for layer in lora_layers(model).values():
             base = layer.base_layer
             is_plain = type(layer) is Linear and type(base).__name__ in _PLAIN_LAYERS and not layer.lora_variant
             if is_plain and all(up.bias is None for up in layer.lora_B.values()):
@@ -163,30 +164,31 @@ def _merged_weight(layer: Any) -> torch.Tensor:
 
 
 def adapted_layers(model: nn.Module) -> dict[str, Any]:
-    """Return the layers that peft has wrapped, by name."""
+    """Return the layers that peft has wrapped, by name. Not all are LoRA layers: see ``lora_layers``."""
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     return {name: layer for name, layer in model.named_modules() if isinstance(layer, BaseTunerLayer)}
 
 
 def lora_matrices(adapted: Any) -> dict[str, tuple[Any, Any, float]]:
-    """Return A, B and the scaling of the active adapter, by the name of the layer in the base model."""
+    """Return A, B and the scaling of the active adapter, by the name of the linear layer in the base model."""
     active = adapted.active_adapter
     return {
         name: (layer.lora_A[active].weight, layer.lora_B[active].weight, layer.scaling[active])
-        for name, layer in adapted_layers(adapted.get_base_model()).items()
+        for name, layer in lora_layers(adapted.get_base_model()).items()
+        if active in layer.lora_A
     }
 
 
 def set_dropout(adapted: Any, rate: float) -> bool:
-    """Add dropout to a new adapter, and return whether all its layers have got it.
+    """Add dropout to a new adapter, and return whether all its LoRA layers have got it.
 
     peft refuses dropout altogether if the adapter targets a bare parameter, such as the fused weights of experts. This
     function gives dropout to all other layers.
     """
     from peft.tuners.lora import ParamWrapper
 
-    layers = adapted_layers(adapted).values()
+    layers = lora_layers(adapted).values()
     plain_layers = [layer for layer in layers if not isinstance(layer, ParamWrapper)]
     for layer in plain_layers:
         layer.lora_dropout[adapted.active_adapter] = nn.Dropout(rate).train(layer.training)

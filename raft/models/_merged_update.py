@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from raft.core import hub
-from raft.internals.of_peft import adapted_layers
+from raft.internals._lora_layers import lora_layers
 from raft.models.adapter_settings import PREFIX
 from raft.models.weights import shapes
 
@@ -43,8 +43,8 @@ def read_update(model: Any) -> Update:
 def update_after_merge(adapted: Any) -> Update:
     """Join the matrices of a PEFT model's adapter with the update that its base has."""
     update, active = read_update(adapted), adapted.active_adapter
-    for name, layer in adapted_layers(adapted.get_base_model()).items():
-        if type(layer.base_layer) is torch.nn.Linear and active in getattr(layer, "lora_A", ()):
+    for name, layer in lora_layers(adapted.get_base_model()).items():
+        if type(layer.base_layer) is torch.nn.Linear and active in layer.lora_A:
             up, down = layer.scaling[active] * layer.lora_B[active].weight.float(), layer.lora_A[active].weight.float()
             earlier_up, earlier_down = update.get(name, (up[:, :0], down[:0]))
             update[name] = torch.cat([earlier_up, up], 1), torch.cat([earlier_down, down])

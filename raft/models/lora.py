@@ -23,6 +23,7 @@ from raft.core.terminal import note, warn_once
 from raft.functional.rounding import narrow
 from raft.internals._experts import spell_out_all_linear, wrapped_parameters
 from raft.internals._on_demand import postpone
+from raft.internals._lora_layers import lora_layers
 from raft.internals._token_rows import keep_rows_apart, without_gathering
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied
@@ -535,7 +536,7 @@ def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str
             "--rollout_backend native."
         )
     plain = model.get_base_model() if adapter else model
-    layers = adapted_layers(plain) if adapter else {}
+    layers = lora_layers(plain) if adapter else {}
     wrappers = {layer.get_param(): layer for layer in wrapped_parameters(plain)}
     for name, weight in _base_weights(plain):
         owner, _, leaf = name.rpartition(".")

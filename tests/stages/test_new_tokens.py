@@ -12,6 +12,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, pipeli
 
 from raft.cli.main import main
 from raft.core.config import LoraConfig
+from raft.internals.of_peft import lora_matrices
 from raft.models.lora import attach
 from raft.runs.files import write_jsonl
 from tests.conftest import run_ranks
@@ -64,6 +65,16 @@ def test_lora_learns_to_read_and_write_them(way, is_tied, base):
     raft("export run --output_dir exported")
     for folder in ("run/final", "merged", "exported"):
         assert answers(folder) == ANSWERS, folder
+
+
+@pytest.mark.parametrize("is_tied", [True, False])
+def test_only_lora_layers_get_dropout_and_have_matrices(is_tied, tiny_model):
+    model = AutoModelForCausalLM.from_pretrained(tiny_model, tie_word_embeddings=is_tied)
+    config = LoraConfig(use_lora=True, lora_dropout=0.25, lora_target_modules=["q_proj"])
+    adapted = attach(model, config, task="CAUSAL_LM", tokens=[5])
+    assert [layer.p for layer in adapted.modules() if isinstance(layer, torch.nn.Dropout)] == [0.25]
+    assert adapted.active_peft_config.lora_dropout == 0.25
+    assert [*lora_matrices(adapted)] == ["model.layers.0.self_attn.q_proj"]
 
 
 @pytest.mark.parametrize("command", ["sft", "sft --load_in_8bit", "dpo --kl_num_responses 0"])
