@@ -20,6 +20,7 @@ from transformers.modeling_outputs import CausalLMOutput
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.data.tokens.batching import Batch
+from raft.internals._lora_layers import add_adapter
 from raft.models.adapter_settings import adapter_base
 from raft.models.auto import _warn_of_lost_head, has_saved_score_head, load_classifier
 from raft.models.classes import text_trainable
@@ -176,7 +177,7 @@ def _new_classifier(shared: SharedBase, lora: LoraConfig) -> SharedBaseClassifie
     settings = copy.deepcopy(policy.active_peft_config)
     settings.r, settings.lora_alpha = lora.lora_r, lora.lora_alpha
     with ignore_corrected_settings():
-        policy.add_adapter(name, settings)
+        add_adapter(policy, name, settings)
     policy.set_adapter(policy.active_adapter)
     head = nn.Linear(policy.get_output_embeddings().weight.shape[1], 1, bias=False)
     initialize_value_head(head)

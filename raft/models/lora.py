@@ -22,8 +22,8 @@ from raft.core.memory import is_out_of_memory
 from raft.core.terminal import note, warn_once
 from raft.functional.rounding import narrow
 from raft.internals._experts import spell_out_all_linear, wrapped_parameters
-from raft.internals._on_demand import postpone
 from raft.internals._lora_layers import lora_layers
+from raft.internals._on_demand import postpone
 from raft.internals._token_rows import keep_rows_apart, without_gathering
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied

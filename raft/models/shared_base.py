@@ -21,6 +21,7 @@ from torch import nn
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.precision import Dtype, StoredDtype
+from raft.internals._lora_layers import add_adapter
 from raft.internals.of_peft import add_adapters_before_rounding
 from raft.models._quantised_record import has_rounded_base
 from raft.models.adapter_settings import (
@@ -180,7 +181,7 @@ def _add(policy: Any, name: str, adapter: str, matrices: dict[str, torch.Tensor]
     # Without the score head, which is kept separately, it is an adapter like the policy's own.
     settings.task_type, settings.modules_to_save = policy.active_peft_config.task_type, None
     with ignore_corrected_settings():
-        policy.add_adapter(name, settings)
+        add_adapter(policy, name, settings)
     for key, parameter in policy.named_parameters():
         if f".{name}." in key:
             parameter.data = parameter.data.to(policy.get_base_model().dtype)
