@@ -18,9 +18,10 @@ from raft.engine.build import loading_for
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.engine.state import follow_schedule
+from raft.models._lora_rank import check_rank
 from raft.models.auto import has_saved_score_head
 from raft.models.critic import FLAG, critic_on_shared_base, load_critic
-from raft.models.pretrained import load_tokenizer
+from raft.models.pretrained import is_adapter, load_tokenizer
 from raft.models.shared_base import SharedBase
 from raft.rewards.kinds import kind_of
 from raft.rewards.models.contract import FILE, RewardContract
@@ -45,6 +46,8 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
     if distributed.is_main():
         print(f"the critic starts from {source}" + (f", loaded separately: {own_base}" if own_base else ""))
     model = replace(config.model, model_name_or_path=source)
+    if not (is_adapter(source) and has_saved_score_head(model)):  # a reward model's adapter keeps its rank
+        check_rank(lora, "--critic_lora_r")
     with torch.random.fork_rng(devices=[]):  # the policy's random numbers do not depend on its critic
         torch.manual_seed(config.run.seed)
         if own_base:

@@ -30,6 +30,7 @@ from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, 
 from raft.internals.of_transformers import renamed_weights
 from raft.models import earlier
 from raft.models._earlier import keeps_rows_apart, reaches_named_weights
+from raft.models._lora_rank import check_rank
 from raft.models._on_disk import is_on_demand
 from raft.models._positions import describe_positions, trained_positions
 from raft.models._targets import (
@@ -129,6 +130,7 @@ def adapt(
     import peft
 
     prepare_peft()
+    check_rank(config, "--lora_r")
     names = config.lora_target_modules
     check_named_layers(model, names)
     targets = {name: _targets_of(model, name) for name in names if name != ALL_LINEAR}

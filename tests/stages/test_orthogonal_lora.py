@@ -48,3 +48,16 @@ def test_a_critic_starts_orthogonal_on_a_quantised_base(run, quantised, monkeypa
 def test_such_a_reward_model_shares_a_quantised_base(run, quantised):
     assert run("reward", f"--init_lora_weights orthogonal {quantised}") == 0
     assert run("align", f"--reward reward/final --share_base_model {quantised}") == 0
+
+
+@pytest.mark.parametrize(
+    ("flag", "others"), [("lora_r", ""), ("critic_lora_r", ""), ("critic_lora_r", "--no_share_base_model")]
+)
+def test_an_odd_rank_is_refused_by_its_flag(run, flag, others, capsys):
+    assert run("ppo", f"--reward rule:repetition --init_lora_weights orthogonal --{flag} 3 {others}") == 2
+    assert f"--{flag}: got 3, expected an even number with --init_lora_weights orthogonal." in capsys.readouterr().err
+
+
+def test_a_critic_that_continues_an_adapter_ignores_the_rank(run):
+    assert run("reward", "") == 0
+    assert run("ppo", "--reward reward/final --init_lora_weights orthogonal --critic_lora_r 3") == 0
