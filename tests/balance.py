@@ -10,6 +10,7 @@ TOGETHER = "tests/engine/"  # its files share one launch, which two workers woul
 LONGEST = [
     TOGETHER,
     *(f"tests/{name}.py" for name in (
+        "pairs/test_on_policy", "pairs/test_offline",
         "second_device/test_second_device", "stages/test_as_trained", "stages/test_reward_stage", "docs/test_docs_run",
         "benchmarks/test_benchmarks", "stages/test_align", "stages/test_large_runs", "project/test_releases",
         "models/test_sharding", "runs/test_kill", "benchmarks/test_compare_commits", "stages/test_ppo",
