@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from raft.algorithms.online_dpo import OnlineDpo
 from raft.algorithms.policy_gradient import PolicyGradient
@@ -29,12 +30,16 @@ def register(name: str, make: Make, needs: Needs | None = None) -> None:
             gradient. Only a class that keeps ``Raft.update`` can be like RAFT, because that method applies the anchor
             and measures the step.
     """
-    keeps_update = getattr(make, "update", None) is Raft.update
-    if needs is None and keeps_update and getattr(make, "select", None) is not Raft.select:
-        needs = NEEDS["raft"]
-    is_like_raft = bool(needs and needs.is_like_raft and keeps_update)
-    if isinstance(make, type) and issubclass(make, Raft) and not is_like_raft:
-        remedy = 'pass raft.onpolicy.needs.NEEDS["raft"]' if keeps_update else "override select, and not update"
+    kind = make.func if isinstance(make, partial) else make
+    is_raft = isinstance(kind, type) and issubclass(kind, Raft)
+    keeps_update = getattr(kind, "update", None) is Raft.update
+    if needs is None:
+        has_own_selection = keeps_update and getattr(kind, "select", None) is not Raft.select
+        needs = NEEDS["raft"] if has_own_selection else NEEDS.get(name)
+    declares_raft = bool(needs and needs.is_like_raft)
+    is_like_raft = declares_raft and (keeps_update or name == "raft")  # a program may replace RAFT itself
+    if (is_raft or declares_raft) and not is_like_raft:
+        remedy = "register a subclass of Raft, or a functools.partial of one, that overrides select and not update"
         note(f"--algorithm {name} has neither RAFT's defaults nor its step control. To get them, {remedy}")
     _ALGORITHMS[name] = make
     if needs:

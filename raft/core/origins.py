@@ -142,12 +142,14 @@ def is_given(config: Any, flag: str) -> bool:
 
 def given_settings(config: Any) -> Given:
     """Return the settings from which the parser builds a config again: all but the defaults."""
-    given, usual = Given(), type(config)()
+    of_the_command = next((base for base in type(config).__mro__ if base.__module__.startswith("raft.")), type(config))
+    given, usual = Given(), vars(type(config)()) | vars(of_the_command())
     for name, group in vars(config).items():
-        origins = _recorded[id(group)]
+        if (origins := _recorded.get(id(group))) is None:  # a subclass's own field
+            continue
         for flag, value in vars(group).items():
-            # A group that the user has built can have other defaults than the command, and those must stay.
-            is_unusual = value != getattr(getattr(usual, name), flag, None)
+            # A group or a subclass that the user has built can have other defaults, and those must stay.
+            is_unusual = value != getattr(usual[name], flag, None)
             origin = origins.get(flag, "user" if is_unusual else "default")
             if origin not in ("default", "open"):
                 given.add({flag: named(value)}, origin)
@@ -236,6 +238,9 @@ def _prepare(cls: Any) -> None:
     ``replace`` passes its own keywords first, and then one for each other entry of ``__dataclass_fields__``. An extra
     first entry therefore separates the two. It has no field type, so the rest of ``dataclasses`` ignores it.
     """
+    for flag in fields(cls):  # a subclass may give a flag another default, as a plain value
+        inherited = (getattr(base, "__dataclass_fields__", {}).get(flag.name) for base in cls.__mro__)
+        flag.metadata = next((one.metadata for one in inherited if one and one.metadata), flag.metadata)
     separator: Any = field()
     separator.name = _SOURCE
     cls.__dataclass_fields__ = {_SOURCE: separator, **cls.__dataclass_fields__}

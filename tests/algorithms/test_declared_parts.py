@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,8 +12,10 @@ import raft
 from benchmarks.same_run import differences
 from raft.algorithms import registry
 from raft.algorithms.raft import Raft
+from raft.cli.arguments import parse
 from raft.core.errors import UserError
 from raft.core.shared_files import flattened
+from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.needs import NEEDS
 from raft.rewards.builtin_rules import RULES, RuleRow
 from raft.runs.files import read_jsonl
@@ -80,13 +83,31 @@ def test_other_subclasses_keep_their_released_settings_and_are_told_so(align, ca
             return super().update(run, samples[::2])
 
     registry.register("own", OwnUpdate, replace(NEEDS["raft"], lora_defaults={"critic_learning_rate": 1e-5}))
-    assert "To get them, override select, and not update" in capsys.readouterr().err
+    assert "own has neither RAFT's defaults" in capsys.readouterr().err
     settings = align("own", algorithm="own", reward=has_letter)
     assert [settings[name] for name in ("learning_rate", "target_step", "kl_budget")] == [5e-5, 0, 0]
 
     registry.register("undeclared", Raft)
-    assert 'To get them, pass raft.onpolicy.needs.NEEDS["raft"]' in capsys.readouterr().err
+    assert "undeclared has neither RAFT's defaults" in capsys.readouterr().err
     assert align("undeclared", algorithm="undeclared", reward=has_letter, updates_per_iteration=2)["target_step"] == 0
+
+
+def test_a_selection_can_have_a_parameter_and_a_name_can_be_registered_again(capsys):
+    @dataclass(frozen=True)
+    class First(Raft):
+        count: int = 1
+
+        def select(self, samples, generator):
+            return super().select(samples, generator)[: self.count]
+
+    def target_of(make):
+        registry.register("first", make)
+        return parse(AlignConfig, ["--algorithm", "first", "--dataset_path", "a.jsonl"], prog="").step.target_step
+
+    assert target_of(partial(First, count=2)) == 4
+    assert not capsys.readouterr().err
+    assert target_of(lambda config: First(config)) == 0
+    assert "first has neither RAFT's defaults" in capsys.readouterr().err
 
 
 def test_the_manuals_selection_keeps_the_shortest_of_the_best(align):

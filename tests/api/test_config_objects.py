@@ -1,7 +1,7 @@
 """A config object means what the same keywords mean. A stage's ``main`` differs only in its learning rate."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raft
 from benchmarks.same_run import differences
-from raft.core.argument import argument, with_flags
+from raft.core.argument import with_flags
 from raft.core.config import TrainingConfig
 from raft.core.shared_files import flattened
 from raft.onpolicy.config import AlignConfig
@@ -99,11 +99,17 @@ def test_only_main_keeps_the_rate_that_an_object_shows(tiny_model):
 def test_the_default_of_a_subclass_is_its_authors_choice(tiny_model):
     @dataclass(frozen=True)
     class Longer(TrainingConfig):
-        num_train_epochs: int = argument(3, "Passes.")
+        num_train_epochs: int = 3
+
+    @dataclass(frozen=True)
+    class Mine(SFTConfig):
+        training: Longer = field(default_factory=Longer)
+        remark: str = "not a flag"
 
     write_jsonl(Path("labels.jsonl"), [{"prompt": f"{i}", "response": "ab"[i % 2]} for i in range(8)])
     flags = {"model_name_or_path": tiny_model, "dataset_path": "labels.jsonl", "skip": ["checks"], "output_dir": "run"}
     assert settings_of(sft.main(with_flags(SFTConfig(training=Longer()), flags)))["num_train_epochs"] == 3
+    assert settings_of(raft.sft(Mine(), **flags | {"output_dir": "mine"}).path)["num_train_epochs"] == 3
 
 
 def test_main_of_raft_has_the_recipe_and_a_resumed_run_keeps_what_it_had(tiny_model):
