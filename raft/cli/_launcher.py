@@ -7,29 +7,43 @@ from __future__ import annotations
 
 import signal
 import sys
+from collections.abc import Mapping
 
 from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.run import parse_args, run
 
-_TERMINATED = (128 + signal.SIGTERM, -signal.SIGTERM)
+from raft.internals._elastic import watching_ranks
 
 
 def main() -> int:
     """Run torchrun with the arguments of this process, and return the exit code."""
-    try:
-        run(parse_args(sys.argv[1:]))
-    except SignalException as stop:
-        return 128 + int(stop.sigval)
-    except ChildFailedError as error:
-        # torchrun stops the other ranks with SIGTERM, so one that has ended otherwise is the cause.
-        rank, failure = min(error.failures.items(), key=lambda item: item[1].exitcode in _TERMINATED)
-        if failure.exitcode > 0:
-            return failure.exitcode
-        # 128 + n could claim that everything is saved.
-        print(f"rank {rank} was killed: {signal.strsignal(-failure.exitcode)}", file=sys.stderr)
-        return 1
+    with watching_ranks() as ranks:
+        try:
+            run(parse_args(sys.argv[1:]))
+        except SignalException as stop:
+            return _exit_code({rank: process.poll() for rank, process in ranks.items()}, int(stop.sigval))
+        except ChildFailedError as error:  # torchrun has stopped the other ranks with SIGTERM
+            codes = {rank: failure.exitcode for rank, failure in error.failures.items()}
+            return _exit_code(codes, signal.SIGTERM, was_sent=False)
     return 0
+
+
+def _exit_code(codes: Mapping[int, int | None], number: int, *, was_sent: bool = True) -> int:
+    """Return 128 plus a signal's number only if no rank has failed, because that code says that all is saved.
+
+    Args:
+        was_sent: the launcher itself got that signal. A rank that it killed had then not yet begun to write.
+    """
+    stopped = (0, 128 + number, -number) if was_sent else (128 + number,)
+    failed = sorted((code == -number, rank) for rank, code in codes.items() if code not in stopped)
+    if not failed:
+        return 128 + number
+    rank = failed[0][1]
+    if (code := codes[rank] or -signal.SIGKILL) > 0:
+        return code
+    print(f"rank {rank} was killed: {signal.strsignal(-code)}", file=sys.stderr)
+    return 1
 
 
 if __name__ == "__main__":

@@ -36,17 +36,20 @@ T = TypeVar("T")
 _Deletion = Callable[[Path], str]  # deletes some files of a run, and names them
 
 
-def checkpoint_size(module: Any, zero_stage: int) -> int:
+def checkpoint_size(module: Any, zero_stage: int, trained: Sequence[Any] = ()) -> int:
     """Estimate a model's bytes in a checkpoint, over all ranks: trained weights, fp32 master weights, Adam's moments.
 
     DeepSpeed also writes frozen weights with a second name, such as tied embeddings.
+
+    Args:
+        trained: those of an engine. An adapter on a shared base requires gradients only while it is active.
     """
     first, named = dict(module.named_parameters()), module.named_parameters(remove_duplicate=False)
-    trained = sum(full_shape(one).numel() for one in first.values() if one.requires_grad)
+    count = sum(full_shape(one).numel() for one in trained or [one for one in first.values() if one.requires_grad])
     tied = sum(full_shape(one).numel() for name, one in named if name not in first and not one.requires_grad)
     width: int = next(module.parameters()).element_size()
     masters = 4 if zero_stage or width < 4 else 0
-    return trained * (width + masters + 8) + width * tied
+    return count * (width + masters + 8) + width * tied
 
 
 def usual_minutes(num_trained: int) -> int:

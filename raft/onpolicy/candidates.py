@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -160,9 +161,10 @@ def load_candidates(
         return []
     options = _sampler_options(config)
     sources: dict[str, Candidates] = {}
+    names = Counter(_name_and_target(text)[0] for text in config.pool.candidates)
     for text in config.pool.candidates:
         name, target = _name_and_target(text)
-        if name in sources and text.startswith("llm:"):  # one model with other options, such as max_tokens=64
+        if names[name] > 1 and text.startswith("llm:"):  # one model with other options, such as max_tokens=64
             name = re.split("[/:=]", text)[-1]
         require(name != POLICY and name not in sources, f"{FLAG}: the name {name} is taken; write NAME={target}.")
         if names_file(target):

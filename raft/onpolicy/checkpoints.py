@@ -133,7 +133,7 @@ class Checkpoints:
 
     @property
     def _checkpoint_bytes(self) -> int:
-        return sum(checkpoint_size(engine.module, engine.zero_stage) for engine in self.engines.values())
+        return sum(checkpoint_size(one.module, one.zero_stage, one.trained) for one in self.engines.values())
 
     @property
     def _ending_seconds(self) -> float:

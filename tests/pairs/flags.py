@@ -218,6 +218,7 @@ LIFTED = {
 IDLE_WITHOUT = {
     "lora_r lora_alpha lora_dropout lora_target_modules use_rslora use_dora init_lora_weights": "use_lora=true",
     "merge_for_sampling=true critic_lora_r critic_lora_alpha": "use_lora=true",
+    "critic_lora_r critic_lora_alpha": "critic_init_path!=adapter",
     "sampling_weights": "deepspeed=*3",
     "pack_conversations": "packing=true",
     "replay_coef replay_mix": "replay_dataset_path",

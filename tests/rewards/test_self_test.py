@@ -333,6 +333,22 @@ def test_a_changed_head_fails_whatever_the_scores_show(
         raft.score(rows, reward=str(final))
 
 
+@pytest.mark.parametrize("use_lora", [True, False])
+def test_the_export_of_a_checkpoint_records_its_head(tiny_model, tmp_path, no_reports, use_lora):
+    rows = [{"prompt": f"Film {i}?", "chosen": "Fine.", "rejected": "Dull."} for i in range(16)]
+    flags = {"save_steps": 1, "save_total_limit": 2, "validation_split_percentage": 0, "skip": ["checks"]}
+    raft.reward_model(
+        model_name_or_path=tiny_model, dataset_path=rows, output_dir=tmp_path / "run", use_lora=use_lora, **flags
+    )
+    export = tmp_path / "export"
+    assert cli.main(["export", str(tmp_path / "run"), "--checkpoint", "000001", "--output_dir", str(export)]) == 0
+    raft.score(rows, reward=str(export))
+    (file,) = export.glob("*.safetensors")
+    save_file({name: -one if "score" in name else one for name, one in load_file(file).items()}, file)
+    with pytest.raises(UserError, match="its score head differs from head_weights"):
+        raft.score(rows, reward=str(export))
+
+
 def test_contract_from_a_flag(path: Path, preferences: str, tmp_path: Path) -> None:
     flags = ["--dataset_path", preferences, "--reward_model_or_path", str(path), "--num_rows", "3"]
     flags += ["--reward_dtype", "fp32", "--output_file"]

@@ -36,6 +36,8 @@ from raft.models._ordinary_tokens import with_ordinary
 from raft.models._task import record_task
 from raft.models.loading import DTYPES, cast
 from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer, silence_libraries
+from raft.models.scoring import Float32Head
+from raft.rewards.models._head import some_weights
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs import formats, manifest, provenance
@@ -130,6 +132,8 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
     if (records := saved.checkpoint / "model" / SNAPSHOT).is_file():
         weight = fitted_head.head_of(module).weight.data
         weight.copy_(fitted_head.fitted(weight, load_file(records), config.data))
+    if isinstance(head := fitted_head.head_of(module), Float32Head) and not contract.head_weights:
+        contract = replace(contract, head_weights=some_weights(head))
     export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
 
 

@@ -27,15 +27,20 @@ class Head:
     terms: float = 0.0
 
 
+def some_weights(layer: Any) -> tuple[float, ...]:
+    """Return the weights that a contract stores, of a head that is whole."""
+    weights = layer.weight.detach().float().flatten()
+    return tuple(weights[:: -(-len(weights) // _NUM_WEIGHTS)].tolist())
+
+
 @contextmanager
 def watched_head(model: Any) -> Iterator[Head]:
     """Measure the head in the forward passes within this context."""
     head = Head()
 
     def measure(layer: Any, inputs: tuple[torch.Tensor, ...], _: Any) -> None:
-        weights = layer.weight.detach().float()
-        head.weights = tuple(weights.flatten()[:: -(-weights.numel() // _NUM_WEIGHTS)].tolist())
-        terms = inputs[0].detach().float()[..., None, :] * weights
+        head.weights = some_weights(layer)
+        terms = inputs[0].detach().float()[..., None, :] * layer.weight.detach().float()
         head.terms = max(head.terms, float(terms.norm(dim=-1).nanmedian()))
 
     with ExitStack() as hooks:
