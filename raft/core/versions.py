@@ -89,7 +89,7 @@ class Since(Enum):
     OWN_SAMPLES = 9, "raft sft knows a model's own samples after it has been moved or merged"
     STUCK_RESPONSES = 9, "responses that are stuck on one symbol or word keep a model out of best/"
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
-    PATIENT_SEARCH = 11, "only a whole iteration, or a step beyond the limit, ends the search for a rate"
+    PATIENT_SEARCH = 11, "a first step within the limit does not end the search for a rate, which an anchor caps"
     COMMON_TEXT = 11, "the second try compares prompts without their common text, whose words still count elsewhere"
     NAMED_ENDPOINTS = 11, "an endpoint is named after its model, and not after the value of its last option"
     WRITTEN_FIRST = 11, "a correct response that the user has written ranks above the samples, also as an example"

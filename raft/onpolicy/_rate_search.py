@@ -20,6 +20,7 @@ import math
 
 from raft.core._deciding import is_searched
 from raft.core.origins import given_settings
+from raft.onpolicy._defaults import TARGET_STEP
 from raft.onpolicy._rate_rule import rate_scale
 from raft.onpolicy._step_state import LEAST_JUSTIFIED, MOST_EXTRAPOLATION, TEACHER_PER_TOKEN, sum_of_squares
 from raft.onpolicy.config import AlignConfig
@@ -54,6 +55,9 @@ class RateSearch(StepSize):
 
     While the search lasts, the rate can rise above its first value. Afterwards it stays below a ceiling.
     """
+
+    # For all weights. The noise of larger steps makes the wording alike, well within the anchor's budget.
+    _highest_with_anchor = 2e-5
 
     def _after_iteration(self, moved: float | None) -> None:
         self._correct_rate(moved)
@@ -178,5 +182,8 @@ class RateSearch(StepSize):
 
     @property
     def _highest_rate(self) -> float:
-        lora = self._config.lora
-        return highest_rate(self._config.training.learning_rate, use_lora=lora.use_lora, scale=rate_scale(vars(lora)))
+        lora, first_rate = self._config.lora, self._config.training.learning_rate
+        highest = highest_rate(first_rate, use_lora=lora.use_lora, scale=rate_scale(vars(lora)))
+        if lora.use_lora or not self._config.is_anchored:
+            return highest
+        return min(highest, max(first_rate, self._highest_with_anchor * self._config.step.target_step / TARGET_STEP))

@@ -143,6 +143,8 @@ class _Format10CommonText(CommonText):
 class _Format10Search(RateSearch):
     """Can end after the first step, if the whole iteration would be large enough at that pace."""
 
+    _highest_with_anchor = math.inf
+
     @property
     def _may_end_search(self) -> bool:
         return True
@@ -150,6 +152,8 @@ class _Format10Search(RateSearch):
 
 class _Format6StepSize(RateSearch):
     """Counts the sharpening by a low temperature as justified, and takes each measurement at its face value."""
+
+    _highest_with_anchor = math.inf
 
     def _record(self) -> None:
         state, sampling = self._state, self._config.sampling

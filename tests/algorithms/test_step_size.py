@@ -126,10 +126,10 @@ def control(monkeypatch):
     """Call a control as the trainer does, for six iterations of eight steps. Return their mean rates and warnings."""
     monkeypatch.setattr("raft.onpolicy.step_size.record_of", lambda *arguments: {})
 
-    def run(kind, steps, target_step=4):
+    def run(kind, steps, target_step=4, more=""):
         measuring(monkeypatch, steps)
         flags = f"--reward rule:math --raft_batch_size 32 --dtype fp32 --learning_rate 2e-6 --target_step {target_step}"
-        config, progress = parse(AlignConfig, flags.split(), prog=""), Progress()
+        config, progress = parse(AlignConfig, f"{flags} {more}".split(), prog=""), Progress()
         rows, means, warnings = [TokenRow([0, 0], [False, True])] * 32, [], []
         for _ in range(6):
             step_size = kind(config, ENGINE, None, progress, rows, Evidence(log(2), 1, 0), num_steps=8)
@@ -169,6 +169,21 @@ def test_a_large_first_step_does_not_end_the_search(kind, expected, control):
     """Eight steps like the first would reach half of the limit, but the iteration reaches a sixteenth."""
     means, _ = control(kind, [1 / 16, 1 / 16, 1 / 2, 1 / 2])
     assert means == pytest.approx([2e-6 * factor for factor in expected])
+
+
+@pytest.mark.parametrize(
+    ("kind", "flags", "highest"),
+    [
+        (RateSearch, "", 1e-4),
+        (RateSearch, "--kl_budget 6", 2e-5),
+        (RateSearch, "--kl_budget 6 --target_step 8", 4e-5),
+        (RateSearch, "--kl_budget 6 --learning_rate 3e-5", 3e-5),
+        (RateSearch, "--kl_budget 6 --use_lora --learning_rate 1e-4", 1e-3),
+        (earlier._Format10Search, "--kl_budget 6", 1e-4),
+    ],
+)
+def test_an_anchor_limits_the_rate_of_all_weights(kind, flags, highest, control):
+    assert control(kind, [1e-6] * 20, more=flags)[0][-1] == pytest.approx(highest)
 
 
 def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):
