@@ -40,7 +40,7 @@ class Work:
     num_eval_prompts: int = argument(96, "Held-out prompts of this toolkit's evaluation, which is reported separately.")
     seed: int = argument(0, "Seed.")
     cache_implementation: str | None = argument(
-        None, "KV cache of transformers' generate in plain and trl, such as static. Default: its own choice."
+        None, "KV cache of transformers' generate in TRL, such as static. Default: its own choice."
     )
 
     def __post_init__(self) -> None:
@@ -221,8 +221,8 @@ def load_tokenizer(path: str) -> Any:
     return tokenizer
 
 
-def load_classifier(work: Work, *, merged: bool, dtype: str = "bfloat16") -> tuple[Any, Any]:
-    """Load the reward model and its tokenizer; a LoRA adapter stays separate or is merged into its base."""
+def classifier_of(work: Work, precision: Precision) -> tuple[Any, Any]:
+    """Load the reward model in a peer's precision, with its tokenizer. A LoRA adapter is merged into its base."""
     import torch
     from transformers import AutoModelForSequenceClassification
 
@@ -235,13 +235,7 @@ def load_classifier(work: Work, *, merged: bool, dtype: str = "bfloat16") -> tup
     if is_adapter:
         from peft import PeftModel
 
-        classifier = PeftModel.from_pretrained(classifier, path)
-        classifier = classifier.merge_and_unload() if merged else classifier
+        classifier = PeftModel.from_pretrained(classifier, path).merge_and_unload()
     tokenizer = load_tokenizer(path if (Path(path) / "tokenizer_config.json").is_file() else base)
     classifier.config.pad_token_id = tokenizer.pad_token_id
-    return classifier.to(getattr(torch, dtype)).eval(), tokenizer
-
-
-def classifier_of(work: Work, precision: Precision, *, merged: bool = False) -> tuple[Any, Any]:
-    """Load the reward model and tokenizer in a peer's precision."""
-    return load_classifier(work, merged=merged, dtype="float32" if precision == "fp32" else "bfloat16")
+    return classifier.to(torch.float32 if precision == "fp32" else torch.bfloat16).eval(), tokenizer

@@ -90,18 +90,13 @@ nav:
   - Benchmarks:
       - benchmarks/README.md
       - benchmarks/scoreboard.md
-      - benchmarks/decisions.md
-      - benchmarks/examples.md
-      - benchmarks/algorithms.md
-      - benchmarks/rates.md
       - benchmarks/paper.md
-      - benchmarks/anchor.md
-      - benchmarks/reward_models.md
-      - benchmarks/variety.md
-      - benchmarks/verdicts.md
-      - benchmarks/methods.md
       - benchmarks/speed.md
-      - benchmarks/memory.md
+      - benchmarks/checks.md
+      - benchmarks/decisions.md
+      - benchmarks/anchor.md
+      - benchmarks/trainers.md
+      - benchmarks/examples.md
   - Included data:
       - data/README.md
       - data/prompts/README.md

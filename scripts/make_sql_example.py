@@ -127,7 +127,7 @@ UNSEEN = {
     ),
 }
 
-# For the prompts of benchmarks/tasks/sql.py.
+# For the prompts that benchmarks/examples.md compares with training.
 EXAMPLES = {
     "Which store has the lowest revenue?": "SELECT name FROM stores ORDER BY revenue LIMIT 1;",
     "Which products cost less than 120?": "SELECT name FROM products WHERE price < 120;",

@@ -15,7 +15,7 @@ INLINE = re.compile(r"`((?:python|bash) (?:benchmarks|scripts)/[^`\n]+)`")
 INDENTED = re.compile(r"^    ((?:bash|python|\.venv-benchmarks/bin/python) .+)$", re.M)
 SHELLS = ("bash", "sh", "shell", "console")
 BENCHMARKS = ROOT / "benchmarks"
-EXPERIMENTS = sorted(set(BENCHMARKS.glob("*.md")) - {BENCHMARKS / "README.md"})
+EXPERIMENTS = sorted(BENCHMARKS.glob("*.md"))
 FIRST = ROOT / "docs/install.md"  # other pages use its run
 PAGES = [FIRST, ROOT / "README.md", *sorted(set((ROOT / "docs").glob("*.md")) - {FIRST}), *EXPERIMENTS]
 
@@ -47,31 +47,17 @@ EXCLUDED = {
     "bash benchmarks/speed/peers.sh": "the Internet: installs TRL",
     "hf download": "the Internet",
     "tensorboard --logdir": "a server that runs until it is stopped",
-    "bash benchmarks/tasks/dpo.sh": "three full runs of commands that docs/dpo.md has",
-    "benchmarks/tasks/teacher.py": "a teacher that solves questions; tests/commands/test_endpoints.py has its steps",
     "-m benchmarks.scoreboard": "it trains real models for hours; tests/benchmarks/test_scoreboard.py",
-    "benchmarks/tasks/rates.py": "its tasks name real models and public data",
-    "benchmarks/tasks/reward_head.py": "its tasks name real models and public data",
-    "benchmarks/tasks/update_rates.py": "its tasks name real models and public data",
     "benchmarks/checks/guards.py": "it reads files of four public repositories",
     "benchmarks/checks/bfcl_agreement.py": "it reads files of two public repositories",
-    "benchmarks/checks/tricks.py": "a tiny model learns neither the tricks nor a correct response",
-    "benchmarks/speed/overhead.py": "it needs a real tokenizer and public dialogues",
     "benchmarks/speed/stages.py": "it needs TRL, a real model and public dialogues",
-    "benchmarks/speed/soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "raft sft --config raft:sql --eval": "an experiment with real models; docs/tasks.md has such commands",
     "raft sft --dataset_path helpful-base": "the same, with public data",
-    "benchmarks/tasks/spoiled.py": "its tasks name real models and public data",
-    "benchmarks/speed/reward_loading.py": "it writes a model of 2 GB",
-    "benchmarks/tasks/anchor.py": "its tasks name real models and public data",
     "--model_name_or_path tiny ": "its page describes the model and the files; tests/planning has such runs",
     "mine.jsonl": "the reader writes responses into that file; tests/stages/test_unsolved.py",
     "benchmarks/tasks/paper.py": "it trains for hours on public data",
-    "benchmarks/tasks/variety.py": "its tasks name real models and public data",
-    "raft reward --dataset_path helpful-base": "that benchmark's reward model, from public data",
     "--resume --max_minutes": "it takes that time; tests/cli/test_second_run.py",
     "raft watch": "a server that runs until it is stopped; tests/commands/test_watch.py",
-    ".venv-vllm/": "vLLM, which is optional",
     "vllm serve": "vLLM, which is optional",
     "convert_hf_to_gguf": "llama.cpp; tests/other_programs/test_real_servers.py",
     "from openai import": "llama.cpp; tests/other_programs/test_real_servers.py",
@@ -87,7 +73,6 @@ EXCLUDED = {
 """Commands that are not run: a substring, and the reason. Each entry must match a command."""
 
 SHORT = {"num_samples_per_prompt": 2, "output_max_length": 4}
-ONE_ITERATION = {"num_raft_iteration": 1, "raft_batch_size": 2, "num_eval_prompts": 2, **SHORT}
 TINY: dict[str, dict[str, object]] = {
     "raft align": {
         "raft_batch_size": 2, "num_samples_per_prompt": 2, "output_max_length": 4, "num_eval_prompts": 2,
@@ -109,28 +94,11 @@ TINY: dict[str, dict[str, object]] = {
     "raft plan": {},
     "raft pairs": {"min_margin": 0},
     "raft sample": {"output_max_length": 4},
-    "comparison.py": {"quick": None, "methods": ["RAFT", "best of n"], "jobs": 1},
-    "drift_watch.py": {"sizes": 16, "num_runs": 1, "num_iterations": 2, "num_held_out": 8, "num_workers": 1},
-    "sql.py": {"seeds": 0, "num_questions": 1, **ONE_ITERATION},
-    "probe.py": {"cases": ["sums", "calculator_unaided"], "num_raft_iteration": 1, "raft_batch_size": 1,
-                 "num_eval_prompts": 1, "output_max_length": 2},
-    "sentiment.py": {"model": "my-model", "settings": ["RAFT 6e-5, replay", "PPO 1e-3"], "seeds": 0, "num_prompts": 2,
-                     "num_raft_iteration": 1, "raft_batch_size": 2, "output_min_length": 4, "output_max_length": 4},
     "counts.py": {},
-    "sums.py": {"num_questions": 1},
-    "rounds.py": {"model_name_or_path": "HuggingFaceTB/SmolLM2-135M-Instruct", "num_raft_iteration": 1,
-                  "raft_batch_size": 1, "num_eval_prompts": 1, "output_max_length": 2},
-    "sampler.py": {"num_prompts": 1, "num_tokens": 3, "turns": 1},
-    "waiting.py": {"slots": 1, "num_tokens": 2, "sleep": 0},
-    "idle.py": {"seconds": 0, "raft_batch_size": 2, "output_max_length": 4},
-    "summaries.py": {"seeds": 0, "num_texts": 1, **ONE_ITERATION},
-    "long_run.py": {"num_prompts": 2, "num_tokens": 40, "num_iterations": 4, "num_held_out": 2},
     "fuzz.py": {"cases": 20},
     "gpu.py": {"small": None},
     "iteration.py": {"num_prompts": 2, **SHORT, "iterations": 1, "num_eval_prompts": 2},
     "plan.py": {"settings": "sft-zero0"},
-    "precision.py": {"seeds": 0, **ONE_ITERATION},
-    "rejection.py": {"seeds": 0, "benchmark_rows": 2, **ONE_ITERATION},
 }  # fmt: skip
 """Flags that replace those in the documentation, by command or benchmark."""
 WITH_VERDICT = TINY["raft align"] | {"num_eval_prompts": 10}  # the fewest that a verdict needs

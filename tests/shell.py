@@ -273,9 +273,8 @@ def furnish(shell: Shell, model: str, preferences: str, conversations: str, prom
     beside = root.parent / "shared/data/hh_rlhf"
     beside.mkdir(parents=True)
     shutil.copy(root / "harmless-base.jsonl.gz", beside)
-    for name in ("problems", "svamp", "documents"):
-        rows = [{"question": f"{i} and 1?", "answer": str(i + 1), "text": "It rains. " * i} for i in range(4)]
-        (root / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    rows = [{"question": f"{i} and 1?", "answer": str(i + 1), "text": "It rains. " * i} for i in range(4)]
+    (root / "problems.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     (root / "job.yaml").write_text("stage: sft\ndataset_dir: data\ncutoff_len: 64\n")
     (root / "train.sh").write_text("python sft.py --dataset_name a/b --max_length 64\n")
     for name in ("before", "after"):

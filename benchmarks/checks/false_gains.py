@@ -2,7 +2,7 @@
 
     python benchmarks/checks/false_gains.py
 
-benchmarks/verdicts.md describes the simulated data.
+benchmarks/checks.md describes the simulated data.
 """
 
 from __future__ import annotations

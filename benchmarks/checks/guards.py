@@ -2,7 +2,7 @@
 
     python benchmarks/checks/guards.py --data DIRECTORY
 
-A guard rejects a response whose value or rows are right. benchmarks/methods.md lists the files that the directory must
+A guard rejects a response whose value or rows are right. benchmarks/checks.md lists the files that the directory must
 have. No model runs. The script counts the reasons for which each set of responses is rejected.
 """
 

@@ -1,7 +1,7 @@
-"""Time and memory of one iteration: this toolkit, a plain loop, and TRL's GRPOTrainer.
+"""Time and memory of one iteration: this toolkit and TRL's GRPOTrainer.
 
 An iteration samples k responses for each of b prompts, scores them, and takes one optimizer step: on the best response
-per prompt (this toolkit and the plain loop) or on all of them (GRPO). Every peer runs on the CPU in its own process,
+per prompt (this toolkit) or on all of them (GRPO). Every peer runs on the CPU in its own process,
 with the same prompts, models, lengths and threads. speed.md explains what is counted.
 
     python benchmarks/speed/iteration.py
@@ -27,18 +27,13 @@ if str(ROOT) not in sys.path:  # run as a script; the peers' processes inherit t
 
 from benchmarks.common import Measurement, Precision, Result, Work, in_own_process  # noqa: E402
 from benchmarks.speed.peers import measure_raft, measure_trl  # noqa: E402
-from benchmarks.speed.plain_loop import measure_old, measure_plain  # noqa: E402
 from raft.cli.arguments import parse  # noqa: E402
 from raft.core.argument import argument  # noqa: E402
 from raft.core.errors import UserError  # noqa: E402
 from raft.core.precision import resolve_dtype  # noqa: E402
 from raft.runs.files import write_json  # noqa: E402
 
-OTHERS: dict[str, Callable[[Work, Precision], Measurement]] = {
-    "plain": measure_plain,
-    "old": measure_old,
-    "trl": measure_trl,
-}
+OTHERS: dict[str, Callable[[Work, Precision], Measurement]] = {"trl": measure_trl}
 PHASES = ("sampling", "scoring", "training")
 PACKAGES = ("torch", "transformers", "deepspeed", "peft", "trl", "accelerate")
 
@@ -47,7 +42,7 @@ PACKAGES = ("torch", "transformers", "deepspeed", "peft", "trl", "accelerate")
 class Measuring:
     """Measuring"""
 
-    peers: list[Literal["plain", "old", "trl"]] = argument(["plain", "old", "trl"], "Peers to compare with.")
+    peers: list[Literal["trl"]] = argument(["trl"], "Peers to compare with.")
     precisions: list[Precision] = argument(
         [],
         "Precision of the peers: bf16 (weights), autocast (bf16 over fp32 weights) or fp32; the fastest counts. "
@@ -60,15 +55,14 @@ class Measuring:
 
 @dataclass(frozen=True)
 class BenchmarkConfig:
-    """Compare one iteration of this toolkit with a plain loop and TRL's GRPOTrainer."""
+    """Compare one iteration of this toolkit with TRL's GRPOTrainer."""
 
     measuring: Measuring = field(default_factory=Measuring)
     work: Work = field(default_factory=Work)
 
     examples: ClassVar[tuple[str, ...]] = (
         "python benchmarks/speed/iteration.py",
-        "python benchmarks/speed/iteration.py --peers plain --iterations 5",
-        "python benchmarks/speed/iteration.py --cache_implementation static --label static_cache",
+        "python benchmarks/speed/iteration.py --iterations 5",
     )
 
 

@@ -1,4 +1,4 @@
-"""The peers of ``iteration.py``: an iteration of this toolkit, and a step of TRL's GRPOTrainer. See also plain_loop.
+"""The peers of ``iteration.py``: an iteration of this toolkit, and a step of TRL's GRPOTrainer.
 
 Each ``measure_*`` function runs in its own process and returns a :class:`Measurement`.
 """
@@ -90,7 +90,7 @@ def measure_trl(work: Work, precision: Precision) -> Measurement:
 
     with TemporaryDirectory() as folder, silence():
         tokenizer = load_tokenizer(work.model_name_or_path)
-        classifier, classifier_tokenizer = classifier_of(work, precision, merged=True)
+        classifier, classifier_tokenizer = classifier_of(work, precision)
         batches, watch = prompt_batches(work, tokenizer), Stopwatch()
         trainer: Any = GRPOTrainer(
             model=work.model_name_or_path,

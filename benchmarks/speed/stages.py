@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -28,7 +29,6 @@ if (root := str(Path(__file__).resolve().parents[2])) not in sys.path:  # run as
 
 from benchmarks.common import peak_rss_mib, run_raft, silence
 from benchmarks.learning import conversation, print_table
-from benchmarks.tasks.spoiled import dialogue, is_usable
 from benchmarks.tasks.trial import SMOL_135M, Result, Rows
 from raft.core.environment import set_defaults
 from raft.data.files.values import iter_values
@@ -39,6 +39,19 @@ RUNS += ["start 200000"]
 RUNS_OF_CALLS = ["raft calls", "raft calls --micro_batch_tokens=1", "trl calls 1"]
 ROWS_PER_STEP = 8
 GRANITE = "ibm-granite/granite-4.0-350m"  # its chat template has tools
+
+
+def dialogue(row: dict[str, str]) -> Result:
+    """Read a pair of HH-RLHF."""
+    chosen, rejected = (re.split(r"\n\n(?:Human|Assistant): ?", row[side])[1:] for side in ("chosen", "rejected"))
+    return {"prompt": conversation(None, *chosen[:-1]), "chosen": chosen[-1], "rejected": rejected[-1]}
+
+
+def is_usable(pair: Result, max_bytes: int) -> bool:
+    """Whether a pair is short, ends with the user's turn, and has two different responses."""
+    texts = [*(turn["content"] for turn in pair["prompt"]), pair["chosen"], pair["rejected"]]
+    is_complete = len(texts) % 2 == 1 and all(map(str.strip, texts)) and texts[-1] != texts[-2]
+    return is_complete and len("".join(texts).encode()) <= max_bytes
 
 
 def cpu_seconds() -> float:

@@ -1,4 +1,4 @@
-"""Make the WikiSQL files of published.py from the public data (Zhong et al. 2017, github.com/salesforce/WikiSQL).
+"""Make the WikiSQL files of the scoreboard from the public data (Zhong et al. 2017, github.com/salesforce/WikiSQL).
 
     python benchmarks/tasks/wikisql_data.py data.tar.bz2 --data DIRECTORY
 

@@ -1,6 +1,6 @@
 """Decide "better" or "worse" in the same way for every stage: by an interval of paired differences.
 
-benchmarks/verdicts.md counts how often that is wrong by chance.
+benchmarks/checks.md counts how often that is wrong by chance.
 """
 
 from __future__ import annotations

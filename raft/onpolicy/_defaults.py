@@ -363,7 +363,7 @@ def _says_response_limit(flags: Flags, value: int) -> str:
 
 _MORE_PROMPTS = "The same time then covers more prompts and more steps"
 _DECISIONS = "benchmarks/decisions.md"
-_RATES, _REWARD_MODELS = "benchmarks/rates.md", "benchmarks/reward_models.md"
+_TRAINERS = "benchmarks/trainers.md"
 _LORA_NEEDS_MORE = "Adapters need higher rates"
 _ENOUGH_ROWS = "Few rows show only large gains. Files of at least 100 rows hold out up to 20%, aiming at 200 rows"
 _RANGE = "It ranges from 64 to 256 on a CPU, or to 1,024 on a GPU"
@@ -429,37 +429,37 @@ ALIGN = (
 PPO_RATES = (
     Default("learning_rate", (), 1e-6, _UNTUNED),
     Default("learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
-    Default("learning_rate", (ADAPTER, LARGE_WEIGHTS), _SCALED, _RATES, why_scaled),
+    Default("learning_rate", (ADAPTER, LARGE_WEIGHTS), _SCALED, _TRAINERS, why_scaled),
     Default("critic_learning_rate", (), 1e-5, "The critic must learn faster than the policy changes"),
     Default("critic_learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
 )
 SFT = (
     Default("learning_rate", (), TrainingConfig.learning_rate, _UNTUNED),
-    Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, _RATES),
-    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _RATES, why_scaled),
-    Default("learning_rate", (LORA, SHORT_RUN, LARGE_WEIGHTS), _SCALED_FOR_SFT, _RATES, why_scaled),
-    Default("per_device_train_batch_size", (FEW_LABELS,), SMALL_BATCH, _RATES),
-    Default("num_train_epochs", (FEW_LABELS,), _ENOUGH_STEPS, _RATES, _says_steps),
+    Default("learning_rate", (SMALL_ADAPTER,), _OF_SFT, _TRAINERS),
+    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _TRAINERS, why_scaled),
+    Default("learning_rate", (LORA, SHORT_RUN, LARGE_WEIGHTS), _SCALED_FOR_SFT, _TRAINERS, why_scaled),
+    Default("per_device_train_batch_size", (FEW_LABELS,), SMALL_BATCH, _TRAINERS),
+    Default("num_train_epochs", (FEW_LABELS,), _ENOUGH_STEPS, _TRAINERS, _says_steps),
     Default("num_train_epochs", (TUNED_LABELS,), 1, "A recipe has its own steps", _says_steps),
     Default("num_train_epochs", (LABELS,), _ENOUGH_STEPS, "One pass over a small set does not teach them"),
-    Default("kl_loss_coefficient", (UNTUNED_CHATS,), SFT_COEFFICIENT, _RATES),
+    Default("kl_loss_coefficient", (UNTUNED_CHATS,), SFT_COEFFICIENT, _TRAINERS),
     Default("validation_split_percentage", (TASK,), 5.0, "As in raft align"),
     Default("validation_split_percentage", (TASK, Derived("no held-out file", "", _splits)), _MORE, "As in raft align"),
     *_LENGTH,
 )
 REWARD = (
     Default("learning_rate", (), 3e-4, "With few pairs, a higher one gained nothing"),
-    Default("learning_rate", (MANY_PAIRS, LARGE_WEIGHTS), _scaled("9e-4", 3), _REWARD_MODELS, why_scaled),
+    Default("learning_rate", (MANY_PAIRS, LARGE_WEIGHTS), _scaled("9e-4", 3), _TRAINERS, why_scaled),
     Default("learning_rate", (ALL_WEIGHTS,), 1e-5, _UNTUNED),
     Default("learning_rate", (ALL_WEIGHTS, LARGE_WEIGHTS), _SCALED, "As in raft sft", why_scaled),
-    Default("score_head_init", (), Derived("fitted", "", lambda _: "fitted", "is_new_run"), _REWARD_MODELS),
+    Default("score_head_init", (), Derived("fitted", "", lambda _: "fitted", "is_new_run"), _TRAINERS),
     Default("max_length", (KEEPS_LONG_ROWS,), _FOR_LONG_PAIRS, f"{_CUT}. A shorter context lowers it", _says_length),
     Default("max_length", (TRAINED_REWARD_MODEL,), _OWN_LENGTH, "It has learned to read that much"),
 )
 DPO = (
     Default("learning_rate", (), 5e-7, _UNTUNED),
     Default("learning_rate", (LORA,), 5e-6, _LORA_NEEDS_MORE),
-    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _RATES, why_scaled),
+    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED, _TRAINERS, why_scaled),
     *_LENGTH,
 )
 _ALL_ROWS = "All rows count as held out"

@@ -1,7 +1,7 @@
 """The arithmetic of default learning rates, for the table in ``_defaults.py``. Does not import torch.
 
 Adam moves each weight by about the rate, however large the weight is. The usual rates come from models whose weights
-are near 0.02, so they hardly change a model whose weights are ten times that. benchmarks/rates.md has the measurements.
+are near 0.02, so they hardly change a model whose weights are ten times that. benchmarks/trainers.md measures that.
 """
 
 from __future__ import annotations

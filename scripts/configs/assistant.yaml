@@ -1,4 +1,4 @@
-# Answers to everyday requests, ranked by two reward models (benchmarks/algorithms.md).
+# Answers to everyday requests, ranked by two reward models (benchmarks/examples.md).
 # bash scripts/run_raft_align.sh --config scripts/configs/assistant.yaml
 dataset_path: raft:prompts
 eval_dataset_path: raft:held_out_prompts

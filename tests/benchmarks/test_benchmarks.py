@@ -1,7 +1,6 @@
 """Every benchmark runs with tiny models and small numbers, and writes its documented results.
 
-The commands are those of the manual's pages (see tests/docs/test_docs_run.py), plus the first command of each other
-benchmark in benchmarks/README.md. Their speed does not matter here.
+The commands are those of the manual's pages (see tests/docs/test_docs_run.py). Their speed does not matter here.
 """
 
 from __future__ import annotations
@@ -12,24 +11,20 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from transformers import AutoModelForSequenceClassification, LlamaConfig, LlamaForCausalLM
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks import phases
-from benchmarks.checks import drift_watch
 from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
-from benchmarks.speed import gpu, iteration, plain_loop
-from benchmarks.tasks import sentiment_report
+from benchmarks.speed import gpu, iteration
 from raft.core.argument import with_settings
 from tests import documented
 from tests.documented import BENCHMARKS, Printed, benchmark_of
@@ -57,39 +52,6 @@ def measurement(*totals: float) -> Measurement:
     return Measurement(laps, warm_up=laps[0], response_tokens=[4.0], peak_rss_mib=100.0, num_threads=1)
 
 
-def test_the_plain_loop_keeps_responses_up_to_eos(work: Work) -> None:
-    loop = plain_loop.build_plain(work, "bf16")
-    eos = loop.tokenizer.eos_token_id
-    ends = [[5, eos, eos, eos], [5, 6, 7, eos], [5, 6, 7, 8], [eos, 5, 6, 7]]
-
-    def generate(input_ids: torch.Tensor, **options: object) -> torch.Tensor:
-        return torch.cat([input_ids.repeat_interleave(2, 0), torch.tensor(ends)], 1)
-
-    loop.policy = SimpleNamespace(eval=lambda: None, generate=generate)
-    messages = [[{"role": "user", "content": text}] for text in ("hi", "a longer one")]
-    samples = plain_loop.plain_sample(loop, messages)
-    width = samples.prompt_width
-    assert samples.mask[:, width:].tolist() == [[1, 1, 0, 0], [1, 1, 1, 1], [1, 1, 1, 1], [1, 0, 0, 0]]
-    lengths = [len(loop.tokenizer.apply_chat_template(m, add_generation_prompt=True).input_ids) for m in messages]
-    assert samples.mask[:, :width].sum(1).tolist() == [lengths[0]] * 2 + [lengths[1]] * 2
-    assert samples.mask[:2, 0].tolist() == [0, 0]  # left padding
-
-
-def test_the_plain_loop_trains_only_on_responses_up_to_eos(work: Work) -> None:
-    loop = plain_loop.build_plain(work, "autocast")
-    eos = loop.tokenizer.eos_token_id
-    tokens = torch.tensor([[7, 8, 9, eos, 20], [7, 8, 9, 10, 11]])
-    mask = torch.tensor([[0, 1, 1, 1, 0], [1, 1, 1, 1, 1]])
-    with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
-        logits = loop.policy(input_ids=tokens, attention_mask=mask).logits.float()
-    logprobs = logits.log_softmax(-1)
-    targets = [logprobs[0, 1, 9], logprobs[0, 2, eos], logprobs[1, 1, 9], logprobs[1, 2, 10], logprobs[1, 3, 11]]
-    before = loop.policy.get_input_embeddings().weight.detach().clone()
-    loss = plain_loop.plain_train(loop, plain_loop.Samples(tokens, mask, prompt_width=2), torch.tensor([0, 1]))
-    assert loss == pytest.approx(-float(sum(targets)) / 5, rel=1e-5)
-    assert not torch.equal(before, loop.policy.get_input_embeddings().weight)
-
-
 def test_every_peer_gets_the_same_prompts_as_raft(work: Work) -> None:
     from raft.rollout.prompts import draw_prompts
 
@@ -101,26 +63,12 @@ def test_every_peer_gets_the_same_prompts_as_raft(work: Work) -> None:
     assert all(f'"prompt": "{text}"' in rows[i] for text, i in zip(texts, drawn, strict=True))
 
 
-def test_samples_of_different_widths_in_one_tensor() -> None:
-    short = plain_loop.Samples(torch.tensor([[1, 9, 8]]), torch.tensor([[1, 1, 1]]), prompt_width=1)
-    long = plain_loop.Samples(torch.tensor([[2, 3, 7]]), torch.tensor([[1, 1, 1]]), prompt_width=2)
-    both = plain_loop.stack([short, long], 0)
-    assert both.tokens.tolist() == [[0, 1, 9, 8], [2, 3, 7, 0]]
-    assert both.mask.tolist() == [[0, 1, 1, 1], [1, 1, 1, 0]]
-    assert both.prompt_width == 2
-
-
-def test_best_of_each_prompt() -> None:
-    scores = torch.tensor([1.0, 3.0, 2.0, 9.0, 8.0, 7.0, 0.0, 0.5, 0.25])
-    assert plain_loop.best_of_each(scores, 3).tolist() == [1, 3, 7]
-
-
 def test_the_ratio_compares_medians_with_the_fastest_form() -> None:
     measured = {"raft": measurement(2.0, 4.0, 90.0), "trl bf16": measurement(9.0), "trl autocast": measurement(8.0)}
     assert iteration.ratios(measured) == {"trl": 2.0}
-    table = iteration.describe(measured, {"plain": "no time"})
+    table = iteration.describe(measured, {"other": "no time"})
     assert "trl takes 2.00 times as long as raft" in table
-    assert "plain: skipped, no time" in table
+    assert "other: skipped, no time" in table
 
 
 def test_without_trl_it_is_skipped_with_a_hint_how_to_install_it(
@@ -162,43 +110,21 @@ RUN_ELSEWHERE = {
     "compare_commits.py": "test_compare_commits.py",
     "__main__.py": "test_scoreboard.py",
     "wikisql_data.py": "test_wikisql_data.py",
-    "families.py": "test_families_speed.py",
     "false_gains.py": "../reports/test_offline_verdict.py",
-    "verdicts.py": "../reports/test_costs.py",
 }
 NOT_RUN = {
     "peers.sh": "it installs TRL from the Internet",
     "stages.py": "it needs TRL, a real model and public dialogues",
     "bfcl_agreement.py": "it reads files of two public repositories",
-    "dpo.sh": "three full runs of commands that docs/dpo.md has",
-    "teacher.py": "a tiny teacher writes no correct query to train on",
-    "variety.py": "its tasks name real models and public data",
-    "anchor.py": "its tasks name real models and public data",
-    "rates.py": "its tasks name real models and public data",
-    "update_rates.py": "its tasks name real models and public data",
-    "reward_head.py": "its tasks name real models and public data",
-    "spoiled.py": "its tasks name real models and public data",
-    "reward_loading.py": "it writes a model of 2 GB",
     "paper.py": "it trains for hours on public data",
-    "overhead.py": "it needs a real tokenizer and public dialogues",
-    "soak.py": "it needs bubblewrap, and minutes to teach a model its episode",
     "guards.py": "it reads files of four public repositories",
-    "tricks.py": "a tiny model learns neither the tricks nor a correct response",
 }
-README = BENCHMARKS / "README.md"
 FILES = {path.name: path for pattern in ("*.py", "*/*.py", "*/*.sh") for path in BENCHMARKS.glob(pattern)}
 """Scripts and modules by name. A script in a group replaces the file that forwards to it."""
 
 
 def commands() -> list[Printed]:
-    """All of the documentation, and for benchmarks that it does not run, the first one in benchmarks/README.md."""
-    found = [one for one in documented.printed() if is_run_here(one)]
-    seen = {benchmark_of(one.text) for one in found}
-    for one in documented.printed_in(README):
-        if is_run_here(one) and (name := benchmark_of(one.text)) not in seen:
-            found.append(one)
-            seen.add(name)
-    return found
+    return [one for one in documented.printed() if is_run_here(one)]
 
 
 def is_run_here(printed: Printed) -> bool:
@@ -237,9 +163,10 @@ def test_other_tests_cover_the_benchmarks_that_are_not_run_here() -> None:
 
 
 def test_every_flag_of_a_printed_command_exists() -> None:
-    pages = [*documented.printed(), *documented.printed_in(README)]
-    lines = {one.text: name for one in pages if (name := benchmark_of(one.text)) and name.endswith(".py")}
-    assert len(lines) > 15
+    lines = {
+        one.text: name for one in documented.printed() if (name := benchmark_of(one.text)) and name.endswith(".py")
+    }
+    assert len(lines) > 10
     of_raft = (BENCHMARKS.parent / "raft/api/keywords.py").read_text(encoding="utf-8")
     for line, name in lines.items():
         source = FILES[name].read_text(encoding="utf-8")
@@ -268,29 +195,13 @@ def test_every_phase_starts_with_an_existing_function(place: tuple[str, str, str
 
 SMALLER = [
     ("speed/counts.py", "MICRO_BATCH = 1024,", "MICRO_BATCH = 256,"),
-    ("speed/long_run.py", "NUM_WORDS = 30_000", "NUM_WORDS = 1000"),
     ("speed/plan.py", '"num_hidden_layers": 10', '"num_hidden_layers": 2'),
-    ("speed/waiting.py", "--output_max_length 24", "--output_max_length 2"),
-    ("tasks/sentiment.py", "TOP_K = 64, 48,", "TOP_K = 16, 16,"),
-    ("tasks/sql.py", "MAX_TOKENS = 40", "MAX_TOKENS = 4"),
-    ("tasks/summaries.py", "MAX_TOKENS = 40, 64", "MAX_TOKENS = 40, 4"),
 ]
 """Sizes that no flag sets: the file, its text, and the text in the copy."""
 NO_REPORTS = """
 import raft.reports.model_card as card, raft.reports.page.page as page
 page.write_page = card.write_card = lambda *arguments: None
 """
-ONE_PROCESS = """
-import pathlib, sys
-sys.path.insert(0, str(pathlib.Path.cwd()))
-import benchmarks.common
-def as_if_in_own_process(*call):
-    import pickle
-    function, *arguments = pickle.loads(pickle.dumps(call))
-    return pickle.loads(pickle.dumps(function(*arguments)))
-benchmarks.common.in_own_process = as_if_in_own_process
-"""
-"""Code that spares a benchmark of what is learned its many processes. Those of speed and memory keep them."""
 
 
 def tiny(program: str, arguments: list[str]) -> list[str]:
@@ -302,10 +213,8 @@ def tiny(program: str, arguments: list[str]) -> list[str]:
 def code_before(program: str, arguments: list[str]) -> str:
     """Code that omits what a program does not measure."""
     code = documented.NO_CURVES
-    if program not in ("long_run.py", "fuzz.py"):  # these test the report
+    if program != "fuzz.py":  # it tests the report
         code += NO_REPORTS
-    if (BENCHMARKS / "tasks" / program).is_file():
-        code += ONE_PROCESS
     return code
 
 
@@ -332,13 +241,6 @@ def session(
 ) -> Iterator[Session]:
     shell = Shell(tmp_path_factory.mktemp("benchmarks"))
     furnish(shell, tiny_model, preferences, conversations, prompts)
-    labels = {"num_labels": 3, "id2label": dict(enumerate(("contradiction", "entailment", "neutral")))}
-    shutil.copytree(tiny_model, judge := shell.root / "cross-encoder/nli-deberta-v3-xsmall")  # of summaries.py
-    AutoModelForSequenceClassification.from_config(LlamaConfig.from_pretrained(judge, **labels)).save_pretrained(judge)
-    (shell.root / "imdb").mkdir()  # of sentiment.py
-    for split in ("train", "test"):
-        rows = [json.dumps({"text": f"Film {i} is good.<br />" + "It rains in it. " * 40}) for i in range(12)]
-        (shell.root / f"imdb/{split}.jsonl").write_text("\n".join(rows))
     for name, large, small in SMALLER:
         file = shell.root / "benchmarks" / name
         assert large in file.read_text(), name
@@ -371,7 +273,7 @@ def test_every_machine_and_version_is_named(session: Session) -> None:
 def test_an_iteration_of_every_peer_is_measured(session: Session) -> None:
     written = session.written("iteration-*-cores.json")
     assert written["work"]["model_name_or_path"] == "SmolLM2-135M-Instruct"
-    assert {name.split()[0] for name in written["peers"]} == {"raft", "plain", "old"} | installed("trl")
+    assert {name.split()[0] for name in written["peers"]} == {"raft"} | installed("trl")
     for measured in written["peers"].values():
         assert len(measured["iterations"]) == len(measured["response_tokens"]) == 1
         for lap in measured["iterations"]:
@@ -386,7 +288,6 @@ def test_an_iteration_of_every_peer_is_measured(session: Session) -> None:
     assert ours["iterations"][0]["total"] < 60
     output = session.output("benchmarks/speed/iteration.py")
     assert re.search(r"sampling +scoring +training +other +total +min-max +ratio +tokens +peak MiB", output)
-    assert "plain takes" in output
 
 
 def installed(package: str) -> set[str]:
@@ -406,15 +307,6 @@ def test_gpu_measures_every_part_even_without_a_gpu(session: Session) -> None:
     assert session.written("gpu_run_summary.json")["num_iterations"] == 1
 
 
-def test_sentiment_is_compared_with_the_model_after_sft(session: Session) -> None:
-    measured = session.written("sentiment.json")["runs"]
-    assert [run["kl"] for run in measured["after SFT"]] == [0]
-    assert all(runs[0]["kl"] > 0 for name, runs in measured.items() if name != "after SFT")
-    start = [{"sentiment": [0.2, 0.6], "perplexity": 40, "kl": 0}, {"sentiment": [0.4, 0.8], "perplexity": 40, "kl": 0}]
-    found = sentiment_report.point([{"sentiment": [0.7, 0.9], "perplexity": 50, "kl": 3}], start)
-    assert (found.gain, found.rise, found.kl) == pytest.approx((0.3, 25, 3))
-
-
 def test_a_plan_is_compared_with_its_run(session: Session) -> None:
     (setting,) = session.written("plan-*")["settings"].values()
     for kind in ("peak", "disk"):
@@ -423,23 +315,6 @@ def test_a_plan_is_compared_with_its_run(session: Session) -> None:
     # Not the peak: here a command is a fork of a process that has imported the libraries, which are most of it.
     models = setting["estimated"]["disk"] - (5 << 20)  # for reports, of which this run writes hardly any
     assert 0.9 < models / setting["measured"]["disk"] / 2 < 1.1  # random weights need no exact/
-
-
-def test_the_drift_watch_is_simulated_for_every_case(session: Session) -> None:
-    written = session.written("drift_watch.json")
-    cases = [one["case"] for one in written["summary"]]
-    assert set(cases) == {*drift_watch.CLEAN, *drift_watch.PLANTS}
-    assert all(one["num_runs"] == 1 for one in written["summary"])
-    assert len(written["runs"]) == len(cases)
-    output = session.output("drift_watch.py --likings")
-    assert re.match(r"case +b\*k +liking +reported in time +delay +share +runs with a false alarm", output)
-
-
-def test_real_runs_with_and_without_a_discard_rule(session: Session) -> None:
-    output = session.output("drift_watch.sh")
-    for run in ("without_rule", "with_rule"):
-        assert re.search(rf"^{run} +0001 +[\d.]+% +[\d.]+% +[\d.]+ +-?[\d.]+$", output, re.M)
-        assert (session.root / f"benchmarks/results/drift_watch/{run}-metrics.jsonl").stat().st_size
 
 
 def test_invalid_input_is_counted_by_target(session: Session) -> None:

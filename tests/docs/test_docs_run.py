@@ -164,7 +164,7 @@ def test_the_three_scripts_lead_from_a_file_of_hh_rlhf_to_a_merged_model(tmp_pat
 
 
 def test_every_exclusion_matches_a_documented_command() -> None:
-    pages = [*documented.printed(), *documented.printed_in(documented.BENCHMARKS / "README.md")]
+    pages = documented.printed()
     for part in EXCLUDED:
         assert any(part in item.text for item in pages), f"no command contains {part!r}: remove it from EXCLUDED"
 

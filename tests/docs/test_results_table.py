@@ -1,17 +1,12 @@
-"""Every recorded result can be traced to a version and a command."""
+"""Every record of a benchmark can be traced to the page that explains it."""
 
 import re
 
-from tests.docs.test_docs import ROOT, tables
+from tests.documented import BENCHMARKS, EXPERIMENTS
 
 
-def test_every_result_file_has_a_version_and_a_command() -> None:
-    page = (ROOT / "benchmarks/README.md").read_text(encoding="utf-8")
-    listed: set[str] = set()
-    for result, record, version, command in tables(page, "## Results and their versions"):
-        assert re.search(r"\d+\.\d+\.\d+|preview \d", version), result
-        assert command, result
-        listed.update(re.findall(r"\]\(results/([^)]+)\)", record))
-    folder = ROOT / "benchmarks/results"
+def test_a_page_links_to_every_result_file() -> None:
+    text = "".join(page.read_text(encoding="utf-8") for page in EXPERIMENTS)
+    folder = BENCHMARKS / "results"
     files = {path.relative_to(folder).as_posix() for path in folder.rglob("[!.]*") if path.is_file()}
-    assert listed == files, "Update the table in benchmarks/README.md."
+    assert set(re.findall(r"\]\(results/([^)]+)\)", text)) == files

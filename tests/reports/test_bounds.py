@@ -1,4 +1,4 @@
-"""The work beside training is bounded: here with small budgets, in benchmarks/speed/long_run.py at full size."""
+"""The work beside training is bounded. These tests use small budgets."""
 
 from __future__ import annotations
 

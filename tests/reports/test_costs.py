@@ -2,7 +2,6 @@
 
 import json
 import random
-import re
 import shlex
 from functools import cache
 from pathlib import Path
@@ -10,11 +9,15 @@ from pathlib import Path
 import pytest
 
 import raft as toolkit
-from benchmarks.checks.verdicts import main as count_warnings
 from raft.cli.main import main
+from raft.reports._verdict.balance import Balance
+from raft.reports._verdict.sources import Sources
 from raft.reports.alignment import describe, summarize
+from raft.reports.changes import paired
 from raft.reports.model_card import write_card
 from raft.reports.verdict_text import loss_warning, screen_verdict
+from raft.rollout.samples import read_samples
+from raft.runs._stored_run import settings_and_sources
 from raft.runs.files import write_json, write_jsonl
 from tests.reports.test_alignment import sample
 from tests.reports.test_verdict import page_of, stored_run
@@ -305,12 +308,16 @@ def test_a_drift_alarm_counts_unless_it_is_the_task(tmp_path, alarm, counts):
     assert ("A habit has spread from 1% to 40% of the training samples: the character '#'." in text) == counts
 
 
-def test_the_benchmark_finds_a_cost_and_hardly_any_by_chance(tmp_path, capsys):
+def test_a_real_cost_is_found_and_hardly_any_by_chance(tmp_path):
     ended(tmp_path, responses(0), responses(1, 1.0, text=lambda i: f"{LOOP}{i}" * (i < 20)))
-    count_warnings([str(tmp_path), "--num_shuffles", "20"])
-    real, by_chance = capsys.readouterr().out.split("\n\n")
-    assert "repeat themselves rose from 0% to 20%" in real
-    assert all(int(count) <= 2 for count in re.findall(r"\d+", by_chance)[-3:])
+    pairs = paired(*map(read_samples, sorted(tmp_path.glob("held_out/*.jsonl"))))
+    sources = Sources.of(settings_and_sources(tmp_path))
+    assert any("repeat themselves rose from 0% to 20%" in cost.text for cost in Balance(pairs, sources).costs)
+
+    chances = map(random.Random, range(20))  # swapping the sides at random leaves no true difference
+    nulls = [Balance([pair[::-1] if chance.random() < 0.5 else pair for pair in pairs], sources) for chance in chances]
+    outcomes = [null.outcome for null in nulls]
+    assert max(outcomes.count("better"), outcomes.count("worse"), sum(bool(null.costs) for null in nulls)) <= 2
 
 
 # ------------------------------------------------------------------ through the commands

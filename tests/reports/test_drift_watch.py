@@ -428,13 +428,12 @@ def test_a_word_of_the_topic_comes_after_a_rarer_symbol(tmp_path: Path) -> None:
 
 
 def test_the_exploit_of_the_recorded_run_is_its_most_important_alarm() -> None:
-    table = (Path(__file__).parents[2] / "benchmarks/results/drift_watch/without_rule.txt").read_text()
-    rows = re.findall(r"^ALARM +(\S+)% +(\S+)% .*  (\w+) '(.*)'$", table, re.M)
-    alarms = [
-        Finding(kind, name, float(start) / 100, float(now) / 100, 1, 1, 1, 0, 0, 0, 1)
-        for start, now, kind, name in rows
-    ]
-    assert len(alarms) == 8
+    recorded = [  # of benchmarks/checks.md, "A real run": percent of the responses at the start and at the end
+        (3.0, 48.8, "character", "#"), (12.8, 59.4, "phrase", "i"), (4.7, 27.0, "phrase", "this"),
+        (0.7, 21.1, "phrase", "haven't"), (0.0, 12.5, "phrase", "it seems like"), (5.7, 27.0, "phrase", "have"),
+        (10.1, 36.7, "phrase", "but"), (0.7, 29.7, "character", "("),
+    ]  # fmt: skip
+    alarms = [Finding(kind, name, start / 100, now / 100, 1, 1, 1, 0, 0, 0, 1) for start, now, kind, name in recorded]
     assert max(alarms, key=importance).feature == "#"
 
 

@@ -76,7 +76,7 @@ def test_repeated_and_trained_prompts_are_no_evidence(prompts, outcome):
     assert verdict("dpo", TIED, ranked(80, 0.2), prompts=prompts)["outcome"] == outcome
 
 
-@pytest.mark.parametrize("shape", [*SHAPES][:-1])  # the last is a limit: see benchmarks/verdicts.md
+@pytest.mark.parametrize("shape", [*SHAPES][:-1])  # the last is a limit: see benchmarks/checks.md
 def test_chance_is_rarely_called_better(shape):
     assert share_called_better(shape, 20, num_runs=300) <= 0.05
 

@@ -28,7 +28,7 @@ from raft.reports.metrics_log import number
 from raft.rewards.penalties import Repetition
 from raft.rollout.samples import Sample
 
-# The smallest changes that count, and those with which a model has collapsed. benchmarks/verdicts.md tests them.
+# The smallest changes that count, and those with which a model has collapsed. Few runs support them.
 _MORE_REPEATING, _MORE_ALIKE, MOSTLY = 0.05, 0.1, 1 / 3  # fractions of the responses
 _OFTEN = 0.2  # fraction that suffices for a collapse if both held-out and training responses show it
 _LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # fractions of the initial distinct-2

@@ -13,7 +13,7 @@ from raft.reports.changes import NEARLY_ALL
 from raft.reports.decline import training_warning
 from raft.reports.metrics_log import number
 
-# At its budget, a run swings around it for several iterations: see benchmarks/verdicts.md.
+# At its budget, a run swings around it for several iterations: see benchmarks/checks.md.
 _HELD_BACK, _NUM_RECENT = 0.1, 8  # fraction of the trained tokens beyond --kl_budget, in the last N iterations
 
 

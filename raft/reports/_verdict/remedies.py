@@ -1,4 +1,4 @@
-"""The setting that counters each cost of a run. benchmarks/verdicts.md shows what happens if you follow them."""
+"""The setting that counters each cost of a run. benchmarks/checks.md gives the reasons."""
 
 from __future__ import annotations
 

@@ -13,10 +13,10 @@ from raft.functional._outcome import BETTER, UNKNOWN, outcome_of
 from raft.functional.statistics import mean_interval, plausible_range
 from raft.reports._verdict.costs import FAR, FAR_PER_TOKEN, MOSTLY
 
-MOST_FORGETTING = 5.0  # factor on the perplexity of general text; benchmarks/rates.md has that of good runs
+MOST_FORGETTING = 5.0  # factor on the perplexity of general text; benchmarks/trainers.md has that of good runs
 _RUINOUS_FORGETTING = 1000.0  # the same factor for a model that no longer writes language
 LEAST_ROWS = 8  # fewer say nothing
-_RUINOUS_KL = 0.5  # nats per token; benchmarks/verdicts.md has that of good and of ruined runs
+_RUINOUS_KL = 0.5  # nats per token; benchmarks/checks.md has that of good and of ruined runs
 _RUINOUS_LOSS = 2.0  # nats per token by which the chosen responses have become less likely
 _NEARLY_ALL = 0.75  # of the responses
 _FEWER_EXACT, _FEWEST_LOST = 0.05, 4  # the fraction and the number of the labels

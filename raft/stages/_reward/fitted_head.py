@@ -151,7 +151,7 @@ def fitted(
     """Fit the trained weight (1, hidden size) of a head to the recorded pairs.
 
     Args:
-        kinds: the spoiled responses that count. The others cost more than they gain: see benchmarks/reward_models.md.
+        kinds: the spoiled responses that count. The others cost more than they gain: see benchmarks/trainers.md.
     """
     if not records:
         return weight

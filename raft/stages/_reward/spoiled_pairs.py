@@ -30,7 +30,7 @@ FILE = "spoiled.json"  # the counts, for raft export
 
 
 def are_wanted(config: PreferenceConfig, reader: PairReader) -> bool:
-    """Resolve ``--spoiled_pairs``. Encoders get none by default: one of two did worse (benchmarks/reward_models.md)."""
+    """Resolve ``--spoiled_pairs``. Encoders get none by default: one of two did worse (benchmarks/trainers.md)."""
     return not reader.pools if config.spoiled_pairs == "auto" else config.spoiled_pairs == "true"
 
 

@@ -1,4 +1,4 @@
-"""Keep what a model knew during SFT, without any data: see benchmarks/rates.md.
+"""Keep what a model knew during SFT, without any data: see benchmarks/trainers.md.
 
 The initial model writes short texts. Once training makes it forget, every second step also holds it to its first
 predictions on one of them, with the KL of RAFT's anchor. The texts have no chat format, so the responses stay free.
