@@ -164,7 +164,7 @@ OTHER_CHECKERS = Derived(
     "reason_to_move_far",
 )
 _OF_THE_RATE = f"algorithm learning_rate target_step reward model_name_or_path {_ADAPTER}"  # both follow the same flags
-ADAPTING = Derived("RAFT and no fixed rate", _OF_THE_RATE, _finds_its_rate)
+ADAPTING = Derived("RAFT without a fixed rate", _OF_THE_RATE, _finds_its_rate)
 DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: needs_of(_algorithms(flags)[0])[0].pairs)
 SWITCH = Derived("two algorithms", "algorithm", lambda flags: len(_algorithms(flags)) > 1)
 SMALL_ADAPTER = Derived(
@@ -176,7 +176,12 @@ NO_CONFIG = Derived("no --config", "config", lambda flags: "config" not in flags
 TEMPERATURE = Derived("--temperature", "temperature", lambda flags: "temperature" in flags)
 FILE = Derived("your data", _FILES, lambda flags: _evaluated_file(flags))
 BUDGET = _given("max_minutes")
-MANY = Derived("many held-out prompts", "", _evaluates_too_often, "held_out_share may_space")
+MANY = Derived(
+    "many held-out prompts, without --early_stopping or a limit for best/",
+    "",
+    _evaluates_too_often,
+    "held_out_share may_space",
+)
 LABELS = Derived(  # the task's reward says whether only the data's own response is right
     "a task of labels or JSON objects",
     f"task {_TRAINED_ROWS}",
@@ -368,6 +373,7 @@ _LORA_NEEDS_MORE = "Adapters need higher rates"
 _ENOUGH_ROWS = "Few rows show only large gains. Files of at least 100 rows hold out up to 20%, aiming at 200 rows"
 _RANGE = "It ranges from 64 to 256 on a CPU, or to 1,024 on a GPU"
 _CUT = "A cut row may lose its answer"
+_TIME_TO_TRAIN = "It leaves more time for training"
 _UNTUNED = "Common, but untuned"
 
 _DATA = (
@@ -391,7 +397,7 @@ _LENGTH = (
 )
 _TIME = (
     Default("num_raft_iteration", (BUDGET,), _ALL_PROMPTS, "The time then ends the run"),
-    Default("eval_every_n_iterations", (BUDGET,), _IN_BUDGET, "It leaves more time for training"),
+    Default("eval_every_n_iterations", (BUDGET,), _IN_BUDGET, _TIME_TO_TRAIN),
 )
 ON_POLICY = (*_DATA, *_LIMITS, *_TIME)
 ALIGN = (
@@ -407,7 +413,7 @@ ALIGN = (
     Default("per_device_train_batch_size", (RAFT, _without("gradient_accumulation_steps")), 4, _MORE_PROMPTS),
     Default("kl_num_responses", (RAFT, CHECKER), 4, "Measuring takes less of a short iteration"),
     Default("eval_every_n_iterations", (RAFT, CHECKER), 3, "The training samples show the accuracy, too"),
-    Default("eval_every_n_iterations", (RAFT, CHECKER, MANY), _RARELY, "Unless an evaluation can stop the run"),
+    Default("eval_every_n_iterations", (RAFT, CHECKER, MANY), _RARELY, _TIME_TO_TRAIN),
     Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
     Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
     Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _DECISIONS),
