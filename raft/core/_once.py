@@ -17,12 +17,17 @@ _is_trial = ContextVar("is_trial", default=False)
 
 def once_per_command(function: F) -> F:
     """Cache a function that prints something, until the next command starts. A notebook runs many in one process."""
-    _caches.append(cached := cache(function))
-    return cast(F, cached)
+    return cast(F, until_next_command(cache(function)))
+
+
+def until_next_command(cached: F) -> F:
+    """Clear a function's cache when a command starts, because the user's files and folder may have changed."""
+    _caches.append(cached)
+    return cached
 
 
 def start_command() -> None:
-    """Forget what earlier commands have printed."""
+    """Forget what earlier commands have printed and read."""
     for cached in _caches:
         cached.cache_clear()
 

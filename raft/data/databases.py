@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
+from raft.core._once import until_next_command
 from raft.core.errors import UserError
 from raft.core.text_file import decode
 
@@ -51,6 +52,7 @@ def databases_of(places: str, column: Callable[[str], object]) -> tuple[Database
     return tuple(found)
 
 
+@until_next_command
 @lru_cache(maxsize=1024)
 def databases_at(place: str) -> tuple[Database, ...]:
     """List a file, the databases in a folder, or the files that match a pattern; raise UserError if there are none."""

@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
+from raft.core._once import until_next_command
 from raft.core.errors import UserError
 from raft.data.databases import Database, databases_of
 from raft.data.nested_fields import field_at
@@ -28,6 +29,7 @@ def schema_of(places: str, row: Mapping[str, Any], source: str) -> str:
         raise UserError(f"{source}: {FLAG}: {error}") from error
 
 
+@until_next_command
 @lru_cache(maxsize=1024)
 def _schema(database: Database) -> str:
     statements = _in_file(database.name) if database.script is None else _in_script(database.script)

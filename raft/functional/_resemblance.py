@@ -76,7 +76,7 @@ class CommonText:
         self._num_many = max(_MIN_MANY, _MANY * len(texts))
         self._everywhere = boilerplate([*map(frozenset, clauses)])
         self._template = boilerplate([frozenset(_numbered(self._split(of_text)[0])) for of_text in clauses])
-        self._has_questions = np.median([len(self._parts(of_text).own) for of_text in clauses]) >= _MIN_OWN
+        self._has_questions = 2 * sum(len(self._parts(of_text).own) >= _MIN_OWN for of_text in clauses) >= len(texts)
 
     def wording(self, text: str) -> Wording:
         """Take the common text out of a text."""

@@ -206,7 +206,8 @@ def test_a_checker_with_lora_searches_too_also_when_it_is_repeated_or_resumed(co
 
 
 def test_a_falling_schedule_does_not_magnify_a_step_of_the_rule(command, monkeypatch):
-    monkeypatch.setattr("raft.stages._learning_rate._reason_of_fitted_rate", lambda config, run: "as in 1.4.0")
+    monkeypatch.setattr("raft.stages._learning_rate.had_rule", lambda config: True)
+    monkeypatch.setattr("raft.stages._learning_rate.searches_its_rate", lambda config: False)
     measuring(monkeypatch, [0.9] * 3)
     assert cli.main(command("run", f"{SMALL} --lr_scheduler_type linear")) == 0
     assert rates("run") == pytest.approx([2e-6 * (1 - step / 4) for step in range(4)])

@@ -118,6 +118,20 @@ def test_what_all_rows_share_is_part_of_the_task():
         assert conversation[2].removeprefix('The `"answer"` is').strip() == measured != conversation[2]
 
 
+@pytest.mark.parametrize("name", ["changing.db", "changing.sql"])
+def test_a_later_command_in_one_process_reads_the_database_again(name, capsys):
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "How many?"}])
+    for table in ("flights", "trains"):
+        Path(name).unlink(missing_ok=True)
+        if name.endswith(".sql"):
+            Path(name).write_text(f"CREATE TABLE {table} (a);")
+        else:
+            with contextlib.closing(sqlite3.connect(name)) as database:
+                database.execute(f"CREATE TABLE {table} (a)")
+        raft(f"preview --model_name_or_path base --dataset_path rows.jsonl --sql_schema {name}")
+        assert table in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("flags", [(), ("--prompt_template", "{question} Use {schema}")])
 def test_the_schema_stands_where_it_stood_in_training(flags, capsys):
     with contextlib.closing(sqlite3.connect("shop.db")) as database:
