@@ -20,6 +20,7 @@ from raft.onpolicy.phases import Plan, Switch
 Make = Callable[[AlignConfig], Algorithm]
 
 _ALGORITHMS: dict[str, Make] = {"raft": Raft, **dict.fromkeys(ESTIMATORS, PolicyGradient), ONLINE_DPO: OnlineDpo}
+_inferred: set[str] = set()  # the names whose needs no one has given
 
 
 def register(name: str, make: Make, needs: Needs | None = None) -> None:
@@ -33,9 +34,13 @@ def register(name: str, make: Make, needs: Needs | None = None) -> None:
     kind = make.func if isinstance(make, partial) else make
     is_raft = isinstance(kind, type) and issubclass(kind, Raft)
     keeps_update = getattr(kind, "update", None) is Raft.update
-    if needs is None:
-        has_own_selection = keeps_update and getattr(kind, "select", None) is not Raft.select
-        needs = NEEDS["raft"] if has_own_selection else NEEDS.get(name)
+    if name in _inferred:  # as in a notebook, where a cell runs again
+        _inferred.remove(name)
+        NEEDS.pop(name, None)
+    if needs is None and name not in NEEDS and keeps_update and getattr(kind, "select", None) is not Raft.select:
+        needs = NEEDS["raft"]
+        _inferred.add(name)
+    needs = needs or NEEDS.get(name)
     declares_raft = bool(needs and needs.is_like_raft)
     is_like_raft = declares_raft and (keeps_update or name == "raft")  # a program may replace RAFT itself
     if (is_raft or declares_raft) and not is_like_raft:

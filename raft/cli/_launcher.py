@@ -33,9 +33,11 @@ def _exit_code(codes: Mapping[int, int | None], number: int, *, was_sent: bool =
     """Return 128 plus a signal's number only if no rank has failed, because that code says that all is saved.
 
     Args:
-        was_sent: the launcher itself got that signal. A rank that it killed had then not yet begun to write.
+        was_sent: the launcher itself got that signal. Otherwise at least one rank must have saved.
     """
-    stopped = (0, 128 + number, -number) if was_sent else (128 + number,)
+    stopped = [0, 128 + number]
+    if was_sent or 128 + number in codes.values():
+        stopped.append(-number)  # a rank dies of it only before it begins to write, or after it has saved
     failed = sorted((code == -number, rank) for rank, code in codes.items() if code not in stopped)
     if not failed:
         return 128 + number

@@ -149,11 +149,20 @@ def given_settings(config: Any) -> Given:
             continue
         for flag, value in vars(group).items():
             # A group or a subclass that the user has built can have other defaults, and those must stay.
-            is_unusual = value != getattr(usual[name], flag, None)
+            is_unusual = value != getattr(usual[name], flag, None) or flag in _redeclared(type(group))
             origin = origins.get(flag, "user" if is_unusual else "default")
             if origin not in ("default", "open"):
                 given.add({flag: named(value)}, origin)
     return given
+
+
+@cache
+def _redeclared(group_class: type) -> set[str]:
+    """Name the toolkit's flags to which a subclass has given a default of its own."""
+    declared: dict[bool, set[str]] = {True: set(), False: set()}
+    for base in group_class.__mro__:
+        declared[base.__module__.startswith("raft.")].update(inspect.get_annotations(base))
+    return declared[True] & declared[False]
 
 
 def with_origins(group: C, values: Given) -> C:

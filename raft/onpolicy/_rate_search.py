@@ -28,6 +28,7 @@ from raft.onpolicy.step_size import StepSize
 from raft.onpolicy.step_size_config import highest_rate
 from raft.rewards.references import has_only_checkers
 
+_HIGHEST_WITH_ANCHOR = 2e-5  # the noise of larger steps makes the wording alike, well within the anchor's budget
 _RANGE = 4.0  # the largest acceptable step, divided by the smallest
 _ENOUGH_PROMPTS = 32  # a smaller batch is weaker evidence, and needs only that fraction of the smallest step
 _SEARCH_ITERATIONS = 2  # of those whose step could be seen
@@ -50,14 +51,20 @@ def had_rule(config: AlignConfig) -> bool:
     return config.step.target_step > 0 and config.lora.use_lora and has_only_checkers(vars(config.reward))
 
 
+def highest_with_anchor(config: AlignConfig) -> float:
+    """Return the highest rate of an anchored run of all weights; infinity for any other run."""
+    if config.lora.use_lora or not config.is_anchored:
+        return math.inf
+    return max(config.training.learning_rate, _HIGHEST_WITH_ANCHOR * config.step.target_step / TARGET_STEP)
+
+
 class RateSearch(StepSize):
     """The control of one iteration's training, which keeps the step within a range.
 
     While the search lasts, the rate can rise above its first value. Afterwards it stays below a ceiling.
     """
 
-    # For all weights. The noise of larger steps makes the wording alike, well within the anchor's budget.
-    _highest_with_anchor = 2e-5
+    _is_limited_by_anchor = True
 
     def _after_iteration(self, moved: float | None) -> None:
         self._correct_rate(moved)
@@ -184,6 +191,4 @@ class RateSearch(StepSize):
     def _highest_rate(self) -> float:
         lora, first_rate = self._config.lora, self._config.training.learning_rate
         highest = highest_rate(first_rate, use_lora=lora.use_lora, scale=rate_scale(vars(lora)))
-        if lora.use_lora or not self._config.is_anchored:
-            return highest
-        return min(highest, max(first_rate, self._highest_with_anchor * self._config.step.target_step / TARGET_STEP))
+        return min(highest, highest_with_anchor(self._config)) if self._is_limited_by_anchor else highest

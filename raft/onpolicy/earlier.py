@@ -143,7 +143,7 @@ class _Format10CommonText(CommonText):
 class _Format10Search(RateSearch):
     """Can end after the first step, if the whole iteration would be large enough at that pace."""
 
-    _highest_with_anchor = math.inf
+    _is_limited_by_anchor = False
 
     @property
     def _may_end_search(self) -> bool:
@@ -153,7 +153,7 @@ class _Format10Search(RateSearch):
 class _Format6StepSize(RateSearch):
     """Counts the sharpening by a low temperature as justified, and takes each measurement at its face value."""
 
-    _highest_with_anchor = math.inf
+    _is_limited_by_anchor = False
 
     def _record(self) -> None:
         state, sampling = self._state, self._config.sampling

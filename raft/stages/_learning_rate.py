@@ -10,8 +10,9 @@ from raft.core._deciding import RATE, Decision, Facts, decisions_for, derive, is
 from raft.core.config import StageConfig
 from raft.core.origins import Given, given_settings, origin_of, with_origins
 from raft.models._weight_size import weight_size
+from raft.onpolicy._defaults import HIGHEST_RATE
 from raft.onpolicy._rate_rule import rate_scale, why_usual
-from raft.onpolicy._rate_search import had_rule, searches_its_rate
+from raft.onpolicy._rate_search import had_rule, highest_with_anchor, searches_its_rate
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.step_size_config import describe_step_size
 from raft.runs.formats import ENVIRONMENT
@@ -53,6 +54,8 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     if config.lora.use_lora and is_open(config, RATE) and not run.resumes:
         default = _default(config, rate, {})
         config, reason = with_decisions(config, {RATE: default}), f"\n  That is {default.reason}"
+    if not run.resumes and (highest := highest_with_anchor(config)) < HIGHEST_RATE["full"]:
+        reason = f"\n  It rises at most to {highest:g}, to keep the wording varied. A higher rate may gain more"
     origins = origin_of(config, RATE), origin_of(config, "target_step")
     _say(describe_step_size(target, config.training.learning_rate, *origins, rate_scale(vars(config.lora))) + reason)
     return _marked_as_searched(config)

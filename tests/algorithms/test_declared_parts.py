@@ -11,6 +11,7 @@ import yaml
 import raft
 from benchmarks.same_run import differences
 from raft.algorithms import registry
+from raft.algorithms.policy_gradient import PolicyGradient
 from raft.algorithms.raft import Raft
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
@@ -106,7 +107,9 @@ def test_a_selection_can_have_a_parameter_and_a_name_can_be_registered_again(cap
 
     assert target_of(partial(First, count=2)) == 4
     assert not capsys.readouterr().err
-    assert target_of(lambda config: First(config)) == 0
+    assert target_of(PolicyGradient) == 0
+    assert "first" not in NEEDS
+    registry.register("first", lambda config: First(config), NEEDS["raft"])
     assert "first has neither RAFT's defaults" in capsys.readouterr().err
 
 

@@ -186,6 +186,11 @@ def test_an_anchor_limits_the_rate_of_all_weights(kind, flags, highest, control)
     assert control(kind, [1e-6] * 20, more=flags)[0][-1] == pytest.approx(highest)
 
 
+def test_a_run_names_that_limit(command, capsys):
+    assert cli.main(command("run", f"{SMALL} --num_raft_iteration 1 --kl_budget 6")) == 0
+    assert "It rises at most to 2e-05" in capsys.readouterr().out
+
+
 def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):
     measuring(monkeypatch, [4, 1e-6, 1e-6])
     assert cli.main(command("run", SMALL)) == 0

@@ -112,6 +112,16 @@ def test_the_default_of_a_subclass_is_its_authors_choice(tiny_model):
     assert settings_of(raft.sft(Mine(), **flags | {"output_dir": "mine"}).path)["num_train_epochs"] == 3
 
 
+def test_a_subclass_may_repeat_the_value_that_the_class_shows(tiny_model):
+    @dataclass(frozen=True)
+    class Once(TrainingConfig):
+        num_train_epochs: int = 1
+
+    write_jsonl(Path("labels.jsonl"), [{"prompt": f"{i}", "response": "ab"[i % 2]} for i in range(8)])
+    flags = {"model_name_or_path": tiny_model, "dataset_path": "labels.jsonl", "skip": ["checks"], "output_dir": "run"}
+    assert settings_of(raft.sft(SFTConfig(training=Once()), **flags).path)["num_train_epochs"] == 1
+
+
 def test_main_of_raft_has_the_recipe_and_a_resumed_run_keeps_what_it_had(tiny_model):
     write_jsonl(Path("rows.jsonl"), [{"prompt": f"Say {i}", "answer": "a", "hint": "b"} for i in range(40)])
     flags = {"model_name_or_path": tiny_model, "dataset_path": "rows.jsonl", "reward": ["rule:exact"]}

@@ -120,7 +120,7 @@ def test_what_all_rows_share_is_part_of_the_task():
 
 @pytest.mark.parametrize("name", ["changing.db", "changing.sql"])
 def test_a_later_command_in_one_process_reads_the_database_again(name, capsys):
-    write_jsonl(Path("rows.jsonl"), [{"prompt": "How many?"}])
+    write_jsonl(Path("rows.jsonl"), [{"prompt": "How many?", "response": "2"}])
     for table in ("flights", "trains"):
         Path(name).unlink(missing_ok=True)
         if name.endswith(".sql"):
