@@ -149,7 +149,7 @@ def given_settings(config: Any) -> Given:
             continue
         for flag, value in vars(group).items():
             # A group or a subclass that the user has built can have other defaults, and those must stay.
-            is_unusual = value != getattr(usual[name], flag, None) or flag in _redeclared(type(group))
+            is_unusual = value != getattr(usual[name], flag, None) or flag in _redeclared(group.__class__)
             origin = origins.get(flag, "user" if is_unusual else "default")
             if origin not in ("default", "open"):
                 given.add({flag: named(value)}, origin)
