@@ -40,7 +40,7 @@ class Facts(dict[str, Any]):
 
 
 class Flags(ChainMap[str, Any]):
-    """What a row can read: the chosen flags in ``maps[0]``, and then the defaults so far.
+    """The values that a row can read. ``maps[0]`` has the chosen flags, and the other maps have the defaults so far.
 
     Attributes:
         fixed: the flags that are not open. They include the defaults of a repeated run, which no one has chosen.

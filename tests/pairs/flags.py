@@ -228,7 +228,7 @@ IDLE_WITHOUT = {
     "reply": "output_max_length=48",
     "kl_horizon": "kl_target",
 }
-# These flags have so many values that only the long tests have all their pairs.
+# Each of these flags has seven values. Only the long tests have all their pairs.
 LONG = "lr_scheduler_type critic_lr_scheduler_type"
 
 
