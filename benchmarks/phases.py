@@ -11,11 +11,11 @@ Places = Mapping[tuple[str, str, str], str]
 """The function that starts each phase: (module, class or "", function) -> name."""
 PHASES: Places = {
     ("raft.rollout.samplers.model_sampler", "ModelSampler", "sample"): "sampling",
-    ("raft.onpolicy.scoring", "Scorer", "score"): "scoring",
+    ("raft.onpolicy._collecting.scoring", "Scorer", "score"): "scoring",
     ("raft.algorithms.raft", "", "select"): "selecting",
     ("raft.onpolicy.run", "OnPolicyRun", "train"): "training",
     ("raft.onpolicy.run", "OnPolicyRun", "record"): "reporting",
-    ("raft.onpolicy.evaluation", "Evaluator", "evaluate"): "evaluating",
+    ("raft.onpolicy._measuring.evaluation", "Evaluator", "evaluate"): "evaluating",
     ("raft.onpolicy.run", "OnPolicyRun", "finish"): "finishing",
     ("raft.onpolicy.run", "OnPolicyRun", "reading"): "reading",
     ("raft.engine.preferences", "", "with_reference_logprobs"): "reading",
@@ -30,8 +30,8 @@ PHASES: Places = {
 
 
 ITERATION: Places = {
-    ("raft.onpolicy.collecting", "Collector", "sample"): "begin",
-    ("raft.onpolicy.evaluation", "Evaluator", "is_due"): "end",  # the first call after the last file is written
+    ("raft.onpolicy._collecting.collector", "Collector", "sample"): "begin",
+    ("raft.onpolicy._measuring.evaluation", "Evaluator", "is_due"): "end",  # the first call after the last file
 }
 
 

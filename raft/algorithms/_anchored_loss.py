@@ -33,7 +33,7 @@ from raft.models._earlier import anchor_groups
 from raft.models.forward import read
 from raft.models.logprobs import in_slices, reference_policy
 from raft.models.sharding import layer_by_layer
-from raft.onpolicy._anchoring import BUDGET_TOKENS, scaled_budget
+from raft.onpolicy._settings.anchoring import BUDGET_TOKENS, scaled_budget
 from raft.onpolicy.run import OnPolicyRun
 from raft.rollout.samples import Sample, first_tries
 

@@ -25,11 +25,11 @@ from raft.engine.sums import Sums
 from raft.functional.pairing import PairSelection, select_pairs
 from raft.functional.selection import Rewards, shuffled
 from raft.models.dropout import disable_dropout
+from raft.onpolicy._collecting.rounds import check_compares_responses, check_keeps_duplicates
+from raft.onpolicy._collecting.scoring import without_kl_differences
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.rounds import check_compares_responses, check_keeps_duplicates
 from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.scoring import without_kl_differences
 from raft.rollout._cut_off import rewards_for_pairs
 from raft.rollout.samples import Sample, rewards_of
 

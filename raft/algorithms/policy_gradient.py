@@ -35,12 +35,12 @@ from raft.functional.policy_loss import Aggregation, response_weights
 from raft.functional.selection import shuffled
 from raft.models.dropout import disable_dropout
 from raft.models.logprobs import SampledFrom
+from raft.onpolicy._collecting.rounds import check_compares_responses, check_keeps_duplicates, max_trained, penalty
+from raft.onpolicy._collecting.scoring import without_kl_differences
+from raft.onpolicy._measuring.policy_metrics import with_positions
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.policy_metrics import with_positions
-from raft.onpolicy.rounds import check_compares_responses, check_keeps_duplicates, max_trained, penalty
 from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.scoring import without_kl_differences
 from raft.rollout.samples import Sample
 
 DEFAULT_UPDATES = 4

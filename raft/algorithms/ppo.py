@@ -33,9 +33,9 @@ from raft.functional.gae import adapted_kl_coefficient, explained_variance, gae,
 from raft.models.critic import VALUES, Critic
 from raft.models.dropout import disable_dropout
 from raft.models.forward import target_logits
+from raft.onpolicy._collecting.rounds import check_keeps_duplicates, max_trained
+from raft.onpolicy._measuring.policy_metrics import with_positions
 from raft.onpolicy.algorithm import Configured
-from raft.onpolicy.policy_metrics import with_positions
-from raft.onpolicy.rounds import check_keeps_duplicates, max_trained
 from raft.onpolicy.run import OnPolicyRun
 from raft.rollout.samples import Sample
 

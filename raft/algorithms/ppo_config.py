@@ -10,7 +10,7 @@ from raft.core._deciding import Default, derive, usual
 from raft.core.argument import argument
 from raft.core.config import LoraConfig, require
 from raft.core.origins import as_defaults, with_derived
-from raft.onpolicy._defaults import ON_POLICY, PPO_RATES
+from raft.onpolicy._settings.defaults import ON_POLICY, PPO_RATES
 from raft.onpolicy.config import (
     COMMON_FLAGS,
     AlignConfig,

@@ -9,9 +9,10 @@ b is ``--raft_batch_size``. ``--collection_strategy`` decides which responses co
 
 This code deviates from the paper in six ways. The optimizer and the learning-rate schedule continue from one
 iteration to the next. Held-out responses have a temperature of their own. The loss can have that of the samples: see
-``raft.data.tokens._sampled``. Without ``--learning_rate``, the run chooses its rate: see ``raft.onpolicy.step_size``.
-With a learned reward or a checker of free text, an anchor holds the policy back: see ``raft.functional._anchor``.
-With a checker, unsolved prompts may get a second try: see ``raft.onpolicy._second_try``.
+``raft.data.tokens._sampled``. Without ``--learning_rate``, the run chooses its rate: see
+``raft.onpolicy._training.rate_search``. With a learned reward or a checker of free text, an anchor holds the policy
+back: see ``raft.functional._anchor``. With a checker, unsolved prompts may get a second try: see
+``raft.onpolicy._collecting.second_try``.
 
     raft align --collection_strategy local --num_samples_per_prompt 8
 """
@@ -39,12 +40,12 @@ from raft.engine.losses import next_token_loss
 from raft.functional import selection
 from raft.functional.step_size import selection_kl
 from raft.models.dropout import disable_dropout
-from raft.onpolicy._written import ranking_of
+from raft.onpolicy._collecting.rounds import max_samples
+from raft.onpolicy._collecting.written import ranking_of
+from raft.onpolicy._training.step_size import Evidence
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
-from raft.onpolicy.rounds import max_samples
 from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.step_size import Evidence
 from raft.rollout.samples import POLICY, Sample, rewards_of
 
 

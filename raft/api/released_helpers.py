@@ -37,8 +37,10 @@ from raft.environments.sessions import _is_text_blocks
 from raft.functional import diversity
 from raft.internals.patching import patched
 from raft.models.kv_cache import cache_bytes
-from raft.onpolicy import _defaults, scoring, setup
-from raft.onpolicy._task import Task
+from raft.onpolicy import setup
+from raft.onpolicy._collecting import scoring
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._settings import defaults
 from raft.reports import probe_text
 from raft.rewards import checkers
 from raft.rewards import rule as rules
@@ -412,19 +414,19 @@ def describe(
 
 def checker_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return RAFT's own defaults for a run on checkers; {} with other rewards, and for other algorithms."""
-    flags = derive(_defaults.ON_POLICY, given) | dict(given)
-    return _defaults.of_raft(given) if has_only_checkers(flags) else {}
+    flags = derive(defaults.ON_POLICY, given) | dict(given)
+    return defaults.of_raft(given) if has_only_checkers(flags) else {}
 
 
 def defaults_of(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults that depend on the algorithm and on LoRA."""
     names = ("algorithm", "use_lora", "restart_from_initial", "learning_rate", "temperature")
-    return _defaults.of_align({name: given[name] for name in names if name in given} | {"target_step": 0})
+    return defaults.of_align({name: given[name] for name in names if name in given} | {"target_step": 0})
 
 
 def step_size_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults with which RAFT finds its own learning rate."""
-    rows = (row for row in _defaults.ALIGN if _defaults.ADAPTING in row.when)
+    rows = (row for row in defaults.ALIGN if defaults.ADAPTING in row.when)
     return derive(rows, {"use_lora": False, **given})
 
 

@@ -26,12 +26,12 @@ from raft.data.rows import Row
 from raft.data.tokens.encoding import TokenRow
 from raft.environments.agent import Agent
 from raft.models._probes import difference
-from raft.onpolicy._task import Task
+from raft.onpolicy._collecting.correctness import _least_reward
+from raft.onpolicy._loading.data import load_replayed_rows
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.task_setup import _Inputs, settle_task
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.correctness import _least_reward
-from raft.onpolicy.data import load_replayed_rows
 from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.task_setup import _Inputs, settle_task
 from raft.reports.page.records import Records
 from raft.rewards.answers.check import Verdict, check_answer
 from raft.rewards.answers.choices import chosen_letters, only_letter

@@ -1,4 +1,4 @@
-"""The way from a command's flags to its ``main``, which every process takes: see ``raft.onpolicy._processes``."""
+"""The way of every process from a command's flags to its ``main``: see ``raft.onpolicy._loading.processes``."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def agreed_config(command: Command, read_config: Callable[[], C]) -> C:
         with merging_with({}, joins=True):
             config = read_config()
     except (UserError, OSError) as error:
-        from raft.onpolicy._processes import report_failure
+        from raft.onpolicy._loading.processes import report_failure
 
         report_failure(error)
         raise
-    from raft.onpolicy._processes import check_processes
+    from raft.onpolicy._loading.processes import check_processes
 
     check_processes(command.name, config)
     return config

@@ -16,7 +16,7 @@ from raft.core._choices import KEY, OF_A_START
 from raft.core._deciding import Default, Derived, Flags, is_searched
 from raft.core.origins import Given
 from raft.core.terminal import note
-from raft.onpolicy._defaults import dependent_on
+from raft.onpolicy._settings.defaults import dependent_on
 from raft.rewards.references import has_only_checkers
 from raft.runs._later_flags import before_later_flags
 from raft.runs._moved import has_other_contents, names_same_inputs

@@ -19,7 +19,7 @@ from raft.core.errors import UserError
 from raft.core.requirements import install_command
 from raft.core.terminal import note
 from raft.models.pretrained import silence_libraries
-from raft.onpolicy._anchoring import has_learned_reward
+from raft.onpolicy._settings.anchoring import has_learned_reward
 from raft.rewards.batches import Scores
 from raft.rewards.loading import load_rewards
 from raft.rewards.remote.protocol import token_of_environment

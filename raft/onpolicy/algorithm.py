@@ -37,7 +37,7 @@ class Algorithm(Protocol):
     def num_steps(self, training: TrainingConfig, *, num_iterations: int) -> int:
         """Count the optimizer steps that the first ``num_iterations`` iterations take at most.
 
-        The run fits the learning-rate schedule to this number: see ``raft.onpolicy.schedule``.
+        The run fits the learning-rate schedule to this number: see ``raft.onpolicy._training.schedule``.
         """
 
     def build_engines(self, policy: Engine) -> Mapping[str, Engine]:

@@ -24,9 +24,7 @@ from raft.core.origins import Given, as_defaults
 from raft.data.reading import ReadingConfig
 from raft.data.tokens._sampled import SampledWith, loss_distribution_argument
 from raft.environments.config import ActingConfig
-from raft.onpolicy._defaults import ALIGN, OF_A_TASK, ON_POLICY, of_align
-from raft.onpolicy._like_raft import is_like_raft
-from raft.onpolicy.algorithm_config import (
+from raft.onpolicy._settings.algorithm_config import (
     UNTIL_CORRECT,
     AlgorithmConfig,
     OnlineDpoConfig,
@@ -34,11 +32,13 @@ from raft.onpolicy.algorithm_config import (
     RoundsConfig,
     check_unchanged,
 )
-from raft.onpolicy.held_out_config import HeldOutConfig
+from raft.onpolicy._settings.defaults import ALIGN, OF_A_TASK, ON_POLICY, of_align
+from raft.onpolicy._settings.held_out_config import HeldOutConfig
+from raft.onpolicy._settings.like_raft import is_like_raft
+from raft.onpolicy._settings.rejection_config import GuidanceConfig, PoolConfig, keep_argument, num_kept
+from raft.onpolicy._settings.step_size_config import StepSizeConfig, overruled_in_files
+from raft.onpolicy._training.stopping import StoppingConfig
 from raft.onpolicy.needs import ONLINE_DPO, Needs, needs_of
-from raft.onpolicy.rejection_config import GuidanceConfig, PoolConfig, keep_argument, num_kept
-from raft.onpolicy.step_size_config import StepSizeConfig, overruled_in_files
-from raft.onpolicy.stopping import StoppingConfig
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rollout.decoding.backend_config import BackendConfig

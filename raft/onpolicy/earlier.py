@@ -9,21 +9,21 @@ from dataclasses import dataclass, field, replace
 from raft.core.versions import Since
 from raft.functional._resemblance import CommonText, Wording, boilerplate, distinct_words
 from raft.models.movement import record_of, rounding_kl
-from raft.onpolicy._rate_search import RateSearch
-from raft.onpolicy.collecting import Collector
-from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.metrics import MAX_CHARACTERS
-from raft.onpolicy.phases import Phase, Phases, Plan, parts_of
-from raft.onpolicy.refusals import (
+from raft.onpolicy._collecting.collector import Collector
+from raft.onpolicy._collecting.rounds import NO_SIGNAL
+from raft.onpolicy._measuring.metrics import MAX_CHARACTERS
+from raft.onpolicy._settings.refusals import (
     check_discarding,
     check_first_rewards,
     check_has_checker,
     check_sampling,
     check_signal,
 )
-from raft.onpolicy.rounds import NO_SIGNAL
-from raft.onpolicy.schedule import Schedule
-from raft.onpolicy.step_size import StepSize
+from raft.onpolicy._training.rate_search import RateSearch
+from raft.onpolicy._training.schedule import Schedule
+from raft.onpolicy._training.step_size import StepSize
+from raft.onpolicy.config import OnPolicyConfig
+from raft.onpolicy.phases import Phase, Phases, Plan, parts_of
 from raft.rollout.samples import Sample
 
 

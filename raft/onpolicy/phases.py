@@ -13,12 +13,12 @@ from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.engine.engine import Engine
 from raft.models.logprobs import SampledFrom
-from raft.onpolicy._second_try import SecondTry
+from raft.onpolicy._collecting.candidates import Candidates
+from raft.onpolicy._collecting.scoring import is_solved
+from raft.onpolicy._collecting.second_try import SecondTry
+from raft.onpolicy._records.progress import Progress
 from raft.onpolicy.algorithm import Algorithm
-from raft.onpolicy.candidates import Candidates
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
-from raft.onpolicy.progress import Progress
-from raft.onpolicy.scoring import is_solved
 from raft.rollout.prompts import Guide
 from raft.rollout.samples import POLICY, Sample
 

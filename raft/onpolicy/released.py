@@ -9,8 +9,8 @@ from functools import wraps
 from operator import attrgetter
 from typing import Any, TypeVar
 
-from raft.onpolicy.assembly import Loaded, assemble
-from raft.onpolicy.collecting import renumbered
+from raft.onpolicy._collecting.collector import renumbered
+from raft.onpolicy._loading.assembly import Loaded, assemble
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 

@@ -30,23 +30,23 @@ from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, Sums
 from raft.models.logprobs import SampledFrom, reference_policy
 from raft.models.sharding import layer_by_layer
-from raft.onpolicy import _forecast
-from raft.onpolicy._more_time import why_nothing_to_train
-from raft.onpolicy.checkpoints import Checkpoints
-from raft.onpolicy.collecting import Collector
+from raft.onpolicy._collecting.collector import Collector
+from raft.onpolicy._collecting.correctness import idle_sources, lower_score_warnings
+from raft.onpolicy._collecting.cut_off import cut_off_warning
+from raft.onpolicy._measuring.evaluation import Evaluator
+from raft.onpolicy._measuring.metrics import mean_reward
+from raft.onpolicy._measuring.policy_metrics import PolicyMetrics
+from raft.onpolicy._records import forecast
+from raft.onpolicy._records.checkpoints import Checkpoints
+from raft.onpolicy._records.progress import ON_ITERATION, OnIteration, Progress
+from raft.onpolicy._records.reporter import Reporter, read_metrics_of, report_iteration, say
+from raft.onpolicy._training.more_time import why_nothing_to_train
+from raft.onpolicy._training.step_size import Evidence
+from raft.onpolicy._training.time_budget import describe_budget, estimate_last_iteration, last_iteration
+from raft.onpolicy._training.trainer import Trainer
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.correctness import idle_sources, lower_score_warnings
-from raft.onpolicy.cut_off import cut_off_warning
-from raft.onpolicy.evaluation import Evaluator
-from raft.onpolicy.metrics import mean_reward
 from raft.onpolicy.phases import Phases
-from raft.onpolicy.policy_metrics import PolicyMetrics
-from raft.onpolicy.progress import ON_ITERATION, OnIteration, Progress
 from raft.onpolicy.released import Released, takes_loaded_parts
-from raft.onpolicy.reporter import Reporter, read_metrics_of, report_iteration, say
-from raft.onpolicy.step_size import Evidence
-from raft.onpolicy.time_budget import describe_budget, estimate_last_iteration, last_iteration
-from raft.onpolicy.training import Trainer
 from raft.rollout._cut_off import favours_cut_off
 from raft.rollout.samples import Sample, first_tries
 from raft.runs.journal import compute_once
@@ -173,7 +173,7 @@ class OnPolicyRun(Released):
             steps_per_epoch: the number of optimizer steps per pass over the rows. By default, the batch size decides.
             complete: receives the metrics of each step, and returns those to log. It can add, check or remove some.
             evidence: how far the rows justify moving the policy. With it, the run measures the step, and
-                ``--target_step`` adapts the learning rate: see ``raft.onpolicy.step_size``.
+                ``--target_step`` adapts the learning rate: see ``raft.onpolicy._training.step_size``.
             further: the losses of other engines by name. ``critic=value_loss`` also trains the critic in every step,
                 and adds metrics such as ``critic/loss``.
         """
@@ -287,7 +287,7 @@ class OnPolicyRun(Released):
         """Say what the run will ask of endpoints. A resumed run cannot, because its journal has spared it requests."""
         if not self.directory.resumes:
             sizes = last_iteration(self.config, self.progress), len(self.evaluator.prompts)
-            for line in _forecast.of_run(self.config, _bill.taken(), self._of_evaluation, *sizes):
+            for line in forecast.of_run(self.config, _bill.taken(), self._of_evaluation, *sizes):
                 self.say(line)
 
     def _warn_about_rewards(self, samples: Sequence[Sample]) -> None:

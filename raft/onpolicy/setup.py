@@ -33,26 +33,30 @@ from raft.models.logprobs import SampledFrom
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase
 from raft.onpolicy import earlier
-from raft.onpolicy._unseen import SeenInRun
-from raft.onpolicy.algorithm import Configured
-from raft.onpolicy.assembly import Loaded, assemble
-from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.data import (
+from raft.onpolicy._collecting.until_correct import check_until_correct
+from raft.onpolicy._loading.assembly import Loaded, assemble
+from raft.onpolicy._loading.data import (
     check_texts,
     input_digests,
     load_replayed_rows,
     replay_of,
 )
+from raft.onpolicy._loading.sampler_setup import check_policy_supported, load_sampler
+from raft.onpolicy._loading.task_setup import _Inputs, settle_task
+from raft.onpolicy._loading.task_setup import load_run_agent as load_run_agent
+from raft.onpolicy._loading.unseen import SeenInRun
+from raft.onpolicy._measuring.policy_metrics import PolicyMetrics
+from raft.onpolicy._records.progress import Progress
+from raft.onpolicy._records.reporter import Reporter
+from raft.onpolicy._settings.task_defaults import (
+    chooses_response_limit,
+    fitted_to_longest_responses,
+    with_response_limit,
+)
+from raft.onpolicy.algorithm import Configured
+from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Plan
-from raft.onpolicy.policy_metrics import PolicyMetrics
-from raft.onpolicy.progress import Progress
-from raft.onpolicy.reporter import Reporter
 from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.sampler_setup import check_policy_supported, load_sampler
-from raft.onpolicy.task_defaults import chooses_response_limit, fitted_to_longest_responses, with_response_limit
-from raft.onpolicy.task_setup import _Inputs, settle_task
-from raft.onpolicy.task_setup import load_run_agent as load_run_agent
-from raft.onpolicy.until_correct import check_until_correct
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.loading import describe_default, load_judges, load_rewards
 from raft.rewards.models._doubt import doubt_about

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from raft.engine._keeping import checkpoint_size
-from raft.onpolicy.checkpoints import minutes_between_checkpoints
+from raft.onpolicy._collecting.rounds import max_samples
+from raft.onpolicy._records.checkpoints import minutes_between_checkpoints
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.rounds import max_samples
 from raft.planning._offline import has_default_checkpoints, may_keep_best
 from raft.planning.parts import Model
 

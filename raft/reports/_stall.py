@@ -10,9 +10,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raft.onpolicy.algorithm_config import UNTIL_CORRECT
+from raft.onpolicy._collecting.rounds import NO_SIGNAL
+from raft.onpolicy._settings.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.rounds import NO_SIGNAL
 from raft.reports._unsolved import FILE, advice_on_unsolved
 from raft.rollout.samples import POLICY, Sample
 

@@ -12,9 +12,9 @@ from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import warn_once
-from raft.onpolicy._like_raft import is_like_raft
-from raft.onpolicy._unsolved import FILE as OF_ITERATION
-from raft.onpolicy._unsolved import key_of
+from raft.onpolicy._records.unsolved import FILE as OF_ITERATION
+from raft.onpolicy._records.unsolved import key_of
+from raft.onpolicy._settings.like_raft import is_like_raft
 from raft.runs.files import read_jsonl, write_jsonl
 
 Row = dict[str, Any]

@@ -14,9 +14,9 @@ from raft.core.terminal import visible
 from raft.core.token_usage import tokens_in
 from raft.data.chat.tool_calls import UNREADABLE
 from raft.functional.statistics import describe_number
-from raft.onpolicy.cut_off import MANY_CUT_OFF
-from raft.onpolicy.metrics import reward_is_verdict
-from raft.onpolicy.rounds import NO_SIGNAL
+from raft.onpolicy._collecting.cut_off import MANY_CUT_OFF
+from raft.onpolicy._collecting.rounds import NO_SIGNAL
+from raft.onpolicy._measuring.metrics import reward_is_verdict
 from raft.reports._verdict.balance import Balance
 from raft.reports._verdict.measure_table import cells, laid_out, skill_rows
 from raft.reports._verdict.sources import Sources

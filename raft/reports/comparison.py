@@ -23,7 +23,7 @@ from raft.functional.statistics import (
     describe_number,
     mean_interval,
 )
-from raft.onpolicy.metrics import repeats_verdict
+from raft.onpolicy._measuring.metrics import repeats_verdict
 from raft.reports._verdict.balance import joined
 from raft.reports._verdict.measure_table import cells, laid_out
 from raft.runs.files import json_safe

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from raft.onpolicy.metrics import reward_is_verdict
+from raft.onpolicy._measuring.metrics import reward_is_verdict
 from raft.reports.canvas import (
     ALL,
     HELD_OUT,

@@ -13,8 +13,8 @@ from raft.analysis.answers import MAX_CHARACTERS, best_constant, labels_of
 from raft.core.terminal import table, visible
 from raft.functional._outcome import BETTER, UNCHANGED, UNKNOWN, WORSE, outcome_of
 from raft.functional.statistics import MIN_PAIRS, plausible_range
-from raft.onpolicy.cut_off import MANY_CUT_OFF
-from raft.onpolicy.metrics import reward_is_verdict, skill_format
+from raft.onpolicy._collecting.cut_off import MANY_CUT_OFF
+from raft.onpolicy._measuring.metrics import reward_is_verdict, skill_format
 from raft.reports._mistakes import mistakes_of
 from raft.reports._served import served_remarks
 from raft.reports._verdict.balance import Balance, joined

@@ -1,4 +1,4 @@
-"""Comparisons between nodes, and the test of a shared directory. ``raft.onpolicy._processes`` says what to compare."""
+"""Compare nodes, and test a shared directory. ``raft.onpolicy._loading.processes`` says what to compare."""
 
 from __future__ import annotations
 

@@ -10,11 +10,11 @@ from raft.core._deciding import RATE, Decision, Facts, decisions_for, derive, is
 from raft.core.config import StageConfig
 from raft.core.origins import Given, given_settings, origin_of, with_origins
 from raft.models._weight_size import weight_size
-from raft.onpolicy._defaults import HIGHEST_RATE
-from raft.onpolicy._rate_rule import rate_scale, why_usual
-from raft.onpolicy._rate_search import had_rule, highest_with_anchor, searches_its_rate
+from raft.onpolicy._settings.defaults import HIGHEST_RATE
+from raft.onpolicy._settings.rate_rule import rate_scale, why_usual
+from raft.onpolicy._settings.step_size_config import describe_step_size
+from raft.onpolicy._training.rate_search import had_rule, highest_with_anchor, searches_its_rate
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.step_size_config import describe_step_size
 from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from raft.algorithms.registry import algorithm_of
+from raft.onpolicy._records.progress import OnIteration
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.progress import OnIteration
 from raft.runs.formats import its_rules
 from raft.stages._learning_rate import with_raft_rate
 from raft.stages.common import open_run

@@ -32,10 +32,10 @@ from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.models.lora import check_not_adapter
 from raft.models.pretrained import silence_libraries
-from raft.onpolicy._anchoring import KL_COEFFICIENT, describe_anchor
-from raft.onpolicy._like_raft import is_like_raft
-from raft.onpolicy._more_time import with_more_iterations
-from raft.onpolicy._processes import check_processes
+from raft.onpolicy._loading.processes import check_processes
+from raft.onpolicy._settings.anchoring import KL_COEFFICIENT, describe_anchor
+from raft.onpolicy._settings.like_raft import is_like_raft
+from raft.onpolicy._training.more_time import with_more_iterations
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.planning._unquantised import warn_of_unquantised_experts
 from raft.rewards.references import reference_columns

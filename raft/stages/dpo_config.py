@@ -14,7 +14,7 @@ from raft.core.origins import as_defaults
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
-from raft.onpolicy._defaults import DPO
+from raft.onpolicy._settings.defaults import DPO
 from raft.stages._offline.stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import PairsConfig
 

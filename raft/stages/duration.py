@@ -10,8 +10,8 @@ from statistics import fmean
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.algorithms.registry import algorithm_of
+from raft.onpolicy._collecting.rounds import max_samples
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.rounds import max_samples
 from raft.planning.hours import BANDWIDTH_USED, COMPUTE_USED, Slots, Speed, Timed
 from raft.planning.machine import Machine
 from raft.planning.parts import Model

@@ -116,7 +116,7 @@ def _warn_of_held_out_fall(run: Path, num_iterations: int, iteration: int) -> No
 class RunReporter:
     """The reports of a run: a line per iteration, drift alarms, plots, the summary, model cards and the HTML page.
 
-    It implements ``raft.onpolicy.reporter.Reporter``. Only rank 0 calls its methods.
+    It implements ``raft.onpolicy._records.reporter.Reporter``. Only rank 0 calls its methods.
     """
 
     def __init__(self, directory: RunDirectory, config: OnPolicyConfig) -> None:

@@ -53,11 +53,11 @@ from raft.models.logprobs import PLAIN, TARGETS_AT_ONCE, in_slices
 from raft.models.pretrained import is_adapter, load_tokenizer
 from raft.models.scoring import has_score_head
 from raft.onpolicy import earlier
-from raft.onpolicy.checkpoints import writes_in_background
+from raft.onpolicy._loading.data import load_prompts
+from raft.onpolicy._measuring.policy_metrics import ROWS_AT_ONCE
+from raft.onpolicy._records.checkpoints import writes_in_background
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
-from raft.onpolicy.data import load_prompts
 from raft.onpolicy.phases import Plan
-from raft.onpolicy.policy_metrics import ROWS_AT_ONCE
 from raft.onpolicy.setup import lends_base, micro_batches_per_step, needs_reference_copy
 from raft.planning._base import planned_base
 from raft.planning._batching import will_pack

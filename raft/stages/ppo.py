@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
-from raft.onpolicy.progress import OnIteration
+from raft.onpolicy._records.progress import OnIteration
 from raft.runs.formats import its_rules
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages.common import open_run

@@ -12,7 +12,7 @@ from raft.core.inputs import HasInputs, Inputs
 from raft.core.origins import as_defaults
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.encoding import Overlong
-from raft.onpolicy._defaults import REWARD
+from raft.onpolicy._settings.defaults import REWARD
 from raft.stages._offline.stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import PairsConfig
 

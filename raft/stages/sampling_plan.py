@@ -15,7 +15,7 @@ from raft.functional.engine_memory import gathers_whole
 from raft.internals._experts import experts_fit_on_cpu, merged_expert_bytes
 from raft.internals.of_torch import to_pack
 from raft.models.kv_cache import cache_bytes, measured_cache_bytes
-from raft.onpolicy._filling import filling_advice
+from raft.onpolicy._settings.filling import filling_advice
 from raft.onpolicy.config import OnPolicyConfig
 from raft.planning._batching import will_pack
 from raft.planning.hours import Slots

@@ -33,7 +33,7 @@ from raft.engine.sums import Sums
 from raft.models._ordinary_tokens import with_ordinary
 from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
-from raft.onpolicy.task_file import _decoding_in, _matches_references
+from raft.onpolicy._loading.task_file import _decoding_in, _matches_references
 from raft.runs.formats import follows_its_rules
 from raft.runs.resume_policy import step_size
 from raft.runs.run_directory import RunDirectory

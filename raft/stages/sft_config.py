@@ -17,8 +17,8 @@ from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens._loss_mask import TrainOn
 from raft.data.tokens._sampled import loss_distribution_argument
 from raft.data.tokens.encoding import Overlong
-from raft.onpolicy._defaults import SFT
-from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
+from raft.onpolicy._loading.task_file import _task_argument, implied_settings, usable_settings
+from raft.onpolicy._settings.defaults import SFT
 from raft.stages._offline.stopping_config import OfflineStoppingConfig
 from raft.stages.data_config import DataConfig
 

@@ -28,9 +28,9 @@ from raft.engine.losses import next_token_loss
 from raft.functional.logprobs import logprobs_without, token_logprobs
 from raft.functional.selection import shuffled
 from raft.models.logprobs import SampledFrom, logprobs_per_token
+from raft.onpolicy._collecting.scoring import without_kl_differences
+from raft.onpolicy._measuring.policy_metrics import with_positions
 from raft.onpolicy.config import AlgorithmConfig, AlignConfig, RaftConfig, SamplingConfig
-from raft.onpolicy.policy_metrics import with_positions
-from raft.onpolicy.scoring import without_kl_differences
 from raft.rewards.config import RewardConfig
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft, skip_reports

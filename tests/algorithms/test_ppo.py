@@ -20,8 +20,8 @@ from raft.data.tokens.batching import collate
 from raft.data.tokens.encoding import TokenRow
 from raft.models.critic import Critic
 from raft.models.logprobs import SampledFrom
+from raft.onpolicy._records.progress import Progress
 from raft.onpolicy.config import SamplingConfig
-from raft.onpolicy.progress import Progress
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 

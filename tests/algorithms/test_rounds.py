@@ -15,9 +15,7 @@ from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.core.errors import UserError
 from raft.functional.ranking import reward_above
-from raft.onpolicy.algorithm_config import RoundsConfig
-from raft.onpolicy.config import AlignConfig, RaftConfig
-from raft.onpolicy.rounds import (
+from raft.onpolicy._collecting.rounds import (
     check_rounds,
     drop_prompts_without_signal,
     max_samples,
@@ -25,7 +23,9 @@ from raft.onpolicy.rounds import (
     next_prompts,
     round_metrics,
 )
-from raft.onpolicy.scoring import apply_discard_rules
+from raft.onpolicy._collecting.scoring import apply_discard_rules
+from raft.onpolicy._settings.algorithm_config import RoundsConfig
+from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rewards.rewards import Scored
 from raft.rollout.decoding.backend import NativeBackend

@@ -17,10 +17,10 @@ from raft.core.errors import UserError
 from raft.data.tokens.encoding import TokenRow
 from raft.models.movement import kl_since
 from raft.onpolicy import earlier
-from raft.onpolicy._rate_search import RateSearch
+from raft.onpolicy._records.progress import Progress
+from raft.onpolicy._training.rate_search import RateSearch
+from raft.onpolicy._training.step_size import Evidence, StepSize
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.progress import Progress
-from raft.onpolicy.step_size import Evidence, StepSize
 from raft.reports.changes import causes_of_no_change
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import LEAN, rows_of, undrawn  # noqa: F401
@@ -116,7 +116,7 @@ def measuring(monkeypatch, steps):
     """The steps are fractions of the largest one: after the first step, and after iterations 1, 2 and 5."""
     measured = iter(steps)
     monkeypatch.setattr(
-        "raft.onpolicy.step_size.kl_since",
+        "raft.onpolicy._training.step_size.kl_since",
         lambda record, model, rows, batching: next(measured) * 4 * log(2) * len(rows),
     )
 
@@ -124,7 +124,7 @@ def measuring(monkeypatch, steps):
 @pytest.fixture
 def control(monkeypatch):
     """Call a control as the trainer does, for six iterations of eight steps. Return their mean rates and warnings."""
-    monkeypatch.setattr("raft.onpolicy.step_size.record_of", lambda *arguments: {})
+    monkeypatch.setattr("raft.onpolicy._training.step_size.record_of", lambda *arguments: {})
 
     def run(kind, steps, target_step=4, more=""):
         measuring(monkeypatch, steps)
@@ -219,7 +219,7 @@ def test_a_falling_schedule_does_not_magnify_a_step_of_the_rule(command, monkeyp
 
 
 def test_a_resumed_run_keeps_searching_from_a_given_rate(command, checked, monkeypatch):
-    monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *arguments: 1e-9)
+    monkeypatch.setattr("raft.onpolicy._training.step_size.kl_since", lambda *arguments: 1e-9)
     once = f"{SMALL} {checked} --num_raft_iteration 1 --save_every_n_iterations 1"
     assert cli.main(command("given", f"{once} --learning_rate 1e-6 --target_step 4")) == 0
     assert cli.main(["align", "--output_dir", "given/run", "--resume", "--num_raft_iteration", "2"]) == 0
@@ -241,7 +241,7 @@ def test_the_rate_changes_only_outside_the_range(steps, expected, control):
 
 
 def test_the_schedule_reaches_its_end_if_samples_are_discarded(command, monkeypatch):
-    monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *arguments: nan)  # the peak stays
+    monkeypatch.setattr("raft.onpolicy._training.step_size.kl_since", lambda *arguments: nan)  # the peak stays
     assert cli.main(command("few", "--lr_scheduler_type linear --discard_below 0.9 --output_max_length 2")) == 0
     first, second = (ceil(count / 4) for count in logged("few", "samples/num_selected"))
     assert first < 8, "of the planned steps"
@@ -291,7 +291,9 @@ def test_the_rounding_of_bf16_does_not_count_as_a_step(command, monkeypatch):
     write_jsonl(Path("gold.jsonl"), ({"prompt": f"Say {i}", "gold": text} for i, text in enumerate(texts)))
     Path("rewards.py").write_text("def noise(responses):\n    return [len(text) for text in responses]")
     raw = []
-    monkeypatch.setattr("raft.onpolicy.step_size.kl_since", lambda *given: raw.append(kl_since(*given)) or raw[-1])
+    monkeypatch.setattr(
+        "raft.onpolicy._training.step_size.kl_since", lambda *given: raw.append(kl_since(*given)) or raw[-1]
+    )
     flags = "--dtype bf16 --raft_batch_size 4 --num_raft_iteration 1 --use_lora --learning_rate 1e-5"
     flags += " --candidates column:gold --output_max_length 200 --num_samples_per_prompt 1"
     assert cli.main(command("run", f"{flags} --eval_dataset_path gold.jsonl", "gold.jsonl")) == 0

@@ -13,11 +13,11 @@ import pytest
 
 from raft.cli.arguments import parse
 from raft.data.tokens.encoding import TokenRow
-from raft.onpolicy import step_size
-from raft.onpolicy._rate_search import RateSearch
+from raft.onpolicy._records.progress import Progress
+from raft.onpolicy._training import step_size
+from raft.onpolicy._training.rate_search import RateSearch
+from raft.onpolicy._training.step_size import Evidence, StepSize
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.progress import Progress
-from raft.onpolicy.step_size import Evidence, StepSize
 
 FIRST_RATE, LARGEST, NUM_ITERATIONS = 2e-6, 4 * log(8), 20
 ENGINE = SimpleNamespace(generating=lambda by_layer: nullcontext())

@@ -24,7 +24,7 @@ from raft.core.config import LoraConfig, TrainingConfig
 from raft.core.origins import given_settings, is_given, origin_of, with_derived
 from raft.core.shared_files import flattened
 from raft.core.yaml_file import load_yaml
-from raft.onpolicy.candidates import _sampler_options
+from raft.onpolicy._collecting.candidates import _sampler_options
 from raft.onpolicy.config import AlignConfig, AlignTrainingConfig
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig

@@ -15,7 +15,7 @@ from raft.cli.main import COMMANDS, main
 from raft.core._choices import _checksum
 from raft.core.origins import origin_of
 from raft.core.shared_files import flattened
-from raft.onpolicy._rate_search import searches_its_rate
+from raft.onpolicy._training.rate_search import searches_its_rate
 from raft.stages import dpo
 from tests.repeats.make import HERE, STAGES, steps_of, write_inputs
 

@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 from raft.cli.commands import COMMANDS
 from raft.core.errors import UserError
 from raft.core.inputs import HasInputs
-from raft.onpolicy import _contents, _processes
+from raft.onpolicy._loading import contents, processes
 from tests.conftest import run_ranks, skip_curves
 
 RANKS = """
@@ -220,7 +220,7 @@ def test_a_command_that_skips_the_check_does_not_join_a_group() -> None:
 
 
 def test_every_flag_that_names_a_file_says_how_it_is_compared() -> None:
-    known = {*_processes.BY_FLAG, *_processes.OF_SOURCES, *_processes.OF_RANK_0}
+    known = {*processes.BY_FLAG, *processes.OF_SOURCES, *processes.OF_RANK_0}
     for command in (command for command in COMMANDS.values() if command.joins):
         config_class, _ = command.load(())
         groups = filter(is_dataclass, get_type_hints(config_class).values())
@@ -241,7 +241,7 @@ def test_an_adapter_is_compared_with_its_base_wherever_that_is(tmp_path: Path, t
         save_file({"lora_A": torch.ones(8, 8)}, tmp_path / node / "adapter_model.safetensors")
         if node == "c":  # an interrupted copy
             os.truncate(base / "model.safetensors", (base / "model.safetensors").stat().st_size - 1)
-        described.append(_contents.of_model(str(tmp_path / node), "--model_name_or_path"))
+        described.append(contents.of_model(str(tmp_path / node), "--model_name_or_path"))
     first, copy, truncated = described
     assert first == copy
     assert [part for part in first if first[part] != truncated[part]] == ["model.safetensors of its base model"]
@@ -255,18 +255,18 @@ def test_a_model_of_the_hub_is_compared_by_its_commit(tmp_path: Path, monkeypatc
             (folder / name).parent.mkdir(parents=True)
             (folder / name).write_text(text)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(folder.parent))
-        missing = dict.fromkeys(("model.safetensors", "tokenizer"), _contents.NOT_CACHED)
-        assert _contents.of_model("owner/name", "--models") == {"hub name": "owner/name", "commit": commit} | missing
+        missing = dict.fromkeys(("model.safetensors", "tokenizer"), contents.NOT_CACHED)
+        assert contents.of_model("owner/name", "--models") == {"hub name": "owner/name", "commit": commit} | missing
 
 
 def test_large_data_is_compared_by_size_and_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def described(changed: int = -2, size: int = 200_000) -> _contents.Parts:
+    def described(changed: int = -2, size: int = 200_000) -> contents.Parts:
         for name in ("a.jsonl", "b.jsonl"):
             (tmp_path / name).write_bytes(bytes(i == changed for i in range(size)))
-        return _contents.of_data(str(tmp_path), "--dataset_path")
+        return contents.of_data(str(tmp_path), "--dataset_path")
 
     assert described() != described(changed=5000)
-    monkeypatch.setattr(_contents, "MAX_FULL_BYTES", 300_000)  # more than one file, less than both
+    monkeypatch.setattr(contents, "MAX_FULL_BYTES", 300_000)  # more than one file, less than both
     assert described() == described(changed=5000)  # between the first two pieces
     assert described() not in (described(changed=0), described(changed=199_999), described(size=200_001))
 
@@ -280,9 +280,9 @@ def test_a_rank_that_cannot_start_says_why_while_it_waits(
             thread.join(60)
 
     earlier = set(threading.enumerate())
-    monkeypatch.setattr(_processes, "SILENT_SECONDS", silence)
-    monkeypatch.setattr(_processes, "_meet", wait_for_the_notice if is_told else lambda *_: None)
-    _processes.report_failure(UserError("unknown flag --sed."))
+    monkeypatch.setattr(processes, "SILENT_SECONDS", silence)
+    monkeypatch.setattr(processes, "_meet", wait_for_the_notice if is_told else lambda *_: None)
+    processes.report_failure(UserError("unknown flag --sed."))
     wait_for_the_notice()
     assert ("cannot start: unknown flag --sed." in capsys.readouterr().err) == is_told
 
@@ -290,17 +290,17 @@ def test_a_rank_that_cannot_start_says_why_while_it_waits(
 @pytest.mark.parametrize(
     ("describe", "text", "file"),
     [
-        (_contents.of_data, "{}", "train.jsonl"),
-        (_contents.of_benchmark, "{}/sums.jsonl", "sums.jsonl"),
-        (_contents.of_databases, "{}", "shop.sql"),
-        (_contents.of_tool, "{}/tools.py", "tools.py"),
-        (_contents.of_code, "shop={}/shop.py:Shop", "shop.py"),
-        (_contents.of_candidates, "teacher={}/own.py:Parrot", "own.py"),
-        (_contents.of_discard_rule, "json,schema={}/schema.json", "schema.json"),
-        (_contents.of_discard_rule, "sql,database={}/shop.sql", "shop.sql"),
+        (contents.of_data, "{}", "train.jsonl"),
+        (contents.of_benchmark, "{}/sums.jsonl", "sums.jsonl"),
+        (contents.of_databases, "{}", "shop.sql"),
+        (contents.of_tool, "{}/tools.py", "tools.py"),
+        (contents.of_code, "shop={}/shop.py:Shop", "shop.py"),
+        (contents.of_candidates, "teacher={}/own.py:Parrot", "own.py"),
+        (contents.of_discard_rule, "json,schema={}/schema.json", "schema.json"),
+        (contents.of_discard_rule, "sql,database={}/shop.sql", "shop.sql"),
     ],
 )
-def test_an_input_is_its_contents(tmp_path: Path, describe: _processes.Describe, text: str, file: str) -> None:
+def test_an_input_is_its_contents(tmp_path: Path, describe: processes.Describe, text: str, file: str) -> None:
     described = []
     for node, content in (("a", '{"n": 1}'), ("b", '{"n": 1}'), ("c", '{"n": 2}')):
         (tmp_path / node).mkdir()

@@ -15,7 +15,7 @@ from raft.data import _seen
 from raft.data.loading import load_split
 from raft.data.reading import ReadingConfig
 from raft.functional.statistics import wilson_interval
-from raft.onpolicy._unseen import seen_by_model
+from raft.onpolicy._loading.unseen import seen_by_model
 from raft.reports.page.headline import headline
 from raft.reports.page.records import read_records
 from raft.rollout.samplers.model_sampler import ModelSampler

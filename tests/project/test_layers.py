@@ -125,17 +125,19 @@ def imported_names(file):
 CHANGE_SETTINGS = {
     "the table of defaults": "core._deciding",
     "reading flags, files and stored runs": "core.origins cli.arguments runs.resume_policy",
-    "what a stored run or model fixes": "stages._learning_rate onpolicy._more_time onpolicy._unseen",
-    "speed and memory": "stages.common stages.fitting onpolicy.sampler_setup",
+    "what a stored run or model fixes": "stages._learning_rate onpolicy._training.more_time onpolicy._loading.unseen",
+    "speed and memory": "stages.common stages.fitting onpolicy._loading.sampler_setup",
     "the path of the model": "cli._start cli._merged_start commands.before.plan",
-    "released functions, and the limit of raft evaluate": "algorithms.ppo_config onpolicy.task_defaults",
+    "released functions, and the limit of raft evaluate": "algorithms.ppo_config onpolicy._settings.task_defaults",
 }
 
 
 def test_only_the_table_decides_a_default():
     changing = {name for name, file in MODULES.items() if {"with_derived", "with_origins"} & {*imported_names(file)}}
     allowed = {f"raft.{name}" for names in CHANGE_SETTINGS.values() for name in names.split()}
-    assert changing | {"raft.core.origins"} == allowed, "add a row to raft/onpolicy/_defaults.py, and call decided"
+    assert changing | {"raft.core.origins"} == allowed, (
+        "add a row to raft/onpolicy/_settings/defaults.py, and call decided"
+    )
 
 
 def test_some_stage_measures_each_fact_of_the_table():

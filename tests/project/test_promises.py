@@ -13,10 +13,10 @@ from inspect import Parameter, Signature
 from operator import attrgetter
 
 import pytest
+from raft.onpolicy.checkpoints import Checkpoints
 
 from raft.api import released_helpers
 from raft.core.moves import ARGUMENTS
-from raft.onpolicy.checkpoints import Checkpoints
 from tests.processes import ROOT
 
 RELEASES = ROOT / "tests/releases"

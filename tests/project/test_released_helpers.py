@@ -9,6 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from raft.onpolicy.candidates import Candidates
+from raft.onpolicy.sampler_setup import resolve_merging
+from raft.onpolicy.scoring import apply_discard_rules
 from raft.tools.score import as_rivals
 
 import raft
@@ -26,10 +29,7 @@ from raft.engine.build import sorts_by_length
 from raft.environments.sessions import as_text
 from raft.functional.diversity import distinct_n, repetition_share
 from raft.onpolicy import skills
-from raft.onpolicy.candidates import Candidates
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.sampler_setup import resolve_merging
-from raft.onpolicy.scoring import apply_discard_rules
 from raft.onpolicy.setup import load_run
 from raft.reports import probe_text
 from raft.rewards import answer_check, answer_choices, answer_equality, llm_judge, sql_databases

@@ -8,7 +8,7 @@ import pytest
 
 from raft.functional.diversity import diversity_report
 from raft.functional.statistics import mean_interval
-from raft.onpolicy.metrics import held_out_metrics, iteration_metrics
+from raft.onpolicy._measuring.metrics import held_out_metrics, iteration_metrics
 from raft.reports.alignment import describe, iteration_text, summarize, write_before_after
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample

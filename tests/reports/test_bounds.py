@@ -12,8 +12,8 @@ from raft.analysis.drift import detector
 from raft.analysis.drift.run import RunDriftDetector, samples_file
 from raft.core.versions import following
 from raft.onpolicy import earlier
+from raft.onpolicy._measuring.metrics import held_out_metrics
 from raft.onpolicy.config import DriftConfig
-from raft.onpolicy.metrics import held_out_metrics
 from raft.reports.page import index
 from raft.reports.page.page import MAX_ALARMS, build_page
 from raft.reports.page.records import read_records

@@ -12,7 +12,7 @@ import pytest
 import raft as toolkit
 from raft.cli.main import main
 from raft.functional.stopping import PromptScores, falling_scores
-from raft.onpolicy.metrics import held_out_metrics, iteration_metrics
+from raft.onpolicy._measuring.metrics import held_out_metrics, iteration_metrics
 from raft.reports.alignment import iteration_text
 from raft.reports.decline import prompt_metrics, training_warning
 from raft.reports.model_card import write_card

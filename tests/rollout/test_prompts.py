@@ -13,8 +13,8 @@ from raft.cli.arguments import from_dict
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
+from raft.onpolicy._loading.data import load_replayed_rows
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.data import load_replayed_rows
 from raft.rollout.prompts import draw_prompts, encode_prompts
 
 

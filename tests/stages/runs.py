@@ -65,7 +65,10 @@ def run_and_kill(arguments: Sequence[object], after_step: int) -> None:
     assert done.returncode == -signal.SIGKILL, done.stderr[-3000:]
 
 
-STARTS = {"evaluation": "raft.onpolicy.run.OnPolicyRun.run", "sampling": "raft.onpolicy.collecting.Collector.collect"}
+STARTS = {
+    "evaluation": "raft.onpolicy.run.OnPolicyRun.run",
+    "sampling": "raft.onpolicy._collecting.collector.Collector.collect",
+}
 
 
 def run_until(phase: str, arguments: Sequence[str]) -> None:
@@ -77,7 +80,7 @@ def run_until(phase: str, arguments: Sequence[str]) -> None:
 @contextmanager
 def copied_after(iteration: int, copy: Path | str) -> Iterator[None]:
     """Copy an on-policy run after the checkpoint of an iteration. The copy is what a kill would have left."""
-    from raft.onpolicy.checkpoints import Checkpoints
+    from raft.onpolicy._records.checkpoints import Checkpoints
 
     save = Checkpoints.after_iteration
 

@@ -667,7 +667,7 @@ def test_evaluation_every_n_iterations_and_the_best_policy(lean: Align, monkeypa
             f"held_out/{name}": 0.0 for name in ("length_mean", "eos_share", "distinct-1", "distinct-2")
         }
 
-    monkeypatch.setattr("raft.onpolicy.evaluation.held_out_metrics", metrics)
+    monkeypatch.setattr("raft.onpolicy._measuring.evaluation.held_out_metrics", metrics)
     periods = {"eval_every_n_iterations": 3, "save_every_n_iterations": 2, "save_total_limit": 2}
     run = lean(**TINY, **periods, num_raft_iteration=5, reports=True, skip="report")  # cards, but no page
     assert sorted(path.name for path in (run / "held_out").iterdir()) == ["0000.jsonl", "0003.jsonl", "0005.jsonl"]
@@ -694,7 +694,7 @@ def test_limits_of_the_best_policy_and_early_stopping(
         found = {"reward_mean": next(rewards), "reward_ci95": [0.0, 0.0], "distinct-2": next(distinct)}
         return {f"held_out/{key}": value for key, value in {"length_mean": 9.0, "eos_share": 1.0, **found}.items()}
 
-    monkeypatch.setattr("raft.onpolicy.evaluation.held_out_metrics", metrics)
+    monkeypatch.setattr("raft.onpolicy._measuring.evaluation.held_out_metrics", metrics)
     monkeypatch.setattr("raft.stages.onpolicy.summarize", lambda run, progress, group_by: progress)
     monkeypatch.setattr("raft.stages.onpolicy.write_before_after", lambda run, summary: None)
     monkeypatch.setattr("raft.stages.onpolicy.last_lines", lambda run, summary: "")

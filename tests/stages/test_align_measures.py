@@ -16,8 +16,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.data.chat.templates import ConversationTemplate
+from raft.onpolicy._measuring.policy_metrics import load_reference_texts, spread_evenly
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.policy_metrics import load_reference_texts, spread_evenly
 from raft.runs.files import read_jsonl
 from tests.conftest import skip_reports
 from tests.stages.runs import run_until

@@ -11,9 +11,9 @@ from transformers import AutoTokenizer
 from raft.cli.arguments import parse
 from raft.core.argument import with_settings
 from raft.data.chat.templates import ConversationTemplate
+from raft.onpolicy._loading.data import load_prompts
+from raft.onpolicy._records.progress import Progress
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.data import load_prompts
-from raft.onpolicy.progress import Progress
 
 
 def test_seconds_are_logged_once() -> None:

@@ -23,7 +23,7 @@ from benchmarks.same_run import differences
 from raft.algorithms._anchored_loss import anchored_loss
 from raft.cli import main as cli
 from raft.engine.engine import Engine
-from raft.onpolicy.stopping import decide
+from raft.onpolicy._training.stopping import decide
 from raft.rewards.config import DEFAULT_MODEL
 from raft.rewards.models import reward_model
 from raft.rollout.decoding import backend
@@ -141,7 +141,7 @@ def test_stopped_in_every_phase_and_resumed(
     def interrupt() -> None:
         signal.raise_signal(signal.SIGTERM)
 
-    monkeypatch.setattr("raft.onpolicy.collecting.PROMPTS_IN_A_RUN", 0)  # decoys would add batches of scores
+    monkeypatch.setattr("raft.onpolicy._collecting.collector.PROMPTS_IN_A_RUN", 0)  # decoys would add batches of scores
     # Three held-out responses and one batch of scores come first.
     chunks = counted(monkeypatch, NativeBackend, "generate", 1 + 2, interrupt)
     batches = counted(monkeypatch, reward_model, "halve_on_oom", 1 + 3, interrupt)  # called once per batch
@@ -365,7 +365,7 @@ def test_resuming_saves_the_best_policy_if_the_run_was_killed_before(
 ) -> None:
     """Killed after the checkpoint of the first iteration, the best one. Files of a second iteration are removed."""
     directory = tmp_path / "run"
-    monkeypatch.setattr("raft.onpolicy.progress.decide", partial(first_is_best, decide))
+    monkeypatch.setattr("raft.onpolicy._records.progress.decide", partial(first_is_best, decide))
     flags = LEAN | {"raft_batch_size": 1, "eval_every_n_iterations": 1}
     with interrupted("export"):
         assert run(**flags) == 130

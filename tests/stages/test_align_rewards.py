@@ -76,7 +76,7 @@ def metrics_of(run: Path, iteration: int) -> dict[str, Any]:
 
 
 def test_a_function_gets_the_rows_and_the_prompts(align: Align, settings: dict[str, Any], monkeypatch: Any) -> None:
-    monkeypatch.setattr("raft.onpolicy.collecting.PROMPTS_IN_A_RUN", 0)  # no decoys
+    monkeypatch.setattr("raft.onpolicy._collecting.collector.PROMPTS_IN_A_RUN", 0)  # no decoys
     sources.CALLS.clear()
     run = align("--reward", f"{HERE}:length", "--no_discard_unfinished", eval_every_n_iterations=1)
     answers = {row["prompt_id"]: row["answer"] for row in read_jsonl(settings["dataset_path"])}

@@ -13,10 +13,11 @@ import yaml
 from transformers import AutoModelForCausalLM, Qwen2Config
 
 from raft.core.errors import UserError
-from raft.onpolicy import checkpoints, sampler_setup
+from raft.onpolicy._loading import sampler_setup
+from raft.onpolicy._records import checkpoints
+from raft.onpolicy._training.stopping import decide
 from raft.onpolicy.config import AlignConfig, RaftConfig, SamplingConfig
 from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.stopping import decide
 from raft.planning.hours import Slots, Speed, Timed
 from raft.planning.live import counting
 from raft.planning.parts import Model
@@ -136,7 +137,7 @@ def test_falling_back_from_a_corrupt_checkpoint_restores_the_best_policy_of_that
             best = max((i for i in iterations if i <= evaluations[-1].iteration), default=0)
             return replace(decide(config, evaluations, excluded), best_iteration=best)
 
-        monkeypatch.setattr("raft.onpolicy.progress.decide", deciding)
+        monkeypatch.setattr("raft.onpolicy._records.progress.decide", deciding)
 
     flags = f"{ONE_STEP} --eval_every_n_iterations 1 --save_total_limit 2"
     bests_are(1, 3)
@@ -161,7 +162,7 @@ def test_a_new_best_policy_needs_no_checkpoint_and_a_resumed_run_gets_the_old_on
     def best():
         return Path("run/best/model.safetensors").read_bytes()
 
-    monkeypatch.setattr("raft.onpolicy.progress.decide", always_better)
+    monkeypatch.setattr("raft.onpolicy._records.progress.decide", always_better)
     monkeypatch.setattr(OnPolicyRun, "ask_to_stop", dies_in_iteration_5)
     monkeypatch.setattr("raft.engine._keeping.WEIGHTS_PER_MINUTE", 1)
     flags = f"{ONE_STEP} --eval_every_n_iterations 1 --write_in_background true --lr_scheduler_type constant"
@@ -173,7 +174,9 @@ def test_a_new_best_policy_needs_no_checkpoint_and_a_resumed_run_gets_the_old_on
     assert sorted(path.name for path in Path("run/checkpoints").iterdir()) == ["000002", "000002.best"]
     assert best() != second
 
-    monkeypatch.setattr("raft.onpolicy.progress.decide", lambda *known: replace(decide(*known), best_iteration=2))
+    monkeypatch.setattr(
+        "raft.onpolicy._records.progress.decide", lambda *known: replace(decide(*known), best_iteration=2)
+    )
     align(f"{flags} --resume", 3)
     assert best() == second
     assert [path.name for path in Path("run/checkpoints").iterdir()] == ["000003"]
@@ -184,7 +187,7 @@ def test_a_checkpoint_inside_an_iteration_keeps_the_best_policy_of_the_whole_one
         def decided(config, evaluations, excluded):
             return replace(decide(config, evaluations, excluded), best_iteration=min(last, evaluations[-1].iteration))
 
-        monkeypatch.setattr("raft.onpolicy.progress.decide", decided)
+        monkeypatch.setattr("raft.onpolicy._records.progress.decide", decided)
 
     def takes_twenty_minutes(run):
         minutes.append(20)

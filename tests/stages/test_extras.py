@@ -63,7 +63,7 @@ def names():
 def test_a_quota_costs_only_checkpoints_and_best(train, clock, monkeypatch, capsys, stage):
     monkeypatch.setattr(CHECKPOINT, quota)
     monkeypatch.setattr(EXPORT, lambda folder: "best.part" in folder.parts and quota())
-    monkeypatch.setattr("raft.onpolicy.checkpoints.is_overdue", lambda _, minutes: minutes is not None)
+    monkeypatch.setattr("raft.onpolicy._records.checkpoints.is_overdue", lambda _, minutes: minutes is not None)
     line = f"{LINES[stage]} --skip checks report"
     if stage == "reward":
         line += " --score_head_init fitted"
@@ -100,7 +100,7 @@ def test_the_journal_outlasts_a_failed_checkpoint(train, monkeypatch, stage):
     ("stage", "rival"), [("sft", "best"), ("reward", "checkpoints"), ("dpo", "checkpoints"), ("background", "best")]
 )
 def test_extras_give_way_to_final(train, clock, monkeypatch, capsys, stage, rival):
-    monkeypatch.setattr("raft.onpolicy.checkpoints.is_overdue", lambda *_: True)
+    monkeypatch.setattr("raft.onpolicy._records.checkpoints.is_overdue", lambda *_: True)
     monkeypatch.setattr(EXPORT, lambda folder: "final.part" in folder.parts and Path("run", rival).exists() and quota())
     summary = train(f"{LINES[stage]} --skip checks report")
     assert "deleted the default checkpoints" in capsys.readouterr().err

@@ -9,7 +9,7 @@ from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core._deciding import Facts, decisions_for, with_decisions
-from raft.onpolicy._free_text import reason_to_move_far
+from raft.onpolicy._settings.free_text import reason_to_move_far
 from raft.onpolicy.config import AlignConfig
 from raft.rollout.prompts import Prompt
 from raft.runs.files import write_jsonl

@@ -11,7 +11,7 @@ import pytest
 from raft.algorithms.clipped_loss import corrected_for_sampler
 from raft.cli import main
 from raft.data.tokens.encoding import TokenRow
-from raft.onpolicy import sampler_setup
+from raft.onpolicy._loading import sampler_setup
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import onpolicy
 from tests.conftest import run_raft, run_ranks

@@ -14,11 +14,11 @@ import pytest
 from raft.algorithms.registry import algorithm_of
 from raft.cli.arguments import parse
 from raft.cli.main import main
-from raft.onpolicy.assembly import Loaded
+from raft.onpolicy._loading.assembly import Loaded
+from raft.onpolicy._measuring.skills import own_random_numbers
 from raft.onpolicy.config import AlignConfig
 from raft.onpolicy.run import OnPolicyRun
 from raft.onpolicy.setup import load_run, micro_batches_per_step
-from raft.onpolicy.skills import own_random_numbers
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages.common import open_run

@@ -26,8 +26,8 @@ from raft.environments.config import ActingConfig
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
 from raft.examples.calculator import calc
-from raft.onpolicy.candidates import Candidates
-from raft.onpolicy.metrics import episode_metrics
+from raft.onpolicy._collecting.candidates import Candidates
+from raft.onpolicy._measuring.metrics import episode_metrics
 from raft.rewards.functions.registered import register
 from raft.rewards.models.pair_reader import PairReader
 from raft.rollout.parameters import SamplingParams

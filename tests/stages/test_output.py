@@ -11,7 +11,7 @@ import pytest
 
 from raft.cli.main import main
 from raft.core import progress, resources
-from raft.onpolicy.cut_off import cut_off_warning
+from raft.onpolicy._collecting.cut_off import cut_off_warning
 from raft.rewards.models.contract import RewardContract
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.reports.page_runs import data_of
@@ -222,7 +222,7 @@ def test_our_own_files_have_no_unused_columns(command):
 @pytest.mark.parametrize("flags", ["", "--inference_batch_size_per_device 16", "--reply own.py:again"])
 def test_bars_move_before_any_response_ends(command, monkeypatch, flags):
     monkeypatch.setattr(progress, "SECONDS_PER_LINE", 0.0)
-    monkeypatch.setattr("raft.onpolicy.training.tqdm", partial(progress.tqdm, mininterval=0))
+    monkeypatch.setattr("raft.onpolicy._training.trainer.tqdm", partial(progress.tqdm, mininterval=0))
     sizes = "--num_raft_iteration 1 --output_min_length 20 --output_max_length 20 --per_device_train_batch_size 2"
     sizes += " --num_eval_prompts 1"
     printed = command(f"{BASE} --reward own.py:cut {sizes} {flags}")

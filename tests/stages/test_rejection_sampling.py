@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoTokenizer
 
-from raft.onpolicy.correctness import pass_at
+from raft.onpolicy._collecting.correctness import pass_at
 from raft.onpolicy.phases import has_stalled
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl

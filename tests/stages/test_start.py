@@ -14,7 +14,7 @@ from raft.cli.arguments import parse
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.core.resources import located
-from raft.onpolicy import sampler_setup as setup
+from raft.onpolicy._loading import sampler_setup as setup
 from raft.onpolicy.config import AlignConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.runs.resume_policy import apply_recorded_settings, check_settings_unchanged

@@ -12,9 +12,9 @@ import pytest
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
 from raft.functional.statistics import mean_interval
+from raft.onpolicy._records.progress import Progress
+from raft.onpolicy._training.stopping import EvaluationDecision, StoppingConfig, read_history
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.progress import Progress
-from raft.onpolicy.stopping import EvaluationDecision, StoppingConfig, read_history
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.files import json_safe

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raft.cli import main as cli
-from raft.onpolicy._unsolved import record_of
+from raft.onpolicy._records.unsolved import record_of
 from raft.reports._unsolved import advice_on_unsolved
 from raft.reports.page.page import describe
 from raft.reports.page.records import read_records

@@ -21,9 +21,9 @@ from raft.functional.best_of_n import (
     predict_selection,
     share_estimate,
 )
+from raft.onpolicy._collecting.correctness import _PASS_OR_FAIL
+from raft.onpolicy._measuring.metrics import episode_metrics
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.correctness import _PASS_OR_FAIL
-from raft.onpolicy.metrics import episode_metrics
 from raft.rollout.samples import Sample, rewards_of
 
 FEW_CUT_OFF = 0.05  # a length suffices if no more responses exceed it

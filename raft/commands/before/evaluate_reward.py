@@ -31,7 +31,7 @@ from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.functional.probes import PROBES, Probe
 from raft.models.pretrained import silence_libraries
-from raft.onpolicy._task import Task
+from raft.onpolicy._loading.task import Task
 from raft.reports.reward_evaluation import as_markdown, as_text, with_section
 from raft.rewards.judges.group_judge import ORDERS
 from raft.rewards.loading import load_rewards

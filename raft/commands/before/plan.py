@@ -25,9 +25,9 @@ from raft.core.config import require
 from raft.core.origins import with_derived
 from raft.models.lora import needs_merged_copy
 from raft.models.pretrained import model_in, silence_libraries
-from raft.onpolicy._free_text import reason_to_move_far
+from raft.onpolicy._settings.free_text import reason_to_move_far
+from raft.onpolicy._settings.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
-from raft.onpolicy.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
 from raft.planning._remedies import tried_remedies
 from raft.planning.estimate import ResourcePlan, estimate
 from raft.planning.hours import Speed

@@ -32,7 +32,7 @@ from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.models._ordinary_tokens import special_in_messages, with_ordinary
 from raft.models._positions import context_in
 from raft.models.pretrained import load_tokenizer, silence_libraries
-from raft.onpolicy._task import Task
+from raft.onpolicy._loading.task import Task
 from raft.rollout.prompts import encode_prompts
 from raft.runs.files import json_line, json_safe
 

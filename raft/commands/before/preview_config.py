@@ -12,8 +12,8 @@ from raft.core.config import Template, require, template_settings_argument
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens._loss_mask import TrainOn
 from raft.data.tokens.encoding import Overlong
+from raft.onpolicy._loading.task_file import _task_argument, implied_settings, usable_settings
 from raft.onpolicy.config import SamplingConfig
-from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
 from raft.stages.dpo_config import PreferenceDataConfig
 from raft.stages.reward_config import PreferenceConfig
 from raft.stages.sft_config import SupervisedDataConfig

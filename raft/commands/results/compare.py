@@ -33,11 +33,11 @@ from raft.environments.agent import load_agent
 from raft.environments.episodes import acting
 from raft.models.loading import num_token_ids
 from raft.models.pretrained import silence_libraries
-from raft.onpolicy._stored import StoredResponses
-from raft.onpolicy._task import Task
-from raft.onpolicy._unseen import num_seen
-from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
-from raft.onpolicy.scoring import assign_rewards
+from raft.onpolicy._collecting.scoring import assign_rewards
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.unseen import num_seen
+from raft.onpolicy._measuring.evaluation import Evaluation, _scorer_of, _Settings
+from raft.onpolicy._measuring.stored import StoredResponses
 from raft.reports._verdict.balance import Balance
 from raft.reports._verdict.sources import Sources
 from raft.reports.blind import check_models, count_verdicts, draw, write_sheet

@@ -30,10 +30,10 @@ from raft.data.files._in_memory import PREFIX as IN_MEMORY
 from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
 from raft.functional.statistics import describe_interval
-from raft.onpolicy._server_check import ServerCheck, leave_defaults_to_server
-from raft.onpolicy._task import Task
-from raft.onpolicy.candidates import encode_turns
-from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
+from raft.onpolicy._collecting.candidates import encode_turns
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._measuring.evaluation import Evaluation, _scorer_of, _Settings
+from raft.onpolicy._measuring.server_check import ServerCheck, leave_defaults_to_server
 from raft.reports.changes import change_in, paired
 from raft.rewards.loading import load_rewards
 from raft.rewards.spec import parse_specs

@@ -19,8 +19,8 @@ from raft.environments.agent import Agent, load_agent
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
 from raft.models.pretrained import MODEL_FLAG, model_in, silence_libraries
-from raft.onpolicy._task import Task
-from raft.onpolicy.teacher_thoughts import with_thoughts_as_wanted
+from raft.onpolicy._collecting.teacher_thoughts import with_thoughts_as_wanted
+from raft.onpolicy._loading.task import Task
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of

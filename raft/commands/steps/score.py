@@ -30,7 +30,7 @@ from raft.data.other_columns import as_text
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.models.pretrained import silence_libraries
-from raft.onpolicy._task import Task
+from raft.onpolicy._loading.task import Task
 from raft.rewards.loading import describe_default, load_rewards
 from raft.rewards.rewards import Rewards, Scored, count_failures
 from raft.rewards.source import Candidate

@@ -10,7 +10,7 @@ from raft.algorithms.ppo_config import _RUNS
 from raft.core.argument import argument
 from raft.core.inputs import HasInputs, Inputs
 from raft.data.reading import ReadingConfig, ReadingWithSystem
-from raft.onpolicy.task_file import _own_settings
+from raft.onpolicy._loading.task_file import _own_settings
 from raft.rewards.config import RemoteCodeConfig, RewardConfig
 
 

@@ -17,7 +17,7 @@ from raft.core.errors import UserError
 from raft.core.versions import following
 from raft.data.tally import listed
 from raft.functional.selection import select
-from raft.onpolicy.rejection_config import num_kept
+from raft.onpolicy._settings.rejection_config import num_kept
 from raft.rewards.discard_rules import BELOW, NO_EOS, WRONG, discard_reason
 from raft.rollout._cut_off import is_cut_off, set_aside, settle
 from raft.rollout.length_limits import ends_responses

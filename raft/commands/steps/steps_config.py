@@ -14,10 +14,10 @@ from raft.core.origins import Given
 from raft.core.resources import held_out_of
 from raft.data.reading import ReadingConfig
 from raft.environments.config import OWN_PROMPTS, ActingConfig
+from raft.onpolicy._loading.task_file import _task_argument, implied_settings, usable_settings
+from raft.onpolicy._settings.held_out_config import HeldOutConfig
+from raft.onpolicy._settings.rejection_config import GuidanceConfig, keep_argument, num_kept, thoughts_argument
 from raft.onpolicy.config import SamplingConfig
-from raft.onpolicy.held_out_config import HeldOutConfig
-from raft.onpolicy.rejection_config import GuidanceConfig, keep_argument, num_kept, thoughts_argument
-from raft.onpolicy.task_file import _task_argument, implied_settings, usable_settings
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.samplers.kinds import HELP

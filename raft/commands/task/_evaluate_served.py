@@ -10,7 +10,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens
 from raft.endpoints._proxy import is_local
 from raft.models._task import ModelTask
-from raft.onpolicy._server_check import ServerCheck
+from raft.onpolicy._measuring.server_check import ServerCheck
 from raft.reports.evaluation import Result
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint

@@ -25,8 +25,8 @@ from raft.data import _seen
 from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.models.pretrained import model_in
-from raft.onpolicy._task import Task
-from raft.onpolicy._unseen import seen_in_examples
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.unseen import seen_in_examples
 from raft.onpolicy.config import AlignConfig
 from raft.rewards.columns import reward_reads
 from raft.rewards.rewards import Rewards

@@ -35,15 +35,21 @@ from raft.environments.agent import Agent
 from raft.environments.episodes import RESET_TOKENS, acting
 from raft.models._quantised_record import has_rounded_base
 from raft.models.pretrained import model_in, silence_libraries
-from raft.onpolicy._stored import StoredResponses
-from raft.onpolicy._task import Task
-from raft.onpolicy._unseen import num_seen, seen_by_model, seen_in_examples, unknown_training, with_earlier_split
-from raft.onpolicy.evaluation import Evaluation, _scorer_of, _Settings
-from raft.onpolicy.metrics import held_out_text
-from raft.onpolicy.scoring import Scorer
+from raft.onpolicy._collecting.scoring import Scorer
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.unseen import (
+    num_seen,
+    seen_by_model,
+    seen_in_examples,
+    unknown_training,
+    with_earlier_split,
+)
+from raft.onpolicy._measuring.evaluation import Evaluation, _scorer_of, _Settings
+from raft.onpolicy._measuring.metrics import held_out_text
+from raft.onpolicy._measuring.skills import Benchmarks
+from raft.onpolicy._measuring.stored import StoredResponses
+from raft.onpolicy._settings.task_defaults import _with_common_limit
 from raft.onpolicy.setup import load_run_agent, load_scorers
-from raft.onpolicy.skills import Benchmarks
-from raft.onpolicy.task_defaults import _with_common_limit
 from raft.reports._served import served_remarks
 from raft.reports._verdict.sources import Sources
 from raft.reports.evaluation import Result, _seen_warning, _summarize_rival, describe, describe_rows, summarize

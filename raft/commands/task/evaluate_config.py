@@ -21,11 +21,11 @@ from raft.core.resources import located
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import load_yaml
-from raft.onpolicy._defaults import ANY_LENGTH as ANY_LENGTH
-from raft.onpolicy._defaults import EVALUATE
+from raft.onpolicy._loading.task_file import _EVALUATED
+from raft.onpolicy._settings.defaults import ANY_LENGTH as ANY_LENGTH
+from raft.onpolicy._settings.defaults import EVALUATE
+from raft.onpolicy._settings.rejection_config import GuidanceConfig
 from raft.onpolicy.config import AlignConfig, SamplingConfig
-from raft.onpolicy.rejection_config import GuidanceConfig
-from raft.onpolicy.task_file import _EVALUATED
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
 from raft.rewards.references import answer_column, texts_of
 from raft.rollout.length_limits import _LIMITS

@@ -33,7 +33,7 @@ from raft.core.origins import given_settings
 from raft.core.resources import named
 from raft.data.files.values import in_memory
 from raft.models.pretrained import model_in, silence_libraries
-from raft.onpolicy import pass_rates
+from raft.onpolicy._loading import pass_rates
 from raft.onpolicy.config import AlignConfig
 from raft.reports import probe_picture, probe_text
 from raft.rewards.functions.registered import registered

@@ -17,8 +17,8 @@ from raft.data.chat.tool_calls import schemas_of
 from raft.data.columns import REPLIES
 from raft.data.nested_fields import field_at
 from raft.data.other_columns import is_metadata
-from raft.onpolicy._task import Task
-from raft.onpolicy.scoring import assign_rewards
+from raft.onpolicy._collecting.scoring import assign_rewards
+from raft.onpolicy._loading.task import Task
 from raft.rewards._roles import checks_calls
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale

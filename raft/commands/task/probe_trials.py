@@ -26,16 +26,16 @@ from raft.environments.agent import Agent
 from raft.environments.episodes import acting
 from raft.environments.failures import check_calls
 from raft.models.pretrained import MODEL_FLAG
-from raft.onpolicy import _forecast
-from raft.onpolicy._task import Task
-from raft.onpolicy._unseen import seen_at_start, with_earlier_split
-from raft.onpolicy.algorithm_config import RoundsConfig
-from raft.onpolicy.correctness import idle_sources, undeclared
-from raft.onpolicy.data import check_columns, settle_prompts
-from raft.onpolicy.decoys import PROMPTS_IN_A_PROBE, holes_of
-from raft.onpolicy.pass_rates import without_solved
-from raft.onpolicy.refusals import check_discarding, check_first_rewards, check_signal
-from raft.onpolicy.scoring import apply_discard_rules, apply_judges, assign_rewards
+from raft.onpolicy._collecting.correctness import idle_sources, undeclared
+from raft.onpolicy._collecting.decoys import PROMPTS_IN_A_PROBE, holes_of
+from raft.onpolicy._collecting.scoring import apply_discard_rules, apply_judges, assign_rewards
+from raft.onpolicy._loading.data import check_columns, settle_prompts
+from raft.onpolicy._loading.pass_rates import without_solved
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.unseen import seen_at_start, with_earlier_split
+from raft.onpolicy._records import forecast
+from raft.onpolicy._settings.algorithm_config import RoundsConfig
+from raft.onpolicy._settings.refusals import check_discarding, check_first_rewards, check_signal
 from raft.onpolicy.setup import load_run_agent, load_scorers
 from raft.rewards._roles import has_reference
 from raft.rewards.discard_rules import check_discard_rules
@@ -160,7 +160,7 @@ def _run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
     with sampler.running(longest + length, count * n):
         main = prober.trial("with the settings of the run", prompts, n, config.sampling.temperature)
         check_first_rewards(config, main.samples)
-        bill = [*_forecast.of_probe(config, _bill.taken(), len(main.samples), len(held_out))]
+        bill = [*forecast.of_probe(config, _bill.taken(), len(main.samples), len(held_out))]
         trials = Trials(main) if sampler.is_recorded else _compared(prober, main, prompts, plain, length)
     if not agent and _has_verdicts(config, main):
         checked = shuffled[: probe_data.MOST_PROMPTS]

@@ -15,8 +15,8 @@ from typing import Any
 from raft.functional._outcome import BETTER, WORSE
 from raft.functional.statistics import MIN_PAIRS
 from raft.functional.subsets import random_subset
-from raft.onpolicy._anchoring import scaled_budget
-from raft.onpolicy.metrics import MAX_CHARACTERS
+from raft.onpolicy._measuring.metrics import MAX_CHARACTERS
+from raft.onpolicy._settings.anchoring import scaled_budget
 from raft.reports._verdict.equal_length import growth, has_other_length, learned_gain
 from raft.reports._verdict.loops import is_stuck, rise_in_training
 from raft.reports._verdict.measure_table import course

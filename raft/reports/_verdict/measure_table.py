@@ -8,7 +8,7 @@ from typing import Any
 
 from raft.core.terminal import table
 from raft.functional.statistics import MIN_PAIRS
-from raft.onpolicy.metrics import skill_format
+from raft.onpolicy._measuring.metrics import skill_format
 from raft.reports._verdict.measures import AT_EQUAL_LENGTH, UNCLEAR, Measure
 from raft.reports.changes import Change, describe_course
 from raft.reports.metrics_log import number

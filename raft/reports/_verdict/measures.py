@@ -21,7 +21,7 @@ from raft.functional.penalties import repeated_share
 from raft.functional.statistics import plausible_range
 from raft.functional.subsets import random_subset
 from raft.functional.tokens import tokenize
-from raft.onpolicy.metrics import MAX_CHARACTERS, repeats_verdict, reward_is_verdict
+from raft.onpolicy._measuring.metrics import MAX_CHARACTERS, repeats_verdict, reward_is_verdict
 from raft.reports._verdict.sources import Source, Sources
 from raft.reports.changes import Pair, change_by, grouped
 from raft.reports.metrics_log import number

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raft.onpolicy._anchoring import KL_BUDGET, KL_COEFFICIENT
-from raft.onpolicy._like_raft import is_like_raft
+from raft.onpolicy._settings.anchoring import KL_BUDGET, KL_COEFFICIENT
+from raft.onpolicy._settings.like_raft import is_like_raft
 from raft.onpolicy.needs import needs_of
 from raft.reports._verdict.measures import MAX_REPEATED, REPEATED_N
 from raft.reports.metrics_log import number

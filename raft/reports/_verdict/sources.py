@@ -9,8 +9,8 @@ from itertools import chain, repeat
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.onpolicy._anchoring import KL_BUDGET
-from raft.onpolicy._teachers import teacher_in
+from raft.onpolicy._settings.anchoring import KL_BUDGET
+from raft.onpolicy._settings.teachers import teacher_in
 from raft.reports._earlier import was_learned
 from raft.reports.metrics_log import number
 from raft.rewards._learned import CHECKER, learned_sources

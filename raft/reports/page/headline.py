@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Any
 
 from raft.functional.statistics import describe_interval, wilson_interval
-from raft.onpolicy.metrics import reward_is_verdict
+from raft.onpolicy._measuring.metrics import reward_is_verdict
 from raft.reports._mistakes import mistakes_in
 from raft.reports._supervised import seen_caveat, steps_to_average
 from raft.reports._verdict.measure_table import change_of, course

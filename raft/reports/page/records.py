@@ -13,7 +13,7 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.functional.diversity import diversity_report
 from raft.functional.tokens import tokenize
-from raft.onpolicy.metrics import reward_is_verdict
+from raft.onpolicy._measuring.metrics import reward_is_verdict
 from raft.reports._verdict.balance import Balance
 from raft.reports._verdict.sources import Sources
 from raft.reports.changes import Pair, paired

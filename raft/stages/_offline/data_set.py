@@ -17,9 +17,9 @@ from raft.data.loading import Dataset, listed, num_shared
 from raft.data.rows import Row
 from raft.data.tokens._loss_mask import ONLY_PROMPT
 from raft.data.tokens.encoding import IDENTICAL, NO_RESPONSE, TRUNCATED, Tally, TokenRow
-from raft.onpolicy._task import Task
-from raft.onpolicy._unseen import seen_by_model, unknown_training
-from raft.onpolicy.task_defaults import _context_length
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.unseen import seen_by_model, unknown_training
+from raft.onpolicy._settings.task_defaults import _context_length
 from raft.runs.run_directory import RunDirectory
 from raft.stages._earlier import records_answers
 

@@ -20,7 +20,7 @@ from raft.core import distributed
 from raft.core.config import LoraConfig, TrainingConfig
 from raft.engine.engine import Engine
 from raft.models.loading import DTYPES
-from raft.onpolicy.sampler_setup import room_for_sampling
+from raft.onpolicy._loading.sampler_setup import room_for_sampling
 from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.backend_interface import Backend

@@ -1,0 +1,1 @@
+"""The first two steps of an iteration: sample responses, and score them."""

@@ -1,0 +1,94 @@
+"""Training on responses without an end teaches the model not to stop. A run discards them, or warns."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raft.onpolicy._records.progress import Progress
+from raft.onpolicy.config import OnPolicyConfig
+from raft.rollout._cut_off import MANY_CUT_OFF, favours_cut_off, is_cut_off, set_aside, settle
+from raft.rollout.length_limits import ends_responses
+from raft.rollout.samples import Sample, first_tries
+
+NEARLY_ALL = 0.9
+_ENDS = "ends_responses"  # the key in the run's progress
+
+
+def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, is_raw: bool) -> None:
+    """Apply the default of ``--discard_unfinished`` to scored samples. The run's first samples decide it.
+
+    Args:
+        is_raw: as for :func:`cut_off_warning`.
+    """
+    if not _has_default(config):
+        return
+    if _ENDS not in progress.memory:
+        own = first_tries(samples)
+        num_ended = sum(not is_cut_off(sample) for sample in own)
+        progress.memory[_ENDS] = ends_responses(num_ended, len(own), is_raw=is_raw)
+    if progress.memory[_ENDS]:
+        set_aside(samples)
+
+
+def keep_ranking(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample]) -> None:
+    """Take back :func:`discard_cut_off` where it would undo the ranking. A call with more samples decides again."""
+    if _has_default(config) and progress.memory.get(_ENDS):
+        set_aside(samples)
+    if config.discard.discard_unfinished is None and config.needs.selects:  # cut-off thoughts always give way
+        raft = config.raft
+        prompts = [sample.prompt_index for sample in samples]
+        settle(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept)
+
+
+def _has_default(config: OnPolicyConfig) -> bool:
+    cuts_on_purpose = config.sampling.output_max_length_from is not None
+    return config.discard.discard_unfinished is None and config.needs.selects and not cuts_on_purpose
+
+
+def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw: bool) -> str | None:
+    """Describe the harm and its remedy if an update has favoured many cut-off responses, or if nearly all were cut off.
+
+    Args:
+        config: of the iteration's algorithm.
+        samples: of the iteration, after its update.
+        is_raw: whether the template is ``raw``, so that a response continues a text.
+    """
+    sampling, selected = config.sampling, [sample for sample in samples if sample.selected]
+    all_cut = [sample for sample in samples if is_cut_off(sample) and not sample.aborted]  # no limit ended those
+    cut = [sample for sample in all_cut if sample.selected]
+    of_all = len(all_cut) / len(samples)
+    has_fixed_length = sampling.output_min_length >= (sampling.output_max_length_from or sampling.output_max_length)
+    has_end = bool(sampling.stop) or any(sample.correct is not None for sample in samples)
+    if has_fixed_length or (is_raw and of_all > 0.5 and not has_end):  # a continuation is meant to run up to the limit
+        return None
+    if not favours_cut_off(samples, pushes_down=config.needs.differences):
+        counted = f"{len(all_cut)} of the {len(samples)} responses were cut off at {_limit(config, all_cut)}"
+        if of_all > NEARLY_ALL:
+            return f"warning: {counted}, so the reward sees hardly a complete one. Raise that limit."
+        num_discarded = sum(bool(sample.discarded) for sample in all_cut)
+        is_by_default = config.needs.selects and config.discard.discard_unfinished is None
+        if is_by_default and num_discarded > MANY_CUT_OFF * len(samples):
+            remedy = "Raise that limit, unless you want short responses."
+            return f"warning: {counted}, and {num_discarded} of them were discarded. {remedy}"
+        return None
+    remedy = ", or add --discard_unfinished" if config.needs.selects else ", or add --missing_eos_penalty 1"
+    if config.raft.missing_eos_penalty and not config.needs.selects:
+        remedy = ", or raise --missing_eos_penalty"
+    elif config.needs.selects and (_has_default(config) or of_all > NEARLY_ALL):
+        remedy = ""  # that flag would leave only the worst responses, or none
+    return (
+        f"warning: {len(cut)} of the {len(selected)} {'selected' if config.needs.selects else 'favoured'} responses "
+        f"were cut off at {_limit(config, cut)}, so the model learns not to stop. Raise that limit{remedy}."
+    )
+
+
+def _limit(config: OnPolicyConfig, cut: Sequence[Sample]) -> str:
+    """Name the flag that ended most of these responses."""
+    turns = config.acting.max_turns
+    if 2 * sum(_is_out_of_turns(sample, turns) for sample in cut) > len(cut):
+        return f"--max_turns {turns}"
+    return f"--output_max_length {config.sampling.output_max_length}"
+
+
+def _is_out_of_turns(sample: Sample, max_turns: int) -> bool:
+    return sample.turns[-1].role == "tool" and sum(turn.role == "assistant" for turn in sample.turns) == max_turns

@@ -1,0 +1,263 @@
+"""Gives samples their scores, rewards and held-out judges' scores, and discards samples by the rules."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any
+
+import numpy as np
+
+from raft.core.terminal import note
+from raft.functional.advantages import Floats
+from raft.functional.ranking import prompts_with_signal
+from raft.onpolicy._collecting.rounds import NO_SIGNAL, drop_prompts_without_signal, penalty
+from raft.onpolicy._records.progress import Progress
+from raft.onpolicy._records.reporter import say
+from raft.onpolicy.config import OnPolicyConfig, RaftConfig
+from raft.rewards.discard_rules import BELOW, WRONG, discard_reason
+from raft.rewards.early import EarlyScores
+from raft.rewards.functions.trl_arguments import scoring_at
+from raft.rewards.rewards import Rewards, Scale, Scored
+from raft.rewards.source import MIN_FAILED, NO_RIVAL, Candidate
+from raft.rollout._aborted import cause_of
+from raft.rollout.samples import POLICY, Sample
+from raft.runs.journal import map_units
+from raft.runs.run_directory import RunDirectory
+
+RULES_AT_ONCE = 64
+"""Responses that a rank takes at a time to apply discard rules."""
+
+
+@dataclass
+class Scorer:
+    """The rewards and judges of a run.
+
+    Attributes:
+        directory: None outside a run.
+        position: returns the fields of ``trainer_state`` that reward functions get.
+        early: the scores that were started during the sampling, until :meth:`score` takes them.
+    """
+
+    rewards: Rewards
+    judges: Rewards
+    directory: RunDirectory | None
+    progress: Progress
+    position: Callable[[], dict[str, Any]]
+    early: dict[str, EarlyScores] = field(default_factory=dict)
+
+    @contextmanager
+    def scoring_early(self, task: str, name: str, group_size: int | None) -> Iterator[Callable[[Sample], None] | None]:
+        """Yield a function that starts the slow sources on a sample; None if no source can start early.
+
+        A later call of :meth:`score` with the same ``task`` and ``name`` uses these scores.
+
+        Args:
+            group_size: see :class:`raft.rewards.early.EarlyScores`.
+        """
+        sources = {named.name: named.source for named in self.rewards.sources}
+        full_name = f"{task}/{name}"
+        early = EarlyScores(sources, full_name, group_size)
+        self.early[full_name] = early
+
+        def add(sample: Sample) -> None:
+            candidate = sample.as_candidate()
+            early.add(candidate, self.rewards.sure_to_score(candidate))
+
+        try:
+            yield add if early.work else None
+        except BaseException:
+            early.close()
+            raise
+
+    def score(
+        self,
+        samples: Sequence[Sample],
+        task: str,
+        name: str,
+        *,
+        scales: Mapping[str, Scale] | None,
+        with_judges: bool,
+        rivals: Sequence[Sample] = (),
+    ) -> Scored:
+        """Score samples, and set their logs and the scores of judges; ``task`` and ``name`` are unique together.
+
+        Args:
+            rivals: earlier responses to the same prompts, for judges that compare.
+        """
+        full_name = f"{task}/{name}"
+        candidates = with_rivals(samples, rivals)
+        is_first_round = samples[0].sample_id == 0  # a later round may have only responses that a source cannot score
+        early = self.early.pop(full_name, None)
+        with scoring_at(**self.position()) as logs:
+            scored = self.rewards.score(
+                candidates, name=full_name, progress=task, scales=scales, strict=is_first_round, early=early
+            )
+            if with_judges:
+                apply_judges(self.judges, samples, candidates, f"{full_name}/judges", strict=self.progress.at_the_start)
+        for sample, candidate in zip(samples, candidates, strict=True):
+            sample.logs = logs.get(id(candidate), {})
+        exclusions = scored.exclusions()
+        if exclusions and self.directory:
+            say(self.directory, exclusions)
+        elif exclusions:
+            note(exclusions)
+        return scored
+
+
+def with_rivals(samples: Sequence[Sample], rivals: Sequence[Sample]) -> list[Candidate]:
+    """Convert samples to candidates, each with the rival that has answered its prompt.
+
+    The rival from the same row of the data is preferred. Otherwise it is the first one with the same messages.
+    """
+    if not rivals:
+        return [sample.as_candidate() for sample in samples]
+    by_row = {(rival.prompt.prompt_id, _prompt_text(rival)): rival for rival in rivals}
+    by_text = {_prompt_text(rival): rival for rival in reversed(rivals)}
+    candidates = []
+    for sample in samples:
+        text = _prompt_text(sample)
+        rival = by_row.get((sample.prompt.prompt_id, text)) or by_text.get(text)
+        opponent = rival.as_candidate() if rival else NO_RIVAL
+        candidates.append(sample.as_candidate().with_rival(opponent))
+    return candidates
+
+
+def _prompt_text(sample: Sample) -> str:
+    return json.dumps(sample.prompt.messages, sort_keys=True)
+
+
+def is_solved(sample: Sample, config: OnPolicyConfig) -> bool:
+    """Whether a response passes the checkers and the discard rules.
+
+    Dynamic sampling drops a prompt whose responses are all correct. These responses still count as solved.
+    """
+    if sample.correct is False:
+        return False
+    if sample.correct is None and config.discard.discard_below is None:  # nothing says what a solution is
+        return False
+    if sample.discarded != NO_SIGNAL or sample.low_reward is None:
+        return sample.reward is not None
+    reward = round(sample.low_reward + penalty(sample, config.raft), 6)
+    return not discard_reason(config.discard, sample.as_candidate(), reward)
+
+
+def without_kl_differences(rewards: Floats, samples: Sequence[Sample], config: RaftConfig) -> Floats:
+    """Make the rewards of a prompt's responses equal, (N,), if they differ only by their KL penalties.
+
+    Methods that compare or standardise the rewards of a prompt would otherwise learn from these differences alone.
+    """
+    if not config.kl_coefficient:
+        return rewards
+    prompts = [sample.prompt_index for sample in samples]
+    ratios = np.array([sample.scores.get("log_ratio", 0.0) for sample in samples])
+    plain: Floats = np.round(rewards + config.kl_coefficient * ratios, 6)
+    with_signal = prompts_with_signal(plain, prompts)
+    return np.where([prompt in with_signal for prompt in prompts], rewards, plain)
+
+
+def assign_rewards(
+    samples: Sequence[Sample], scored: Scored, log_ratios: Sequence[float] | None, penalties: RaftConfig | None
+) -> None:
+    """Set the scores and the reward of each sample, less its penalties if there are any."""
+    for i, sample in enumerate(samples):
+        sample.scores = scored.of(i)
+        sample.reward = scored.rewards[i]
+        sample.discarded = scored.excluded[i]
+        sample.correct = scored.correct.get(i)
+        sample.failures = scored.failures.get(i, {})
+        sample.judged = sample.judged | scored.judged.get(i, {})
+        sample.judge_reasons = sample.judge_reasons | scored.reasons.get(i, {})
+        if log_ratios is not None:
+            sample.scores["log_ratio"] = log_ratios[i]
+        if penalties is not None:
+            sample.reward -= penalty(sample, penalties)
+        if not sample.discarded and not math.isfinite(sample.reward):
+            sample.discarded = "reward is not finite"
+        if sample.discarded:
+            sample.reward = None
+
+
+def apply_judges(
+    judges: Rewards, samples: Sequence[Sample], candidates: Sequence[Candidate], name: str, *, strict: bool
+) -> None:
+    """Let each held-out judge score the responses that the gate gives it, and store the scores in the samples.
+
+    Args:
+        name: unique in the run.
+        strict: raise UserError if a judge returns no score at all; see ``Rewards.score``.
+    """
+    gate = judges.combination
+    chosen = [gate.choose(candidate.extra, {}) for candidate in candidates]
+    for judge in judges.sources:
+        places = [i for i in range(len(samples)) if gate.counts(judge.name, chosen[i])]
+        if not places:
+            continue
+        has_enough = len(places) >= min(MIN_FAILED, len(samples))
+        asked = [candidates[i] for i in places]
+        scored = Rewards([judge]).score(asked, name=name, progress="judging", strict=strict and has_enough)
+        for number, i in enumerate(places):
+            sample = samples[i]
+            sample.judges[judge.name] = scored.rewards[number]
+            if number in scored.judged:
+                sample.judged = sample.judged | {f"held-out judge {judge.name}": scored.judged[number][judge.name]}
+            for reason in scored.reasons.get(number, {}).values():
+                sample.judge_reasons = sample.judge_reasons | {f"held-out judge {judge.name}": reason}
+
+
+def apply_discard_rules(
+    samples: Sequence[Sample],
+    candidates: Sequence[Candidate],
+    scored: Scored,
+    config: OnPolicyConfig,
+    name: str,
+) -> None:
+    """Discard samples by the rules, which see the reward without penalties.
+
+    ``name`` is unique in the run.
+    """
+    for sample in samples:
+        if sample.source != POLICY and sample.finish_reason == "length":
+            sample.discarded, sample.reward = cause_of(sample) or "candidate longer than --output_max_length", None
+    # Dynamic sampling must see the wrong answers too, so it comes before the rules that may discard them.
+    if config.rounds.sampling_strategy == "dynamic" and all(sample.source == POLICY for sample in samples):
+        drop_prompts_without_signal(samples, _less_eos_penalty(samples, scored.rewards, config.raft))
+    left = [i for i, sample in enumerate(samples) if not sample.discarded]
+    parts = [left[start : start + RULES_AT_ONCE] for start in range(0, len(left), RULES_AT_ONCE)]
+    is_wrong = [config.discards_wrong and sample.correct is False for sample in samples]
+
+    def reason_of(i: int) -> str | None:
+        return discard_reason(config.discard, candidates[i], scored.rewards[i], is_wrong=is_wrong[i])
+
+    def journal_key(i: int) -> list[Any]:
+        key = [samples[i].response, samples[i].finish_reason, scored.rewards[i]]
+        if is_wrong[i]:
+            key.append(WRONG)
+        return key
+
+    # Only one rank checks a response, and only once: a function may be random, or give up after some time.
+    reasons = map_units(
+        name,
+        len(parts),
+        lambda number: [reason_of(i) for i in parts[number]],
+        key=lambda number: [journal_key(i) for i in parts[number]],
+    )
+    for i, reason in zip(left, chain(*reasons), strict=True):
+        if reason:
+            _discard(samples[i], reason)
+
+
+def _less_eos_penalty(samples: Sequence[Sample], rewards: Sequence[float], config: RaftConfig) -> list[float]:
+    """Subtract ``--missing_eos_penalty`` from the rewards of the responses that were cut off."""
+    penalties = [config.missing_eos_penalty if sample.finish_reason == "length" else 0.0 for sample in samples]
+    return [reward - eos_penalty for reward, eos_penalty in zip(rewards, penalties, strict=True)]
+
+
+def _discard(sample: Sample, reason: str) -> None:
+    """Take away a sample's reward. If the reason is that reward or a wrong answer, ``low_reward`` keeps it."""
+    sample.low_reward = sample.reward if reason.startswith((BELOW, WRONG)) else None
+    sample.discarded, sample.reward = reason, None

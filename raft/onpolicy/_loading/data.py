@@ -1,0 +1,221 @@
+"""Load, check and digest the data of an on-policy run: prompts, and supervised rows to replay."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from typing import TypeVar
+
+from raft.core import distributed
+from raft.core.errors import UserError, nearest
+from raft.core.origins import is_given
+from raft.core.resources import PREFIX, named
+from raft.data._seen import Digests, digests_of
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.earlier import selection_for
+from raft.data.loading import Dataset, listed, load_rows
+from raft.data.rows import Row
+from raft.data.tokens.batching import Batching
+from raft.data.tokens.encoding import TokenRow, encode_rows, refuse_unknown_ids
+from raft.engine.build import (
+    initial_weights,
+    num_embeddings,
+)
+from raft.engine.engine import Engine
+from raft.engine.replay import Replay
+from raft.environments.agent import Agent
+from raft.models.auto import check_fits_context
+from raft.models.loading import check_context_length
+from raft.onpolicy._loading.pass_rates import without_solved
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.unseen import (
+    SeenInRun,
+    num_seen,
+    only_unseen,
+    seen_at_start,
+    seen_beside_prompts,
+    with_earlier_split,
+)
+from raft.onpolicy._settings.held_out_config import MAX_HELD_OUT
+from raft.onpolicy._settings.task_defaults import with_budget_defaults, with_data_defaults
+from raft.onpolicy.config import OnPolicyConfig
+from raft.rollout.length_limits import _given_limits
+from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts
+from raft.runs.provenance import digest
+
+C = TypeVar("C", bound=OnPolicyConfig)
+
+
+def load_prompts(
+    config: OnPolicyConfig, template: ConversationTemplate, agent: Agent | None = None, data: Dataset | None = None
+) -> tuple[list[Prompt], list[Prompt]]:
+    """Encode training and held-out prompts, and print how many were dropped; ``data``: if it was read already."""
+    at_start = seen_at_start(config)
+    if data is None:
+        config = with_earlier_split(config, {config.model.model_name_or_path: at_start})
+    task = Task.of(config, agent)
+    _, prompts, held_out, _ = settle_prompts(config, template, task, data or task.split({"prompt"}), at_start)
+    return prompts, held_out
+
+
+def settle_prompts(
+    config: C, template: ConversationTemplate, task: Task, data: Dataset, at_start: Digests | None = None
+) -> tuple[C, list[Prompt], list[Prompt], SeenInRun]:
+    """Do what :func:`load_prompts` does. Also return the config with the data's defaults, and what the policy sees.
+
+    Args:
+        at_start: the digests of the initial model, if they were read already.
+    """
+    at_start = seen_at_start(config) if at_start is None else at_start
+    for rows in (data.rows, data.held_out):
+        rows[:] = task.as_asked(rows)
+    config = with_data_defaults(config, template, task, data)
+    held_out = config.held_out
+    limit = config.sampling.prompt_max_length
+    encode = partial(
+        encode_prompts, template=template, max_length=limit, flag="--dataset_path", is_default=task.is_limit_open
+    )
+
+    def lengths(rows: Sequence[Row]) -> list[int]:
+        return [len(prompt.tokens) + config.sampling.output_max_length for prompt in encode(rows)[0]]
+
+    check_fits_context(config.model, data.rows, lengths, flags=_given_limits(config))
+    prompts, counts = encode(data.rows, together=True, compact=True)
+    if config.raft.skip_solved:
+        num_encoded, prompts = len(prompts), without_solved(prompts, config.raft.skip_solved)
+        if distributed.is_main():
+            print(f"skipping {num_encoded - len(prompts)} of {num_encoded} prompts, which were always solved")
+    flag = "--eval_dataset_path" if held_out.eval_dataset_path else "--dataset_path"
+    held_out_prompts, held_out_counts = encode(data.held_out, flag=flag, together=True)
+    seen_before, num_encoded = seen_beside_prompts(config, at_start), len(held_out_prompts)
+    held_out_prompts = only_unseen(held_out_prompts, task, seen_before)
+    num_held_out = len(held_out_prompts)
+    held_out_prompts = limited(held_out_prompts, config)
+    seen = SeenInRun(seen_before, prompts, task.reading.template, config.run.seed)
+    check_columns(config, prompts, held_out_prompts)
+    task.warn_of_other_training(config.model.model_name_or_path, template.tokenizer, prompts)
+    config = with_budget_defaults(config, len(prompts), len(held_out_prompts))
+    if distributed.is_main():
+        counts += held_out_counts
+        num_dropped, total = counts.pop(TOO_LONG, 0), len(held_out_prompts)
+        dropped = f"; {num_dropped} dropped (longer than {limit} tokens)" if num_dropped else ""
+        print(f"{len(prompts)} training prompts from {named(config.raft.dataset_path)}, {total} held-out{dropped}")
+        if task.is_limit_open:
+            longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out_prompts))
+            print(f"--prompt_max_length {limit}: the longest prompt that the run uses has {longest} tokens")
+        for line in unused_prompts(config, len(prompts), num_held_out):
+            print(line)
+        if config.model.template == "auto" and not template.tokenizer.chat_template:
+            print(
+                "the model has no chat template, so each prompt stands between ###Human: and ###Assistant:. "
+                "To continue texts as they are, add --template raw"
+            )
+        for remark, count in counts.items():
+            print(f"{count} prompts: {remark}")
+        if data.skipped.left_out:
+            print(f"skipped: {listed(data.skipped.left_out)}")
+        if num_held_out < num_encoded:
+            print(f"not evaluating {num_encoded - num_held_out} held-out prompts, which the model has seen before")
+        for line in _describe_seen(seen_before, task, prompts, held_out_prompts):
+            print(f"warning: {line}")
+    return config, prompts, held_out_prompts, seen
+
+
+def _describe_seen(before: Digests, task: Task, prompts: Sequence[Prompt], held_out: Sequence[Prompt]) -> Iterator[str]:
+    """Say where the policy has met held-out prompts, and where it may meet them."""
+    if count := num_seen(held_out, task, before):
+        yield (
+            f"{count} of {len(held_out)} held-out prompts were in the model's earlier training rows, or are among the "
+            "replayed rows or worked examples. Their figures say nothing about new prompts: pass --eval_dataset_path "
+            "with other rows"
+        )
+    elif count := num_seen(held_out, task, digests_of((prompt.messages for prompt in prompts), task.reading.template)):
+        yield (
+            f"{count} of {len(held_out)} held-out prompts also occur in the training prompts. "
+            "To measure new prompts, pass --eval_dataset_path with other rows"
+        )
+
+
+def limited(prompts: Sequence[Prompt], config: OnPolicyConfig) -> list[Prompt]:
+    """Choose ``num_eval_prompts`` of the held-out prompts. Included ones are shuffled, so their first ones will do."""
+    count, path = config.held_out.num_eval_prompts, named(config.held_out.eval_dataset_path or "")
+    if path.startswith(PREFIX):
+        return [*prompts[:count]]
+    return selection_for(config.reading)(prompts, count)
+
+
+def unused_prompts(config: OnPolicyConfig, num_prompts: int, num_held_out: int) -> Iterator[str]:
+    """Yield a line if the default limits the held-out prompts, and one if the run reaches few of the user's prompts."""
+    raft = config.raft
+    if num_held_out > MAX_HELD_OUT == config.held_out.num_eval_prompts:
+        yield f"evaluating {MAX_HELD_OUT} of {num_held_out} held-out prompts; --num_eval_prompts none: all"
+    num_used = raft.num_prompts * raft.num_raft_iteration
+    if num_used < num_prompts / 2 and not named(raft.dataset_path).startswith("raft:"):
+        or_time = "" if is_given(config, "num_raft_iteration") else ". To use as many as fit, set --max_minutes"
+        yield (
+            f"this run starts with {raft.num_prompts} prompts per iteration, {num_used} of {num_prompts} in all; "
+            f"to use all, set --num_raft_iteration {-(-num_prompts // raft.num_prompts)}{or_time}"
+        )
+
+
+def load_replayed_rows(config: OnPolicyConfig, template: ConversationTemplate) -> list[TokenRow]:
+    """Load the supervised rows to mix into each step, if any, at most as long as a prompt with its response."""
+    path, sampling, flag = config.replay.replay_dataset_path, config.sampling, "--replay_dataset_path"
+    if path is None:
+        return []
+    data = load_rows(path, kinds={"conversation", "text"}, reading=config.reading, flag=flag)
+    limit = sampling.prompt_max_length + sampling.output_max_length
+    rows = [row.with_system(sampling.system) for row in data.rows]
+    encoded = encode_rows(
+        rows, template, max_length=limit, flag=f"For {flag}, --prompt_max_length + --output_max_length"
+    )
+    if distributed.is_main():
+        counts = listed(data.skipped + encoded.counts)
+        print(f"{len(encoded.rows)} supervised rows to replay" + (f"; {counts}" if counts else ""))
+    return encoded.rows
+
+
+def replay_of(config: OnPolicyConfig, rows: Sequence[TokenRow], batching: Batching) -> Replay:
+    """The rows with their weight in the loss."""
+    replay = config.replay
+    return Replay(rows, replay.replay_coef, config.run.seed, batching, is_convex=replay.replay_mix == "convex")
+
+
+def check_columns(config: OnPolicyConfig, prompts: Sequence[Prompt], held_out: Sequence[Prompt]) -> None:
+    """Raise UserError unless the prompts have the columns that the gates and ``--group_by`` name."""
+    for gate in (config.reward.combination(), config.held_out.gate()):
+        gate.check_columns([prompt.extra for prompt in (*prompts, *held_out)])
+    column, columns = config.held_out.group_by, {name for prompt in held_out for name in prompt.extra}
+    if column and column not in columns:
+        raise UserError(f"--group_by: no held-out prompt has the column {column}.{nearest(column, columns)}")
+
+
+def check_texts(config: OnPolicyConfig, engine: Engine, texts: Mapping[str, Sequence[TokenRow]]) -> None:
+    """Raise UserError unless the policy can read the rows of each flag."""
+    for flag, rows in texts.items():
+        refuse_unknown_ids(rows, num_embeddings(engine.module), name=config.model.model_name_or_path, flag=flag)
+        longest = max((len(row.tokens) for row in rows), default=0)
+        check_context_length(engine.module.config, longest, flags=_given_limits(config))
+
+
+def input_digests(
+    config: OnPolicyConfig,
+    engine: Engine,
+    prompts: Sequence[Prompt],
+    held_out: Sequence[Prompt],
+    texts: Mapping[str, Sequence[TokenRow]],
+) -> dict[str, str]:
+    """Digests of data and initial weights, by flag: see ``raft.runs.provenance``. ``texts``: by flag, too."""
+
+    def digest_of(prompts: Sequence[Prompt]) -> str:
+        return digest(part for row in prompts for part in (row.tokens, [row.prompt_id, row.messages, row.extra]))
+
+    digests = initial_weights(config, engine)
+    if config.held_out.eval_dataset_path:
+        digests |= {"--dataset_path": digest_of(prompts), "--eval_dataset_path": digest_of(held_out)}
+    else:
+        digests["--dataset_path"] = digest_of([*prompts, *held_out])
+    for flag, rows in texts.items():
+        if rows:
+            digests[flag] = digest(part for row in rows for part in (row.tokens, row.loss_mask))
+    return digests

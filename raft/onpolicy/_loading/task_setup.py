@@ -1,0 +1,150 @@
+"""Loads the task of a run before any model: prompts, tools and environments, benchmarks, and help while sampling."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+from raft.core._deciding import decided
+from raft.core.config import require
+from raft.core.terminal import note
+from raft.data._kept_split import as_in_run
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.tokens.encoding import TokenRow
+from raft.engine.export import adopt_template
+from raft.environments.agent import Agent, load_agent
+from raft.environments.config import ENVIRONMENT_REWARD
+from raft.onpolicy import earlier
+from raft.onpolicy._collecting.candidates import Candidates, load_candidates
+from raft.onpolicy._collecting.written import answered_first
+from raft.onpolicy._loading.data import settle_prompts
+from raft.onpolicy._loading.first_ids import with_first_ids
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.unseen import SeenInRun, seen_at_start, unknown_training, with_earlier_split
+from raft.onpolicy._measuring.skills import Benchmarks
+from raft.onpolicy._settings.free_text import reason_to_move_far
+from raft.onpolicy._settings.rejection_config import GuidanceConfig
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.rewards.candidate import with_all_columns
+from raft.rewards.functions.registered import source_code
+from raft.rollout.prompts import Guide, Prompt
+from raft.runs.provenance import digest, digest_of_code
+from raft.runs.run_directory import RunDirectory
+
+C = TypeVar("C", bound=OnPolicyConfig)
+
+
+@dataclass(frozen=True)
+class _Inputs:
+    """Everything that a run reads besides models and reward sources.
+
+    Attributes:
+        agent: plays the episodes, if the run has tools, an environment or replies.
+        held_out_sources: the file and line of each held-out row.
+        num_guiding: the number of tokens that the guide adds to a prompt.
+        replayed: the rows of ``--replay_dataset_path``.
+    """
+
+    agent: Agent | None
+    prompts: Sequence[Prompt]
+    held_out: Sequence[Prompt]
+    held_out_sources: Sequence[str]
+    benchmarks: Benchmarks
+    guide: Guide
+    num_guiding: int
+    candidates: Sequence[Candidates]
+    replayed: Sequence[TokenRow]
+    seen: SeenInRun | None = None
+
+    @property
+    def all_prompts(self) -> list[Prompt]:
+        """The prompts for training, and then the held-out ones."""
+        return [*self.prompts, *self.held_out]
+
+    @property
+    def longest_context(self) -> int:
+        """The most tokens that a response continues: of a prompt with its help, or of a benchmark's question."""
+        questions = [question for some in self.benchmarks.questions.values() for question in some]
+        return self.num_guiding + max(len(prompt.tokens) for prompt in (*self.all_prompts, *questions))
+
+    def with_all_columns(self) -> tuple[list[Prompt], list[Prompt]]:
+        """Return the prompts for training and the held-out ones, all with the same columns."""
+        completed = with_all_columns(self.all_prompts)
+        return completed[: len(self.prompts)], completed[len(self.prompts) :]
+
+    def digests(self, config: OnPolicyConfig) -> dict[str, str]:
+        """Digest the inputs that only some runs have, by flag: see ``raft.runs.provenance``."""
+        acting = config.acting
+        inputs: dict[str, list[Any]] = {
+            "--tools": _digests_of_code(acting.tools),
+            "--environment": _digests_of_code(acting.environment),
+            "--reply": _digests_of_code([acting.reply or ""]),
+            "--sampling_examples": [*self.guide.examples],
+            "--candidates": [source.sampler.identity for source in self.candidates],
+            "--benchmark": self.benchmarks.contents(),
+        }
+        return {flag: digest([parts]) for flag, parts in inputs.items() if parts}
+
+
+def settle_task(config: C, template: ConversationTemplate, directory: RunDirectory) -> tuple[C, _Inputs]:
+    """Load a task, and return it with the config that has its defaults.
+
+    The task has no replayed rows yet, because their length depends on the limit on responses.
+    """
+    agent = load_run_agent(config)
+    earlier.parts().check_discarding(config, agent)
+    at_start = seen_at_start(config)
+    config = with_earlier_split(config, {config.model.model_name_or_path: at_start})
+    task = Task.of(config, agent)
+    data = as_in_run(task.split({"prompt"}), directory)
+    config, prompts, held_out, seen = settle_prompts(config, template, task, data, at_start)
+    if not directory.resumes:
+        config = decided(config, reason_to_move_far=partial(reason_to_move_far, config, prompts))
+    prompts = with_first_ids(prompts, "dataset_path", task.dataset_path, directory)
+    flag = "eval_dataset_path" if task.eval_dataset_path else "dataset_path"
+    held_out = with_first_ids(held_out, flag, task.eval_dataset_path or task.dataset_path, directory)
+    seen.unknown = unknown_training("the initial model", at_start, task)
+    if seen.unknown:
+        note(seen.unknown)
+    held_out_sources = [row.source for row in data.held_out]
+    del data  # the rows may be large, and are not needed again
+    benchmarks = Benchmarks(config, template)
+    adopt_template(template, (prompt.messages for prompt in prompts), directory)
+    guide, num_guiding = load_guide(config, prompts, template)
+    candidates = load_candidates(config, prompts, template, agent, held_out)
+    prompts = answered_first(prompts, (source.sampler for source in candidates), config.run.seed)
+    inputs = _Inputs(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, (), seen)
+    return config, inputs
+
+
+def load_run_agent(config: OnPolicyConfig) -> Agent | None:
+    """Load tools and environments; raise UserError if the run would have no reward."""
+    agent = load_agent(config.acting)
+    require(
+        agent is None or agent.has_reward or ENVIRONMENT_REWARD not in config.reward.reward,
+        "--environment: it has no get_reward. Add that method, or pass --reward.",
+    )
+    return agent
+
+
+def load_guide(config: OnPolicyConfig, prompts: Sequence[Prompt], template: ConversationTemplate) -> tuple[Guide, int]:
+    """Load the help while sampling, and count the tokens that it adds to a prompt."""
+    flags = config.guidance if isinstance(config, AlignConfig) else GuidanceConfig()
+    guide = Guide.load(flags.sampling_system, flags.sampling_examples)
+    longest = max(prompts, key=lambda prompt: len(prompt.tokens))
+    return guide, max(0, len(guide.applied(longest, template).context) - len(longest.tokens))
+
+
+def _digests_of_code(texts: Sequence[str]) -> list[str | None]:
+    """Digest the user's files that texts such as ``NAME=tools.py:search`` name. The toolkit's own code is skipped."""
+    digests = []
+    for text in texts:
+        if not text or text.startswith("raft."):
+            continue
+        target = text.rpartition("=")[2]
+        if ":" not in text:  # a whole module, without the name of a function
+            target += ":"
+        digests.append(digest_of_code(source_code(target)))
+    return digests

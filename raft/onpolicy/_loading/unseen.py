@@ -1,0 +1,154 @@
+"""Keep the prompts that a model has seen out of its evaluation, and record those that a run shows to it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+
+from raft.core._rank_0 import from_rank_0
+from raft.core.origins import Given, with_origins
+from raft.core.terminal import note
+from raft.data import _seen
+from raft.data._seen import EARLIER_RELEASE, UNRECORDED, Digests
+from raft.data.earlier import _holds_out_only_unseen
+from raft.data.loading import load_rows
+from raft.data.prompt_template import PromptTemplate
+from raft.functional.statistics import MIN_PAIRS
+from raft.models._base import local_base
+from raft.models.adapter_settings import read_settings
+from raft.models.pretrained import is_adapter, model_in
+from raft.onpolicy._loading.task import Task
+from raft.onpolicy.config import AlignConfig, OnPolicyConfig
+from raft.rollout.prompts import Prompt, draw_prompts
+
+C = TypeVar("C", bound=OnPolicyConfig)
+_EARLIER_PERCENTAGE = 5.0  # every larger percentage includes these rows
+
+
+def seen_by_model(name: str) -> Digests:
+    """Return the digests of a model, of a run's ``final/``, or of an adapter with its base."""
+    path = model_in(name)
+    return _seen.seen_by(path, _base_of(path))
+
+
+def seen_at_start(config: OnPolicyConfig) -> Digests:
+    """Read the digests of a run's initial model on rank 0, and return them on all ranks.
+
+    The base of an adapter adds only its marks: its prompts would change the held-out prompts of a resumed run.
+    """
+
+    def read() -> Digests:
+        path = model_in(config.model.model_name_or_path)
+        of_base = _seen.seen_by(_base_of(path))
+        return _seen.union(_seen.seen_by(path), of_base[np.isin(of_base, (UNRECORDED, EARLIER_RELEASE))])
+
+    return from_rank_0(read)
+
+
+def _base_of(path: str) -> str | None:
+    """Locate the base of an adapter, without downloading a pinned revision."""
+    name = read_settings(path).get("base_model_name_or_path") if is_adapter(path) else None
+    return (local_base(Path(path), name) or name) if name and isinstance(name, str) else None
+
+
+def with_earlier_split(config: C, seen: Mapping[str, Digests]) -> C:
+    """Keep the default split of earlier releases for their models, which have trained on the rest of today's."""
+    name = next((name for name, digests in seen.items() if EARLIER_RELEASE in digests), None)
+    if name is None or config.held_out.eval_dataset_path or not config.held_out.is_split_open:
+        return config
+    note(
+        f"holding out {_EARLIER_PERCENTAGE:g}%, the default before 1.0.0, because {name} stems from such a release. "
+        "If this data is new to it, you can raise --validation_split_percentage"
+    )
+    split = Given({"validation_split_percentage": _EARLIER_PERCENTAGE}, "inherited")  # fixed, but not a choice
+    return replace(config, held_out=with_origins(config.held_out, split))
+
+
+def unknown_training(name: str, seen: Digests, task: Task) -> str:
+    """Say that a model's training prompts are not known; "" if it has a complete record.
+
+    The text is a warning if the model was fine-tuned, and the evaluated rows may come from the file of that training.
+    """
+    if len(seen) and UNRECORDED not in seen:
+        return ""
+    if not len(seen) or task.eval_dataset_path not in (None, task.dataset_path):
+        return f"The training prompts of {name} are not fully known, so an overlap with these cannot be ruled out."
+    return (
+        f"warning: {name} stems from training that left no record, and may have seen these prompts. "
+        "Pass other rows as --eval_dataset_path."
+    )
+
+
+def seen_beside_prompts(config: OnPolicyConfig, at_start: Digests) -> Digests:
+    """Digest what a run's model sees apart from its prompts: earlier training, replayed rows and worked examples."""
+    parts = [at_start]
+    if path := config.replay.replay_dataset_path:
+        kinds = {"conversation", "text"}
+        data = load_rows(path, kinds=kinds, reading=config.reading, flag="--replay_dataset_path", say=lambda _: None)
+        parts.append(_seen.digests_of_rows(data.rows))
+    if isinstance(config, AlignConfig):
+        parts.append(seen_in_examples(config.guidance.sampling_examples))
+    return _seen.union(*parts)
+
+
+def seen_in_examples(path: str | None) -> Digests:
+    """Digest the prompts of ``--sampling_examples``."""
+    if not path:
+        return _seen.NOTHING
+    data = load_rows(path, kinds={"conversation"}, flag="--sampling_examples", say=lambda _: None)
+    return _seen.digests_of_rows(data.rows)
+
+
+def num_seen(prompts: Sequence[Prompt], task: Task, seen: Digests) -> int:
+    """Count the prompts that are among the digests."""
+    return sum(_were_seen(prompts, task, seen))
+
+
+def only_unseen(prompts: Sequence[Prompt], task: Task, seen: Digests) -> list[Prompt]:
+    """Remove the seen prompts from the held-out ones, unless the user has named these rows, or too few would remain."""
+    if task.eval_dataset_path or not _holds_out_only_unseen(task.reading):
+        return [*prompts]
+    unseen = [prompt for prompt, is_seen in zip(prompts, _were_seen(prompts, task, seen), strict=True) if not is_seen]
+    return unseen if len(unseen) >= MIN_PAIRS else [*prompts]
+
+
+def _were_seen(prompts: Sequence[Prompt], task: Task, seen: Digests) -> list[bool]:
+    return _seen.were_seen([prompt.messages for prompt in prompts], task.reading.template, seen)
+
+
+@dataclass
+class SeenInRun:
+    """The prompts that the policy of a run has seen.
+
+    Attributes:
+        digests: those of :func:`seen_beside_prompts`, and of the first ``num_drawn`` prompts in the run's order.
+        prompts: to train on.
+        unknown: the sentence of :func:`unknown_training` for the initial model.
+    """
+
+    digests: Digests
+    prompts: Sequence[Prompt]
+    template: PromptTemplate | None
+    seed: int
+    unknown: str = ""
+    num_drawn: int = 0
+
+    def among(self, held_out: Sequence[Prompt], num_drawn: int) -> list[int]:
+        """List the indices of the held-out prompts that the policy has seen after this many training prompts."""
+        were_seen = _seen.were_seen([prompt.messages for prompt in held_out], self.template, self.after(num_drawn))
+        return [i for i, was_seen in enumerate(were_seen) if was_seen]
+
+    def after(self, num_drawn: int) -> Digests:
+        """Return the digests once the run has drawn this many prompts."""
+        total = len(self.prompts)
+        if num_drawn > self.num_drawn:
+            count = min(num_drawn - self.num_drawn, 2 * total)  # this many positions include a full epoch
+            drawn = draw_prompts(total, seed=self.seed, cursor=self.num_drawn, count=count)
+            new = _seen.digests_of((self.prompts[i].messages for i in drawn), self.template)
+            self.digests = _seen.union(self.digests, new)
+            self.num_drawn = num_drawn
+        return self.digests

@@ -1,0 +1,1 @@
+"""What a run saves and prints: its progress, its checkpoints and its reports."""

@@ -1,0 +1,1 @@
+"""The flags of the loop, their defaults, and the combinations that a run refuses."""

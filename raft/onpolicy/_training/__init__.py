@@ -1,0 +1,1 @@
+"""The optimizer steps of an iteration, the control of their size, and the end of the training."""
