@@ -74,7 +74,7 @@ class Raft(Configured):
         return select(self.config.raft, samples, generator)
 
     def update(self, run: OnPolicyRun, samples: Sequence[Sample]) -> dict[str, Any]:
-        """Keep the best samples (lines 6 and 7 of Algorithm 1), and fine-tune on them (line 8)."""
+        """Rank the samples and keep the best (lines 6 and 7 of Algorithm 1), then train on them (line 8)."""
         generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
         indices = _checked(self.select(samples, generator), samples, self.config)
         selected = run.keep(samples, indices)

@@ -12,6 +12,7 @@ from raft.models.movement import record_of, rounding_kl
 from raft.onpolicy._collecting.collector import Collector
 from raft.onpolicy._collecting.rounds import NO_SIGNAL
 from raft.onpolicy._measuring.metrics import MAX_CHARACTERS
+from raft.onpolicy._settings.algorithm_config import UNTIL_CORRECT, RoundsConfig
 from raft.onpolicy._settings.refusals import (
     check_discarding,
     check_first_rewards,
@@ -125,6 +126,12 @@ class _Format10Collector(Collector):
 
 class _Format6Collector(_Format10Collector):
     """Never takes back the discarding of a response that was cut off."""
+
+    def collect(self, phase: Phase) -> list[Sample]:
+        if self.progress.steps_taken and self.progress.iteration in self.progress.memory.get(UNTIL_CORRECT, ()):
+            # With auto, format 5 chose rounds for this iteration, and the journal has only their responses.
+            phase = replace(phase, config=replace(phase.config, rounds=RoundsConfig("until_correct")))
+        return super().collect(phase)
 
     def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         pass

@@ -61,18 +61,22 @@ class OnPolicyRun(Released):
     def run(self) -> None:
         """Run all remaining iterations. This is Algorithm 1 of arXiv 2304.06767, with an exchangeable update."""
         with self.checkpoints.guarding():
-            if self.directory.resumes:
-                self.resume()
-            if self.progress.at_the_start:
-                self.evaluator.evaluate()
-            self._of_evaluation = _bill.taken()
+            self._begin()
             for iteration in self.iterations():
                 self.progress.iteration = iteration
                 phase = self.phases.current
+
+                # 1. Sample responses to the next prompts: Collector.sample.
+                # 2. Score them: Collector.score. Some strategies repeat these two steps in rounds.
                 samples = self.collector.collect(phase)
                 self.write("samples.jsonl", samples)
                 self.metrics = self.measure(samples)
-                self.record(samples, {**self.metrics, **phase.algorithm.update(self, samples)})
+
+                # 3. Rank them, and keep the best: raft.algorithms.raft.select.
+                # 4. Train on those: Trainer.train. Other algorithms replace these two steps.
+                update_metrics = phase.algorithm.update(self, samples)
+
+                self.record(samples, {**self.metrics, **update_metrics})
                 self.end_iteration()
         self.finish()
 
@@ -186,6 +190,14 @@ class OnPolicyRun(Released):
         say(self.directory, text)
 
     # ---------------------------------------------------------------- the steps of the loop
+
+    def _begin(self) -> None:
+        """Resume the run, or evaluate the initial policy."""
+        if self.directory.resumes:
+            self.resume()
+        if self.progress.at_the_start:
+            self.evaluator.evaluate()
+        self._of_evaluation = _bill.taken()
 
     def iterations(self) -> Iterator[int]:
         """Yield the numbers of the remaining iterations, with a progress bar. The first iteration of a run is 1.

@@ -27,7 +27,7 @@ from raft.onpolicy._collecting.written import WrittenResponses
 from raft.onpolicy._measuring.policy_metrics import PolicyMetrics
 from raft.onpolicy._records.progress import Progress
 from raft.onpolicy._records.reporter import say
-from raft.onpolicy._settings.algorithm_config import UNTIL_CORRECT, RoundsConfig
+from raft.onpolicy._settings.algorithm_config import UNTIL_CORRECT
 from raft.onpolicy._settings.refusals import check_first_rewards
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Phase
@@ -68,9 +68,6 @@ class Collector:
 
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, the candidates and the second tries, all with rewards."""
-        if self.progress.steps_taken and self.progress.iteration in self.progress.memory.get(UNTIL_CORRECT, ()):
-            # With auto, 13bec043 chose rounds for this iteration, and the journal has only their responses.
-            phase = replace(phase, config=replace(phase.config, rounds=RoundsConfig("until_correct")))
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
         first_prompts = self.take_prompts(phase, [])
