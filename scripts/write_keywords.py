@@ -57,17 +57,29 @@ def annotation(flag: Flag) -> str:
     return f"{value} | None" if flag.optional else value
 
 
+def declarations(command: str) -> dict[str, list[str]]:
+    """Write a line for each keyword of a command, by its group of flags."""
+    schema = schema_of(COMMANDS[command].load(())[0])
+    return {
+        group: [f"    {name}: {annotation(flag)}\n" for name, flag in schema.flags.items() if flag.group == group]
+        for group in schema.groups
+    }
+
+
 def source() -> str:
-    """Return the text of the file: a class for each group of flags, and one for each command."""
+    """Return the text of the file: a class for each group of flags, for what a command adds, and for each command."""
+    declared = {command: declarations(command) for command in IN_THE_API}
     groups: dict[str, str] = {}  # the name of a class by its body, so that commands share equal groups
     commands = []
     for command in IN_THE_API:
-        schema = schema_of(COMMANDS[command].load(())[0])
         bases = []
-        for group in schema.groups:
-            flags = {name: flag for name, flag in schema.flags.items() if flag.group == group}
-            body = "".join(f"    {name}: {annotation(flag)}\n" for name, flag in flags.items())
-            bases.append(groups.setdefault(body, f"_{command.title()}{group.title().replace('_', '')}"))
+        for group, lines in declared[command].items():
+            variants = [other[group] for other in declared.values() if group in other]
+            common = [line for line in lines if all(line in variant for variant in variants)]
+            own = [line for line in lines if line not in common]
+            title = group.title().replace("_", "")
+            parts = {f"_{title}": common, f"_{command.title()}{title}": own}
+            bases += [groups.setdefault("".join(part), name) for name, part in parts.items() if part]
         names = textwrap.indent(textwrap.fill(", ".join(bases) + ",", 116), "    ")
         commands.append(f'class {command.title()}Keywords(\n{names}\n):\n    """The flags of ``raft {command}``."""\n')
     classes = [f"class {name}(TypedDict, total=False):\n{body}" for body, name in groups.items()]

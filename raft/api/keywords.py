@@ -12,7 +12,7 @@ Data: TypeAlias = "Text | Iterable[Any]"
 Function: TypeAlias = "Text | Callable[..., Any] | Mapping[str, Any]"
 
 
-class _SftModel(TypedDict, total=False):
+class _Model(TypedDict, total=False):
     model_name_or_path: Text
     dtype: Literal["auto", "bf16", "fp32"]
     template: Literal["auto", "chat", "human_assistant", "raw", "lmflow"]
@@ -22,7 +22,7 @@ class _SftModel(TypedDict, total=False):
     chat_template_kwargs: str | Mapping[str, Any] | None
 
 
-class _SftData(TypedDict, total=False):
+class _Data(TypedDict, total=False):
     dataset_path: Data
     eval_dataset_path: Data | None
     validation_split_percentage: float
@@ -31,8 +31,11 @@ class _SftData(TypedDict, total=False):
     export_steps: int
     check_memory: bool
     max_length: int
-    block_size: int
     overlong: Literal["drop", "truncate"]
+
+
+class _SftData(TypedDict, total=False):
+    block_size: int
     packing: bool
     task: Text | Sequence[Text]
     loss_distribution: Literal["sampling", "model"]
@@ -43,7 +46,7 @@ class _SftData(TypedDict, total=False):
     rope_scaling: Text | None
 
 
-class _SftReading(TypedDict, total=False):
+class _Reading(TypedDict, total=False):
     columns: Text | Sequence[Text]
     invalid_rows: Literal["refuse", "skip"]
     encoding: Text | None
@@ -51,15 +54,17 @@ class _SftReading(TypedDict, total=False):
     prompt_template: Text | None
     reference_columns: Text | Sequence[Text]
     sql_schema: Text | None
+
+
+class _SftReading(TypedDict, total=False):
     system: Text | None
 
 
-class _SftTraining(TypedDict, total=False):
+class _Training(TypedDict, total=False):
     per_device_train_batch_size: int
     gradient_accumulation_steps: int
     num_train_epochs: int
     max_steps: int
-    learning_rate: float
     lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"]
     warmup_ratio: float
     weight_decay: float
@@ -76,7 +81,11 @@ class _SftTraining(TypedDict, total=False):
     micro_batch_tokens: int | None
 
 
-class _SftLora(TypedDict, total=False):
+class _SftTraining(TypedDict, total=False):
+    learning_rate: float
+
+
+class _Lora(TypedDict, total=False):
     use_lora: bool
     lora_r: int
     lora_alpha: float
@@ -89,7 +98,7 @@ class _SftLora(TypedDict, total=False):
     init_lora_weights: Literal["default", "gaussian", "orthogonal", "pissa", "olora"]
 
 
-class _SftRun(TypedDict, total=False):
+class _Run(TypedDict, total=False):
     output_dir: Text | None
     overwrite_output_dir: bool
     resume: Literal["false", "true", "auto"] | bool
@@ -101,26 +110,20 @@ class _SftRun(TypedDict, total=False):
     skip: Literal["best", "checks", "report", "embeddings"] | Sequence[Literal["best", "checks", "report", "embeddings"]]
 
 
-class _SftStopping(TypedDict, total=False):
-    max_minutes: float | None
-    save_every_minutes: float | None
+class _Stopping(TypedDict, total=False):
     early_stopping: Literal["none", "level", "falling", "both"]
     early_stopping_patience: int
     early_stopping_min_gain: float
+
+
+class _SftStopping(TypedDict, total=False):
+    max_minutes: float | None
+    save_every_minutes: float | None
     save_total_limit: int
 
 
 class _RewardData(TypedDict, total=False):
-    dataset_path: Data
-    eval_dataset_path: Data | None
-    validation_split_percentage: float
-    num_rows: int | None
-    save_steps: int
-    export_steps: int
-    check_memory: bool
     share_prompts: bool
-    max_length: int
-    overlong: Literal["drop", "truncate"]
     margin_weight: float
     label_smoothing: float
     centering: float
@@ -130,19 +133,10 @@ class _RewardData(TypedDict, total=False):
 
 
 class _DpoData(TypedDict, total=False):
-    dataset_path: Data
-    eval_dataset_path: Data | None
-    validation_split_percentage: float
-    num_rows: int | None
-    save_steps: int
-    export_steps: int
-    check_memory: bool
     share_prompts: bool
-    max_length: int
-    overlong: Literal["drop", "truncate"]
 
 
-class _DpoLoss(TypedDict, total=False):
+class _Loss(TypedDict, total=False):
     loss_type: Literal["sigmoid", "robust", "hinge", "ipo", "simpo", "orpo"]
     beta: float | None
     label_smoothing: float | None
@@ -151,16 +145,15 @@ class _DpoLoss(TypedDict, total=False):
     reference_free: bool
 
 
-class _DpoKl(TypedDict, total=False):
+class _Kl(TypedDict, total=False):
     kl_num_responses: int
     output_max_length: int
 
 
-class _AlignRaft(TypedDict, total=False):
+class _Raft(TypedDict, total=False):
     dataset_path: Data
     num_raft_iteration: int
     raft_batch_size: int
-    collection_strategy: Literal["top", "local", "random"]
     top_reward_percentage: float | None
     num_samples_per_prompt: int | None
     deduplicate_responses: bool
@@ -178,7 +171,11 @@ class _AlignRaft(TypedDict, total=False):
     loss_distribution: Literal["sampling", "model"]
 
 
-class _AlignAlgorithm(TypedDict, total=False):
+class _AlignRaft(TypedDict, total=False):
+    collection_strategy: Literal["top", "local", "random"]
+
+
+class _Algorithm(TypedDict, total=False):
     algorithm: Text
     updates_per_iteration: int | None
     loss_aggregation: Literal["token", "sequence", "constant"] | None
@@ -192,7 +189,7 @@ class _AlignAlgorithm(TypedDict, total=False):
     kl_budget: float
 
 
-class _AlignDpo(TypedDict, total=False):
+class _Dpo(TypedDict, total=False):
     loss_type: Literal["sigmoid", "robust", "hinge", "ipo", "simpo", "orpo"]
     beta: float | None
     label_smoothing: float | None
@@ -202,17 +199,7 @@ class _AlignDpo(TypedDict, total=False):
     update_reference_every_n_iterations: int
 
 
-class _AlignReading(TypedDict, total=False):
-    columns: Text | Sequence[Text]
-    invalid_rows: Literal["refuse", "skip"]
-    encoding: Text | None
-    data_rules: int
-    prompt_template: Text | None
-    reference_columns: Text | Sequence[Text]
-    sql_schema: Text | None
-
-
-class _AlignSampling(TypedDict, total=False):
+class _Sampling(TypedDict, total=False):
     system: Text | None
     temperature: float
     top_p: float
@@ -226,13 +213,13 @@ class _AlignSampling(TypedDict, total=False):
     inference_batch_size_per_device: int | None
 
 
-class _AlignRounds(TypedDict, total=False):
+class _Rounds(TypedDict, total=False):
     sampling_strategy: Literal["auto", "fixed", "until_correct", "dynamic", "adaptive"]
     max_samples_per_prompt: int | None
     target_quantile: float
 
 
-class _AlignBackend(TypedDict, total=False):
+class _Backend(TypedDict, total=False):
     rollout_backend: Literal["auto", "native", "vllm"]
     sampling_weights: Literal["auto", "whole", "layers"]
     vllm_gpu_memory_utilization: float | None
@@ -243,7 +230,7 @@ class _AlignBackend(TypedDict, total=False):
     vllm_adapter_only: bool
 
 
-class _AlignReward(TypedDict, total=False):
+class _Reward(TypedDict, total=False):
     reward_model_or_path: Text
     reward_model_name_or_path: Text
     reward: Function | Sequence[Function]
@@ -260,7 +247,7 @@ class _AlignReward(TypedDict, total=False):
     reward_requests: int
 
 
-class _AlignDiscard(TypedDict, total=False):
+class _Discard(TypedDict, total=False):
     discard_regex: Text | Sequence[Text]
     discard_shorter_than: int
     discard_unfinished: bool | None
@@ -269,7 +256,7 @@ class _AlignDiscard(TypedDict, total=False):
     discard_wrong: bool | None
 
 
-class _AlignHeldOut(TypedDict, total=False):
+class _HeldOut(TypedDict, total=False):
     eval_dataset_path: Data | None
     validation_split_percentage: float
     num_eval_prompts: int | None
@@ -284,7 +271,7 @@ class _AlignHeldOut(TypedDict, total=False):
     benchmark_rows: int
 
 
-class _AlignMeasuring(TypedDict, total=False):
+class _Measuring(TypedDict, total=False):
     kl_num_responses: int
     perplexity_dataset_path: Data | None
     perplexity_num_texts: int
@@ -294,12 +281,9 @@ class _AlignStopping(TypedDict, total=False):
     best_min_distinct_2: float | None
     best_max_kl: float | None
     best_max_length_ratio: float | None
-    early_stopping: Literal["none", "level", "falling", "both"]
-    early_stopping_patience: int
-    early_stopping_min_gain: float
 
 
-class _AlignReplay(TypedDict, total=False):
+class _Replay(TypedDict, total=False):
     replay_dataset_path: Data | None
     ptx_dataset_path: Data | None
     replay_coef: float
@@ -308,21 +292,21 @@ class _AlignReplay(TypedDict, total=False):
     ptx_mix: Literal["add", "convex"]
 
 
-class _AlignSharing(TypedDict, total=False):
+class _Sharing(TypedDict, total=False):
     share_base_model: bool | None
     offload_reference_model: bool
     offload_reward_model: bool
     check_memory: bool
 
 
-class _AlignDrift(TypedDict, total=False):
+class _Drift(TypedDict, total=False):
     drift_ratio: float
     drift_share: float
     drift_prompts: int
     drift_false_alarms: float
 
 
-class _AlignActing(TypedDict, total=False):
+class _Acting(TypedDict, total=False):
     tools: Function | Sequence[Function]
     environment: Function | Sequence[Function]
     environment_factory: Function | Sequence[Function]
@@ -331,12 +315,12 @@ class _AlignActing(TypedDict, total=False):
     tool_timeout: float
 
 
-class _AlignGuidance(TypedDict, total=False):
+class _Guidance(TypedDict, total=False):
     sampling_system: Text | None
     sampling_examples: Data | None
 
 
-class _AlignPool(TypedDict, total=False):
+class _Pool(TypedDict, total=False):
     candidates: Text | Sequence[Text]
     candidates_per_prompt: int
     teacher_thoughts: bool | None
@@ -345,33 +329,15 @@ class _AlignPool(TypedDict, total=False):
     second_try: Literal["auto", "true", "false"] | bool
 
 
-class _AlignStep(TypedDict, total=False):
+class _Step(TypedDict, total=False):
     target_step: float
 
 
 class _PpoRaft(TypedDict, total=False):
-    dataset_path: Data
-    num_raft_iteration: int
-    raft_batch_size: int
     collection_strategy: Literal["local"]
-    top_reward_percentage: float | None
-    num_samples_per_prompt: int | None
-    deduplicate_responses: bool
-    kl_coefficient: float
-    missing_eos_penalty: float
-    save_every_n_iterations: int | None
-    save_steps: int
-    save_total_limit: int
-    keep_per_prompt: int | str
-    export_every_n_iterations: int
-    save_every_minutes: float | None
-    write_in_background: bool | None
-    skip_solved: Text | None
-    max_minutes: float | None
-    loss_distribution: Literal["sampling", "model"]
 
 
-class _PpoPpo(TypedDict, total=False):
+class _Ppo(TypedDict, total=False):
     gamma: float
     gae_lambda: float
     clip_low: float
@@ -387,7 +353,7 @@ class _PpoPpo(TypedDict, total=False):
     on_kl_limit: Literal["warn", "stop"]
 
 
-class _PpoCritic(TypedDict, total=False):
+class _Critic(TypedDict, total=False):
     critic_init_path: Text | None
     critic_learning_rate: float | None
     critic_weight_decay: float | None
@@ -401,28 +367,10 @@ class _PpoCritic(TypedDict, total=False):
 
 
 class _PpoTraining(TypedDict, total=False):
-    per_device_train_batch_size: int
-    gradient_accumulation_steps: int
-    num_train_epochs: int
-    max_steps: int
     learning_rate: float | None
-    lr_scheduler_type: Literal["linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"]
-    warmup_ratio: float
-    weight_decay: float
-    adam_beta1: float
-    adam_beta2: float
-    adam_epsilon: float
-    max_grad_norm: float
-    nonfinite_steps: Literal["stop", "skip"]
-    max_nonfinite_steps: int
-    deepspeed: Text | None
-    logging_steps: int
-    eval_steps: int
-    export_rounding: Literal["auto", "none"]
-    micro_batch_tokens: int | None
 
 
-class _ProbeProbe(TypedDict, total=False):
+class _Probe(TypedDict, total=False):
     probe_prompts: int | str | None
     probe_samples: int | None
     probe_temperature: float | None
@@ -430,14 +378,14 @@ class _ProbeProbe(TypedDict, total=False):
     json: bool
 
 
-class _EvaluateEvaluate(TypedDict, total=False):
+class _Evaluate(TypedDict, total=False):
     models: Text | Sequence[Text]
     with_initial: bool
     num_rows: int | None
     json: bool
 
 
-class _MergeAdapter(TypedDict, total=False):
+class _Adapter(TypedDict, total=False):
     adapter: Text
     lora_model_path: Text
     lora_path: Text
@@ -445,80 +393,80 @@ class _MergeAdapter(TypedDict, total=False):
     trust_remote_code: bool
 
 
-class _MergeMerged(TypedDict, total=False):
+class _Merged(TypedDict, total=False):
     output_dir: Text
     overwrite_output_dir: bool
     dtype: Literal["bf16", "fp32"]
 
 
-class _ScoreFiles(TypedDict, total=False):
+class _Files(TypedDict, total=False):
     dataset_path: Data
     output_file: Text | None
     output_path: Text | None
     num_rows: int | None
 
 
-class _ScoreCode(TypedDict, total=False):
+class _Code(TypedDict, total=False):
     trust_remote_code: bool
 
 
 class SftKeywords(
-    _SftModel, _SftData, _SftReading, _SftTraining, _SftLora, _SftRun, _SftStopping,
+    _Model, _Data, _SftData, _Reading, _SftReading, _Training, _SftTraining, _Lora, _Run, _Stopping, _SftStopping,
 ):
     """The flags of ``raft sft``."""
 
 
 class RewardKeywords(
-    _SftModel, _RewardData, _SftReading, _SftLora, _SftTraining, _SftRun, _SftStopping,
+    _Model, _Data, _RewardData, _Reading, _SftReading, _Lora, _Training, _SftTraining, _Run, _Stopping, _SftStopping,
 ):
     """The flags of ``raft reward``."""
 
 
 class DpoKeywords(
-    _SftModel, _DpoData, _SftReading, _DpoLoss, _SftLora, _SftTraining, _DpoKl, _SftRun, _SftStopping,
+    _Model, _Data, _DpoData, _Reading, _SftReading, _Loss, _Lora, _Training, _SftTraining, _Kl, _Run, _Stopping,
+    _SftStopping,
 ):
     """The flags of ``raft dpo``."""
 
 
 class AlignKeywords(
-    _SftModel, _AlignRaft, _AlignAlgorithm, _AlignDpo, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend,
-    _AlignReward, _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay,
-    _AlignSharing, _AlignDrift, _SftRun, _AlignActing, _AlignGuidance, _AlignPool, _AlignStep,
+    _Model, _Raft, _AlignRaft, _Algorithm, _Dpo, _Reading, _Sampling, _Rounds, _Backend, _Reward, _Discard, _HeldOut,
+    _Measuring, _Stopping, _AlignStopping, _Lora, _Training, _SftTraining, _Replay, _Sharing, _Drift, _Run, _Acting,
+    _Guidance, _Pool, _Step,
 ):
     """The flags of ``raft align``."""
 
 
 class PpoKeywords(
-    _SftModel, _PpoRaft, _PpoPpo, _PpoCritic, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend, _AlignReward,
-    _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _PpoTraining, _AlignReplay, _AlignSharing,
-    _AlignDrift, _SftRun, _AlignActing,
+    _Model, _Raft, _PpoRaft, _Ppo, _Critic, _Reading, _Sampling, _Rounds, _Backend, _Reward, _Discard, _HeldOut,
+    _Measuring, _Stopping, _AlignStopping, _Lora, _Training, _PpoTraining, _Replay, _Sharing, _Drift, _Run, _Acting,
 ):
     """The flags of ``raft ppo``."""
 
 
 class ProbeKeywords(
-    _ProbeProbe, _SftModel, _AlignRaft, _AlignReading, _AlignSampling, _AlignRounds, _AlignBackend, _AlignReward,
-    _AlignDiscard, _AlignHeldOut, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
-    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool, _AlignStep,
+    _Probe, _Model, _Raft, _AlignRaft, _Reading, _Sampling, _Rounds, _Backend, _Reward, _Discard, _HeldOut, _Measuring,
+    _Stopping, _AlignStopping, _Lora, _Training, _SftTraining, _Replay, _Sharing, _Drift, _Run, _Acting, _Algorithm,
+    _Dpo, _Guidance, _Pool, _Step,
 ):
     """The flags of ``raft probe``."""
 
 
 class EvaluateKeywords(
-    _EvaluateEvaluate, _AlignRaft, _AlignHeldOut, _AlignReward, _SftModel, _AlignReading, _AlignSampling, _AlignRounds,
-    _AlignBackend, _AlignDiscard, _AlignMeasuring, _AlignStopping, _SftLora, _SftTraining, _AlignReplay, _AlignSharing,
-    _AlignDrift, _SftRun, _AlignActing, _AlignAlgorithm, _AlignDpo, _AlignGuidance, _AlignPool, _AlignStep,
+    _Evaluate, _Raft, _AlignRaft, _HeldOut, _Reward, _Model, _Reading, _Sampling, _Rounds, _Backend, _Discard,
+    _Measuring, _Stopping, _AlignStopping, _Lora, _Training, _SftTraining, _Replay, _Sharing, _Drift, _Run, _Acting,
+    _Algorithm, _Dpo, _Guidance, _Pool, _Step,
 ):
     """The flags of ``raft evaluate``."""
 
 
 class MergeKeywords(
-    _MergeAdapter, _MergeMerged,
+    _Adapter, _Merged,
 ):
     """The flags of ``raft merge``."""
 
 
 class ScoreKeywords(
-    _ScoreFiles, _SftReading, _AlignReward, _ScoreCode,
+    _Files, _Reading, _SftReading, _Reward, _Code,
 ):
     """The flags of ``raft score``."""
