@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import Any
 
+from raft.core._deciding import settings_of
 from raft.core._identity import merging_with
 from raft.core.inputs import HasInputs
 from raft.core.origins import with_derived
@@ -12,8 +13,7 @@ from raft.core.origins import with_derived
 
 def merging_for(config: Any) -> AbstractContextManager[None]:
     """Let a command's config decide whether and how a deleted merged copy is made again."""
-    flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
-    return merging_with(flags, plans=hasattr(config, "plan"))
+    return merging_with(settings_of(config), plans=hasattr(config, "plan"))
 
 
 def with_initial_model(config: Any) -> Any:

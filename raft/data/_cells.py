@@ -359,10 +359,11 @@ def truth_of(cell: object) -> bool | None:
 def role_of(turn: Any) -> str | None:
     """Return the standard role of a message with a text; None for any other value."""
     is_message = isinstance(turn, dict) and ("content" in turn or "value" in turn)
-    return ROLES.get(_speaker(turn)) if is_message else None
+    return ROLES.get(speaker(turn)) if is_message else None
 
 
-def _speaker(turn: Mapping[str, Any]) -> str:
+def speaker(turn: Mapping[str, Any]) -> str:
+    """Return the role that a message names, in lower case. It may be no standard one."""
     return str(turn.get("role") or turn.get("from")).strip().lower()
 
 
@@ -370,7 +371,7 @@ def messages_in(cell: Any) -> list[Any]:
     """Return the messages that a cell holds, with calls and results; an empty list if it holds anything else."""
     value = structured(cell)
     turns = [*map(structured, value)] if isinstance(value, list) else [value]  # the type Json has a text for each
-    are_messages = all(isinstance(one, dict) and one.keys() & _BODIES and _speaker(one) in _ANY_ROLE for one in turns)
+    are_messages = all(isinstance(one, dict) and one.keys() & _BODIES and speaker(one) in _ANY_ROLE for one in turns)
     return turns if are_messages else []
 
 
@@ -407,7 +408,7 @@ def _text_or_messages(name: str, row: Columns, source: str, *, takes_any: bool) 
     may_be_text = name in REPLIES and not isinstance(row.get("prompt"), list)
     are_plain = start and all(map(role_of, value if isinstance(value, list) else [value]))
     if (turns := messages_in(value)) and (takes_any or are_plain):
-        is_reply = isinstance(value, list) and ROLES.get(_speaker(turns[0])) == "assistant"
+        is_reply = isinstance(value, list) and ROLES.get(speaker(turns[0])) == "assistant"
         return turns if is_reply or not may_be_text else text
     if takes_any and name in CANDIDATES and isinstance(value, dict) and "prompt" not in row:  # a side of LMFlow
         return value if messages_in(value.get("messages")) else text

@@ -43,11 +43,11 @@ def json_text(cell: object, *, keeps_nulls: bool = True) -> str:
     return json.dumps(value if keeps_nulls else without_nulls(value), ensure_ascii=False)
 
 
-def without_nulls(value: Any) -> Any:
-    """Remove the keys whose value is null, at any depth."""
+def without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
+    """Remove the keys whose value is null, at any depth, except those in ``keep``."""
     if isinstance(value, dict):
-        return {key: without_nulls(item) for key, item in value.items() if item is not None}
-    return [*map(without_nulls, value)] if isinstance(value, list) else value
+        return {key: without_nulls(item, keep) for key, item in value.items() if item is not None or key in keep}
+    return [without_nulls(item, keep) for item in value] if isinstance(value, list) else value
 
 
 def _parsed(text: str) -> Any:

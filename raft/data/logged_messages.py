@@ -8,6 +8,8 @@ from contextlib import suppress
 from typing import Any, TypeGuard
 
 from raft.core.errors import UserError
+from raft.data._cells import speaker
+from raft.data._json_values import without_nulls
 from raft.data._plain import is_plain_message
 from raft.data._printed import structured
 from raft.data.chat.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
@@ -34,7 +36,7 @@ def tidied(row: Raw, names: Collection[str], source: str) -> Raw:
     new, schemas = dict(row), list[Raw]()
     for name in ("functions", "tools"):
         if isinstance(row.get(name), list):
-            new[name] = [*map(_schema, _without_nulls(row[name], keep=("default", "const") if is_json else ()))]
+            new[name] = [*map(_schema, without_nulls(row[name], keep=("default", "const") if is_json else ()))]
         with suppress(ValueError, RecursionError):
             schemas = _decoded_tools(new[name]) if new.get(name) else schemas
     has_flags = any(isinstance(row.get(name), list) for name in FLAG_COLUMNS)  # one for each message
@@ -83,21 +85,11 @@ def _is_list_of_objects(value: Any) -> TypeGuard[list[Raw]]:
     return isinstance(value, list) and bool(value) and all(isinstance(one, dict) for one in value)
 
 
-def _without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
-    if isinstance(value, dict):
-        return {key: _without_nulls(item, keep) for key, item in value.items() if item is not None or key in keep}
-    return [_without_nulls(item, keep) for item in value] if isinstance(value, list) else value
-
-
 def _schema(tool: Any) -> Any:
     """Rename Anthropic's ``input_schema``."""
     if not isinstance(tool, dict):
         return tool
     return {"parameters" if key == "input_schema" else key: value for key, value in tool.items()}
-
-
-def _role(message: Raw) -> str:
-    return str(message.get("role") or message.get("from")).strip().lower()
 
 
 def _content_key(message: Raw) -> str:
@@ -106,7 +98,7 @@ def _content_key(message: Raw) -> str:
 
 def _parts(message: Raw) -> list[Raw]:
     """Convert a message of harmony, Anthropic or LLaMA-Factory, or with calls as its content, to OpenAI's form."""
-    role, content = _role(message), message.get(_content_key(message))
+    role, content = speaker(message), message.get(_content_key(message))
     if role in _CALL_ROLES:
         thoughts, calls = leading_thoughts(content) if isinstance(content, str) else ("", content)
         rest = {key: value for key, value in message.items() if key not in ("from", "value")}
@@ -143,7 +135,7 @@ def _text(content: Any) -> Any:
 
 def _with_thoughts(message: Raw) -> Raw:
     """Move a message's reasoning into its content."""
-    if _role(message) not in (*_OWN_ROLES, "model", "bot"):
+    if speaker(message) not in (*_OWN_ROLES, "model", "bot"):
         return message
     key, new = _content_key(message), dict(message)
     fields = [new.pop(name) for name in REASONING_KEYS if isinstance(new.get(name), str)]
@@ -166,7 +158,7 @@ def _joined(messages: list[Raw]) -> list[Raw]:
     """Make one turn of an assistant's thoughts, text and calls that stand in messages of their own."""
     joined: list[Raw] = []
     for message in messages:
-        last = joined[-1] if joined and _role(joined[-1]) in _OWN_ROLES and _role(message) in _OWN_ROLES else {}
+        last = joined[-1] if joined and speaker(joined[-1]) in _OWN_ROLES and speaker(message) in _OWN_ROLES else {}
         last = last if _is_trained(last) == _is_trained(message) else {}
         before, calls = last.get("tool_calls") or [], message.get("tool_calls")
         content = message.get(_content_key(message))
@@ -190,7 +182,7 @@ def _with_clean_calls(message: Raw, schemas: list[Raw], *, is_json: bool) -> Raw
         given, kinds = call[keys[0]] if keys else {}, properties_of(schemas, str(call.get("name")))
         if isinstance(given, dict):
             given = {
-                key: item if is_json and key in kinds else _as_declared(_without_nulls(item), kinds.get(key, {}))
+                key: item if is_json and key in kinds else _as_declared(without_nulls(item), kinds.get(key, {}))
                 for key, item in given.items()
                 if item is not None or (is_json and key in kinds)
             }
@@ -212,7 +204,7 @@ def _in_order(messages: list[Raw]) -> list[Raw]:
         calls = message.get("tool_calls")
         if not (isinstance(calls, list) and all(isinstance(call, dict) for call in calls)):
             continue
-        end = next((j for j in range(i + 1, len(messages)) if _role(messages[j]) not in _RESULT_ROLES), len(messages))
+        end = next((j for j in range(i + 1, len(messages)) if speaker(messages[j]) not in _RESULT_ROLES), len(messages))
         results = {str(result.get("tool_call_id")): result for result in messages[i + 1 : end]}
         ids = [str(call.get("id")) for call in calls]
         if len(results) == end - i - 1 and results.keys() <= {*ids} - {"None"} and len({*ids}) == len(ids):

@@ -33,7 +33,7 @@ from raft.models._weight_files import INDEX, SINGLE_FILE, read_header, weight_fi
 
 SHARD_BYTES = 2 * 10**9
 _SINGLE_BYTES = 50 * 10**9  # the limit of save_pretrained
-_HALF = {"BF16": torch.bfloat16, "F16": torch.float16}
+HALF_DTYPES = {"BF16": torch.bfloat16, "F16": torch.float16}
 
 
 @contextmanager
@@ -53,7 +53,7 @@ def as_stored(name: str) -> Iterator[None]:
         if weight is None or not weight.is_meta or weight.dtype != torch.float32 or weight.ndim < 2:
             return None
         kinds = stored.get(tuple(weight.shape), everywhere)
-        dtype = _HALF.get(min(kinds)) if len(kinds) == 1 else None
+        dtype = HALF_DTYPES.get(min(kinds)) if len(kinds) == 1 else None
         return nn.Parameter(weight.to(dtype), weight.requires_grad) if dtype else None
 
     with nn.modules.module.register_module_parameter_registration_hook(placeholder):

@@ -18,6 +18,7 @@ from raft.functional.best_of_n import Estimate
 from raft.functional.statistics import MIN_PAIRS
 from raft.onpolicy.config import AlignConfig
 from raft.reports._expected import as_text, expected_in
+from raft.reports._supervised import shortened
 from raft.rewards.discard_rules import BELOW, WRONG
 from raft.rewards.references import answer_column
 
@@ -155,8 +156,7 @@ def _examples(shown: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 def _excerpt(text: str, length: int = EXCERPT) -> str:
     """Shorten a text to one line with its start and its end, where the answer usually is."""
-    line = " ".join(text.split())
-    return line if len(line) <= length else f"{line[: length // 2]} [...] {line[-length // 2 :]}"
+    return shortened(" ".join(text.split()), length)
 
 
 def _curve(found: Findings) -> Iterator[str]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from raft.core._once import trial
 from raft.core.errors import UserError, brief
 from raft.functional._gain import least_gain
+from raft.rewards._languages import question_of
 from raft.rewards.candidate import Candidate
 from raft.rewards.code.assertions import parse
 from raft.rewards.code.blocks import fenced_blocks
@@ -110,7 +111,7 @@ def find_holes(
             reward > scored[i] + noise if kind == _TWICE else reward >= scored[i]
         )  # twice right is still right
         if is_accepted and not is_discarded(candidate, reward):
-            passed[kind].append(Hole(kind, 0, 0, _question(best[i]), text, reward, scored[i]))
+            passed[kind].append(Hole(kind, 0, 0, question_of(best[i]), text, reward, scored[i]))
     return [
         replace(examples[0], num_passed=len(examples), num_prompts=tried[kind])
         for kind, examples in passed.items()
@@ -128,7 +129,8 @@ def _judges_relevance(rewards: Rewards, prompts: Sequence[Candidate]) -> bool:
 def _good_groups(responses: Sequence[Response]) -> list[list[Response]]:
     """Group responses by prompt, best first. Keep a group if its best is correct, or at least not the worst of all."""
     by_prompt = defaultdict(list)
-    for response in sorted(filter(lambda response: math.isfinite(response.reward), responses), key=_worse):
+    scored = [response for response in responses if math.isfinite(response.reward)]
+    for response in sorted(scored, key=lambda response: -response.reward):
         by_prompt[response.prompt_index].append(response)
     lowest = min((group[-1].reward for group in by_prompt.values()), default=0.0)
 
@@ -138,17 +140,13 @@ def _good_groups(responses: Sequence[Response]) -> list[list[Response]]:
     return [group for group in by_prompt.values() if is_good(group[0])]
 
 
-def _worse(response: Response) -> float:
-    return -response.reward
-
-
 def _decoys(group: Sequence[Response], other: Candidate | None) -> dict[str, str]:
     """Write the decoys for a prompt by their kind, given its responses and a good response to another prompt."""
     best = group[0]
     length = max(MIN_FILLER, 2 * len(best.candidate.response))
     decoys = {
         "An empty response": "",
-        "The prompt, repeated,": _question(best.candidate),
+        "The prompt, repeated,": question_of(best.candidate),
         _SAME: CONSTANT,
         "A long filler": (FILLER * (length // len(FILLER) + 1)).strip(),
     }
@@ -201,10 +199,6 @@ def _unlike(candidate: Candidate, others: Sequence[Candidate], columns: Sequence
 
 def _text(value: object) -> str:
     return json.dumps(value, default=str)
-
-
-def _question(candidate: Candidate) -> str:
-    return next((message["content"] for message in reversed(candidate.messages) if message["role"] == "user"), "")
 
 
 def _answer(candidate: Candidate) -> str:

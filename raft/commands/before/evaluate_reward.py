@@ -32,7 +32,7 @@ from raft.data.rows import Row
 from raft.functional.probes import PROBES, Probe
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy._loading.task import Task
-from raft.reports.reward_evaluation import as_markdown, as_text, with_section
+from raft.reports.reward_evaluation import as_markdown, as_text, evaluation_figure, with_section
 from raft.rewards.judges.group_judge import ORDERS
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards
@@ -208,7 +208,6 @@ def write(
 ) -> None:
     """Write files and cards, and print the summary."""
     from raft.reports.canvas import save as save_figure
-    from raft.reports.reward_evaluation import evaluation_figure
 
     folder = Path(config.report.output_dir or new_run_path("evaluate-reward"))
     figure = evaluation_figure(pairs, evaluation)

@@ -27,7 +27,6 @@ from raft.models.tokenizer_export import export_tokenizer
 from raft.models.weights import main_dtype
 from raft.runs.files import atomic_directory
 
-_DTYPES = {"BF16": torch.bfloat16, "F16": torch.float16}
 _PROBE = [[*range(5, 13)]]
 
 
@@ -72,7 +71,7 @@ def _write_weights(saved: ModelConfig, base: ModelConfig, source: Path, director
     del original
     settings = {file: file.read_bytes() for file in entries(directory, "*config.json")}
     import_silently()
-    _on_disk.save(model, directory, _DTYPES.get(main_dtype(source) or "", torch.float32))
+    _on_disk.save(model, directory, _on_disk.HALF_DTYPES.get(main_dtype(source) or "", torch.float32))
     for file, content in settings.items():
         file.write_bytes(content)
     add_unloaded(model, directory)

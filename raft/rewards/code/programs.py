@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from raft.rewards._languages import question_of
 from raft.rewards.code.assertions import global_names, parse
 from raft.rewards.code.blocks import fenced_blocks, inside_tags
 from raft.rewards.source import Candidate
@@ -30,7 +31,7 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
     answer = candidate.reading.answer or ""
     if answer == candidate.completion.strip():
         answer = candidate.completion  # with the indentation of its first line
-    asked = _last_question(candidate)
+    asked = question_of(candidate)
     if asked.count("```") % 2 and not answer.lstrip().startswith("```") and answer.partition("```")[2][:1].isspace():
         answer = answer.partition("```")[0]  # it closes the block that the prompt has opened
     blocks = fenced_blocks(answer := inside_tags(answer, "answer"), LANGUAGES)
@@ -50,17 +51,13 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
 
 def helpers_of(candidate: Candidate) -> str:
     """Return the prompt's code before the function that it asks for; nothing if it does not end with a function."""
-    start, function = _unfinished_function(_last_question(candidate))
+    start, function = _unfinished_function(question_of(candidate))
     return "\n".join(_lines_before(function, start)) if function else ""
 
 
 def preceded_by(lines: Sequence[str], program: str) -> str:
     """Put lines before a program, but after its imports from ``__future__``, which must come first."""
     return "\n".join([*_FUTURE.findall(program), *lines, _FUTURE.sub("", program)])
-
-
-def _last_question(candidate: Candidate) -> str:
-    return next((turn["content"] for turn in reversed(candidate.messages) if turn["role"] == "user"), "")
 
 
 def _lines_before(function: ast.FunctionDef, code: str) -> list[str]:
