@@ -38,7 +38,6 @@ def template_settings_argument() -> Any:
 
 
 def check_memory_argument() -> Any:
-    """Declare ``--check_memory``."""
     return argument(True, "If training does not fit in memory, refuse to start; on CPUs, warn.", on_resume="free")
 
 

@@ -108,7 +108,6 @@ def were_seen(prompts: Sequence[Sequence[Message]], template: PromptTemplate | N
 
 
 def union(*parts: Digests) -> Digests:
-    """Join digests."""
     return np.unique(np.concatenate([NOTHING, *parts]))
 
 

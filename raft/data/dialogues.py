@@ -61,7 +61,6 @@ def describe_value(value: object) -> str:
 
 
 def raise_field_error(source: str, field: str, found: str, expected: str) -> NoReturn:
-    """Raise the error for an invalid field."""
     raise UserError(f'{source}: field "{field}": found {found}, expected {expected}')
 
 

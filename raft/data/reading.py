@@ -88,7 +88,6 @@ class ReadingConfig:
 
     @property
     def template(self) -> PromptTemplate | None:
-        """The parsed ``prompt_template``."""
         return None if self.prompt_template is None else parse_template(self.prompt_template)
 
     @property

@@ -60,7 +60,6 @@ class _Call:
     streams: bool = False
 
     def prompt(self, number: int) -> Prompt:
-        """Return the prompt of an episode."""
         return self.prompts[number // self.k]
 
     def report(self, number: int, record: Record) -> None:

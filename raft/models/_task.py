@@ -94,7 +94,6 @@ class ModelTask:
 
     @property
     def template(self) -> PromptTemplate | None:
-        """The parsed ``prompt_template``."""
         return parse_template(self.prompt_template) if self.prompt_template else None
 
     @property

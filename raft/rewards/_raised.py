@@ -13,7 +13,6 @@ _CODE = "raised"
 
 
 def raised(error: BaseException, detail: str) -> NoScore:
-    """Describe the exception."""
     return NoScore(f"{_CODE} {type(error).__name__}", detail)
 
 

@@ -126,7 +126,6 @@ class RewardConfig:
         return self.reward_weights or [1.0] * len(self.specs())
 
     def combination(self) -> Combination:
-        """The parsed ``reward_combination``."""
         return parse_combination(self.reward_combination, [spec.name for spec in self.specs()])
 
     def normalizations(self) -> list[Normalization]:

@@ -66,7 +66,6 @@ class StoredRow:
         return key in self.row and isinstance(self.row[key], types)
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Return the value of a key, or the default."""
         return self.row[key] if self.has(key) else default
 
     def require(self, keys: Collection[str]) -> None:

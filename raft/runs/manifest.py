@@ -27,7 +27,6 @@ class HashedFile:
         self._file, self._digest, self.flush = file, xxhash.xxh3_64(), file.flush
 
     def write(self, data: bytes) -> int:
-        """Append bytes."""
         self._digest.update(data)
         return self._file.write(data)
 

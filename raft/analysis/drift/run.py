@@ -78,5 +78,4 @@ def drift_summary(run: Path, num_iterations: int) -> dict[str, Any]:
 
 
 def samples_file(run: Path, iteration: int) -> Path:
-    """Path of an iteration's samples."""
     return run / f"iterations/{iteration:04d}/samples.jsonl"

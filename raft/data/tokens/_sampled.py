@@ -82,7 +82,6 @@ def fitted_as_sampled(rows: Sequence[TokenRow], records: Sequence[SampledWith | 
 
 
 def loss_distribution_argument() -> Literal["sampling", "model"]:
-    """Declare ``--loss_distribution``."""
     declared: Literal["sampling", "model"] = argument(
         "sampling",
         "How the loss of RAFT and SFT fits a model's own samples. sampling: with the temperature, top-p and top-k that "

@@ -88,7 +88,6 @@ class Measured:
 
     @cached_property
     def measures(self) -> list[Measure]:
-        """The comparison."""
         return [*compare(self.pairs, self.sources, self.group_by), *distances(*self.metrics)]
 
     def get(self, key: str, part: str | None = None) -> Measure:

@@ -33,7 +33,6 @@ class FunctionKind(Kind):
 
     @cached_property
     def function(self) -> Callable[..., Any]:
-        """The imported function."""
         return load_function(self.spec.target, self.spec.flag)
 
     @cached_property

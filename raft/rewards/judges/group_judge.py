@@ -62,7 +62,6 @@ class GroupJudge(Judge):
     def score(
         self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
     ) -> list[float | NoScore]:
-        """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
         return self._score(candidates, partial(self._rank_all, name=name, progress=progress))
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:

@@ -85,7 +85,6 @@ class LlamaFactorySource(RemoteSource):
         self.score_batch([Candidate.of_text("Hi", question="Hello")])
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
-        """Score one batch in one request; raise UserError if that fails."""
         with self._rendering:
             rows = [encode_scored(self.template, one.messages, one.continuation)[0] for one in batch]
             texts = [self.template.tokenizer.decode(row) for row in rows]

@@ -52,7 +52,6 @@ class NativeBackend(Backend):
 
     @contextmanager
     def sampling_from(self, policy: AbstractContextManager[Any]) -> Iterator[None]:
-        """See :class:`Backend`."""
         with (
             policy as model,
             merged_copies(model, kept=self._kept) if self._merges else nullcontext(),
@@ -102,13 +101,11 @@ class NativeBackend(Backend):
         self.max_rows = half_after_oom(num_rows, "responses")
 
     def streams(self) -> bool:
-        """See :class:`Backend`."""
         if self._streams is None:
             self._streams = takes_slots(self._model)
         return self._streams
 
     def _streams_up_to(self, length: int) -> bool:
-        """See :class:`Backend`."""
         config = self._model.config
         if has_full_attention(config) or not has_full_attention(config, length):
             return self.streams()
@@ -117,7 +114,6 @@ class NativeBackend(Backend):
         return self._streams_in_window
 
     def has_slots_for_episodes(self) -> bool:
-        """See :class:`Backend`."""
         return self.streams()
 
     def stream(

@@ -195,7 +195,6 @@ class _SharingSlots(Slots):
         self._prompts.keep({*self._owners})
 
     def advance(self, tokens: Sequence[int], positions: Sequence[int]) -> torch.Tensor:
-        """See :class:`Slots`."""
         columns = [max(0, position - length) for position, length in zip(positions, self._prompt_lengths, strict=True)]
         return super().advance(tokens, columns)
 

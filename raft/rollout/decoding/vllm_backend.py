@@ -159,7 +159,6 @@ class VllmBackend(Backend):
         return responses
 
     def streams(self) -> bool:
-        """See :class:`raft.rollout.decoding.backend.Streaming`."""
         return True
 
     def stream(

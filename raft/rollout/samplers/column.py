@@ -32,7 +32,6 @@ class Column(Sampler):
         self.features = options.features
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
-        """See :meth:`Sampler.sample`."""
         if isinstance(draw, TurnDraw):  # a user's class gets its turns through sample, and may pass them on
             return self.next_turn(prompts, params, draw)
         written = []

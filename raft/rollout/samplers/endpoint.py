@@ -124,7 +124,6 @@ class Endpoint(Sampler):
         return self._samples(answered, prompts, draw)
 
     def next_turn(self, conversations: Sequence[Prompt], params: SamplingParams, draw: TurnDraw) -> list[Sample]:
-        """See :meth:`Sampler.next_turn`."""
         keys = [draw.key(index) for index in range(len(conversations))]
         requests = self._requests(conversations, 1, params, keys)
         with ThreadPoolExecutor(self.num_threads) as pool:

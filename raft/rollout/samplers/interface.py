@@ -76,7 +76,6 @@ class TurnDraw(Draw):
     on_text: Callable[[str], None] | None = None
 
     def key(self, number: int) -> Sequence[int]:
-        """See :meth:`Draw.key`."""
         return list(self.keys[number])
 
 

@@ -87,7 +87,6 @@ class ModelSampler(Sampler):
         self._running: Running | None = None
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
-        """See :meth:`Sampler.sample`."""
         if isinstance(draw, TurnDraw):  # a user's class gets its turns through sample, and may pass them on
             return self.next_turn(prompts, params, draw)
         tokenizer = self.template.tokenizer
@@ -122,7 +121,6 @@ class ModelSampler(Sampler):
         return with_calls_read(sample, self.template)
 
     def next_turn(self, conversations: Sequence[Prompt], params: SamplingParams, draw: TurnDraw) -> list[Sample]:
-        """See :meth:`Sampler.next_turn`."""
         tokenizer = self.template.tokenizer
         params = params.for_model(tokenizer)
         contexts, rows = _distinct_contexts(conversations)
@@ -154,7 +152,6 @@ class ModelSampler(Sampler):
 
     @property
     def language_model(self) -> Any:
-        """See :attr:`Sampler.language_model`."""
         if self._running is None:
             return None
         return self._running.backend.model

@@ -28,7 +28,6 @@ class OwnSampler(TextSampler):
         self.identity = digest_of_code(source_code(text)) or text
 
     def write(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Written]:
-        """See :meth:`TextSampler.write`."""
         num_prompts = len(prompts)  # the user's code may change the list
         samples = call_own_code(self.flag, self.instance.sample, prompts, k, params, draw)
         if not isinstance(samples, list | tuple):

@@ -61,7 +61,6 @@ class LaterTurn(SamplingParams):
         return cls(**vars(replace(params, min_tokens=0)))
 
     def limit(self, random_key: Sequence[int]) -> int:
-        """See :meth:`SamplingParams.limit`."""
         return random_key[-1]
 
 

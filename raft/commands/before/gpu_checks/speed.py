@@ -53,7 +53,6 @@ class Workload:
         return SamplingParams(max_tokens=self.response_length, min_tokens=self.response_length)
 
     def prompts(self, count: int) -> list[list[int]]:
-        """Draw prompts."""
         return [random_tokens(self.prompt_length, seed, self.shape.vocab_size) for seed in range(count)]
 
     def row(self) -> TokenRow:
