@@ -91,6 +91,7 @@ class Since(Enum):
     FIXED_BUDGET = 9, "the anchor's budget follows the lengths of the initial model, and not each response's own"
     PATIENT_SEARCH = 11, "a first step within the limit does not end the search for a rate, which an anchor caps"
     COMMON_TEXT = 11, "the second try compares prompts without their common text, whose words still count elsewhere"
+    UNLIKE_PROMPTS = 11, "a run has the second try even if its prompts hardly resemble each other"
     NAMED_ENDPOINTS = 11, "an endpoint is named after its model, and not after the value of its last option"
     WRITTEN_FIRST = 11, "a correct response that the user has written ranks above the samples, also as an example"
     DECLARED_ALGORITHMS = 11, "RAFT under another name has the second try"

@@ -116,14 +116,6 @@ def _numbered(items: Iterable[T]) -> list[tuple[T, int]]:
     return numbered
 
 
-def typical_resemblance(texts: Sequence[Words]) -> float:
-    """Return the median resemblance of a text to its nearest other one. Each text must occur only once."""
-    if len(texts) < 2:
-        return 0.0
-    index = WordIndex(texts)
-    return float(np.median([np.sort(index.resemblances(words))[-2] for words in texts]))  # the last is the text itself
-
-
 class WordIndex:
     """An inverted index of texts. A lookup reads only the lists of its own words."""
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import median
 
 from raft.core.versions import Since
-from raft.functional._resemblance import CommonText, Wording, boilerplate, distinct_words
+from raft.functional._resemblance import CommonText, WordIndex, Wording, boilerplate, distinct_words
 from raft.models.movement import record_of, rounding_kl
 from raft.onpolicy._collecting.collector import Collector
 from raft.onpolicy._collecting.rounds import NO_SIGNAL
+from raft.onpolicy._collecting.second_try import SecondTry
+from raft.onpolicy._collecting.solutions import setting_of, text_in
 from raft.onpolicy._measuring.metrics import MAX_CHARACTERS
 from raft.onpolicy._settings.algorithm_config import UNTIL_CORRECT, RoundsConfig
 from raft.onpolicy._settings.refusals import (
@@ -25,6 +28,7 @@ from raft.onpolicy._training.schedule import Schedule
 from raft.onpolicy._training.step_size import StepSize
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Phase, Phases, Plan, parts_of
+from raft.rewards.rewards import Rewards
 from raft.rollout.samples import Sample
 
 
@@ -56,6 +60,7 @@ class Parts:
     records_learned: bool = True
     common: type[CommonText] = CommonText
     tries_again: Callable[[str], bool] = field(default=lambda name: True)
+    second_try: type[SecondTry] = SecondTry
 
 
 def _spaces_evaluations() -> bool:
@@ -83,6 +88,7 @@ def parts() -> Parts:
         records_learned=Since.DECLARED_REWARDS.applies(),
         common=CommonText if Since.COMMON_TEXT.applies() else _Format10CommonText,
         tries_again=lambda name: Since.DECLARED_ALGORITHMS.applies() or name.split(",")[0] == "raft",
+        second_try=SecondTry if Since.UNLIKE_PROMPTS.applies() else _Format10SecondTry,
     )
     if Since.BOUNDED_DIVERSITY.applies():
         return latest
@@ -145,6 +151,22 @@ class _Format10CommonText(CommonText):
 
     def wording(self, text: str) -> Wording:
         return Wording(distinct_words(text) - self._ignored)
+
+
+class _Format10SecondTry(SecondTry):
+    """Is off unless a typical prompt shares half of its words with another that has its system message and tools."""
+
+    def reason_against(self, rewards: Rewards) -> str | None:
+        if (reason := super().reason_against(rewards)) or self._is_forced:
+            return reason
+        texts = [
+            frozenset(f"{setting_of(prompt)} {word}" for word in self._common.wording(text_in(prompt.messages)).own)
+            for prompt in self._compared
+        ]
+        index = WordIndex(texts)
+        if len(texts) > 1 and median(sorted(index.resemblances(words))[-2] for words in texts) >= 0.5:
+            return None
+        return "this run began with 1.4.0, which had none for prompts that are unlike each other"
 
 
 class _Format10Search(RateSearch):

@@ -14,7 +14,7 @@ _RELEASES = ("0.1.0", "0.2.0", "0.3.0.dev0", "0.3.0.dev0", "0.3.0", "1.0.0", "1.
 _ALL, _SAMPLING = "sft reward dpo align ppo", "align ppo"
 CORRECTIONS = (  # the subject, the commands that it concerns, and its rules
     ("the search for a learning rate", "align", "PATIENT_SEARCH"),
-    ("the examples of a second try", "align", "COMMON_TEXT DECLARED_ALGORITHMS"),
+    ("the second try", "align", "COMMON_TEXT UNLIKE_PROMPTS DECLARED_ALGORITHMS"),
     ("the rank of written responses", "align", "WRITTEN_FIRST"),
     ("the names of endpoints", _SAMPLING, "NAMED_ENDPOINTS"),
     ("reference calls, and tools in templates without them", _ALL, "REFERENCE_CALLS SERVED_CALLS"),

@@ -175,16 +175,6 @@ def test_a_few_solved_prompts_pay_only_if_little_else_teaches(command, num_mixed
     assert counts("few") == expected
 
 
-def test_prompts_that_are_unlike_each_other_get_none_unless_it_is_forced(command, capsys):
-    names = [a + b for a in "abcdef" for b in "ghij"]
-    rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
-    write_jsonl(Path("rows.jsonl"), rows)
-    assert cli.main(command("auto", f"{SMALL} --num_raft_iteration 1", "never")) == 0
-    assert "because the prompts are too different to be examples for each other" in reason(capsys)
-    assert cli.main(command("forced", f"{SMALL} --num_raft_iteration 1 --second_try true", "never")) == 0
-    assert (counts("auto"), counts("forced")) == ([0], [12])
-
-
 @pytest.mark.parametrize(
     ("flags", "change", "expected"),
     [
@@ -192,10 +182,9 @@ def test_prompts_that_are_unlike_each_other_get_none_unless_it_is_forced(command
         ("--collection_strategy top", {}, ", because it does not work with --collection_strategy top"),
         ("--second_try true", {"system": "{prompt}"}, ", because no two prompts have the same system message"),
         ("", {"system": "{kind}"}, " in iteration 1, because no other solved prompt has the same system message"),
-        ("", {"prompt": "What is {prompt_id} + 1?"}, ", because the prompts differ in little but their numbers"),
         ("--candidates mine.jsonl", {"prompt": "zq " * 100 + "{prompt}"}, " in iteration 1, because no example fits"),
     ],
-    ids=["off", "another flag", "a system message each", "none of its system message", "only numbers", "too long"],
+    ids=["off", "another flag", "a system message each", "none of its system message", "too long"],
 )
 def test_a_run_without_one_says_why_once(command, flags, change, expected, capsys):
     rows = read_jsonl(Path("rows.jsonl"))[:12]
@@ -302,6 +291,19 @@ def test_a_run_of_1_4_keeps_its_choice_of_examples(taught):
     as_of_1_4("old")
     assert cli.main(taught("old", "earlier turn", f"{flags} --num_raft_iteration 2 --resume")) == 0
     assert sum(of_same_kind("old", 2)) == 2, "all words are ignored, so the latest solution is the nearest"
+
+
+@pytest.mark.parametrize(("is_old", "expected"), [(False, [12, 12]), (True, [12, 0])])
+def test_unlike_prompts_get_one_except_in_a_run_of_1_4(command, is_old, expected):
+    names = [a + b for a in "abcdef" for b in "ghij"]
+    rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
+    write_jsonl(Path("rows.jsonl"), rows)
+    flags = f"{SMALL} --save_every_n_iterations 1"
+    assert cli.main(command("run", f"{flags} --num_raft_iteration 1", "never")) == 0
+    if is_old:
+        as_of_1_4("run")
+    assert cli.main(command("run", f"{flags} --num_raft_iteration 2 --resume", "never")) == 0
+    assert counts("run") == expected
 
 
 def test_a_written_response_is_not_displaced(command, rollouts, talkative_model):

@@ -3,10 +3,8 @@
 RAFT strengthens only what the model already does now and then. Worked examples let it solve a new kind of prompt, and
 training on the plain prompt then teaches it to do so without them.
 
-Examples make prompts long, and help only where prompts resemble each other. So with ``--second_try auto``:
-
-* a run has it only if most of its training prompts resemble another one;
-* the run pauses it while the same work would find far more to learn from among new prompts.
+Examples make prompts long, and do not help on every task. So with ``--second_try auto``, the run pauses it while the
+same work would find far more to learn from among new prompts.
 
 The state changes only after an iteration's training, so a run that resumes inside an iteration repeats its choices.
 """
@@ -25,7 +23,7 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message, assistant
 from raft.data.split import spread
-from raft.functional._resemblance import CommonText, Words, typical_resemblance
+from raft.functional._resemblance import CommonText
 from raft.onpolicy._collecting.solutions import (
     MAX_EXAMPLE_TOKENS,
     Solution,
@@ -46,8 +44,7 @@ from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import POLICY, Sample
 
 _SOLUTIONS, _RECORD = "solutions", "second_try"  # the keys in the run's progress
-_NUM_COMPARED = 1000  # training prompts, which show how much the prompts of a task resemble each other
-_ALIKE = 0.5  # the resemblance that a typical prompt needs to its nearest other one
+_NUM_COMPARED = 1000  # training prompts, which show what the prompts of a task have in common
 _ENOUGH_TRIES = 16  # prompts, to judge whether it pays
 _WORTH = 2  # a prompt that only the examples solve teaches more than one that the model solves now and then
 _TRAINING_COST = 3  # of a token, as a multiple of reading it
@@ -155,15 +152,11 @@ class SecondTry:
         common_text: type[CommonText],
     ) -> None:
         self._config, self._progress, self._template, self._guide, self._room = config, progress, template, guide, room
-        distinct = {key_of(prompt): prompt for prompt in spread(prompts, _NUM_COMPARED)}
-        texts = [text_in(prompt.messages) for prompt in distinct.values()]
-        common, settings = common_text(texts), map(setting_of, distinct.values())
-        words = [common.wording(text).own for text in texts]
-        self._resemblance = typical_resemblance([*map(_marked, words, settings)])
-        self._has_own_words = 2 * sum(map(bool, words)) > len(words)
+        self._compared = [*{key_of(prompt): prompt for prompt in spread(prompts, _NUM_COMPARED)}.values()]
+        self._common = common_text([text_in(prompt.messages) for prompt in self._compared])
         self._num_prompts, self._num_alone = _count_alone(prompts)
-        self._index = SolutionIndex(common)
-        self._num_shared = _common_length([prompt.tokens for prompt in distinct.values()])
+        self._index = SolutionIndex(self._common)
+        self._num_shared = _common_length([prompt.tokens for prompt in self._compared])
         self._shows_thoughts = shows_thoughts(template)
         self._held_out = {*map(key_of, held_out)}
         self._is_forced = config.pool.second_try == "true"
@@ -172,27 +165,13 @@ class SecondTry:
         self._lack = ""  # why the iteration's unsolved prompts have no examples
 
     def reason_against(self, rewards: Rewards) -> str | None:
-        """Say why the run should do without it. The whole task decides, as a new kind is far from solved ones."""
+        """Say why the run should do without it."""
         if self._num_alone == self._num_prompts:
             return f"no two prompts have {_SETTING}, as a prompt and its examples must"
-        if self._is_forced:
-            return None
-        reason = self._reason_to_skip(rewards)
-        return reason and f"{reason}. --second_try true forces it"
-
-    def _reason_to_skip(self, rewards: Rewards) -> str | None:
-        if paid := next((named.name for named in rewards.sources if named.source.is_paid), None):
-            return f"the scores of {paid} may cost money"
-        if self._resemblance >= _ALIKE:
-            return None
-        if 2 * self._num_alone >= self._num_prompts:
-            return f"few prompts have {_SETTING} as another, as a prompt and its examples must"
-        if not self._has_own_words:
-            return "the prompts differ in little but their numbers, so examples would show nothing new"
-        return (
-            "the prompts are too different to be examples for each other (apart from common instructions, a typical "
-            f"one shares {int(100 * self._resemblance)}% of its words with the nearest one, and needs {_ALIKE:.0%})"
-        )
+        paid = next((named.name for named in rewards.sources if named.source.is_paid), None)
+        if paid and not self._is_forced:
+            return f"the scores of {paid} may cost money. --second_try true forces it"
+        return None
 
     @property
     def announcement(self) -> str:
@@ -332,11 +311,6 @@ def _count_alone(prompts: Sequence[Prompt]) -> tuple[int, int]:
     """Count the distinct prompts, and those of them for which no other one can be an example."""
     sizes = Counter({key_of(prompt): setting_of(prompt) for prompt in prompts}.values())
     return sizes.total(), sum(size == 1 for size in sizes.values())
-
-
-def _marked(words: Words, setting: str) -> Words:
-    """Make the words of a prompt differ from those of all prompts that cannot be its examples."""
-    return frozenset(f"{setting} {word}" for word in words)
 
 
 def _common_length(contexts: Sequence[Sequence[int]]) -> int:

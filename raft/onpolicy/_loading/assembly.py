@@ -164,11 +164,12 @@ def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTe
         if config.needs.pool and loaded.rewards.checkers:
             _announce(f"no second try, because {reason}")
         return None
-    if not earlier.parts().tries_again(config.algorithm.algorithm):
+    parts = earlier.parts()
+    if not parts.tries_again(config.algorithm.algorithm):
         return None
     room = max_context_length(loaded.engines["policy"].module.config) - config.sampling.output_max_length
-    second_try = SecondTry(
-        config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room, earlier.parts().common
+    second_try = parts.second_try(
+        config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room, parts.common
     )
     reason = second_try.reason_against(loaded.rewards)
     _announce(f"no second try, because {reason}" if reason else second_try.announcement)
