@@ -343,6 +343,7 @@ ARGUMENTS = {
 }
 """A function with new arguments -> its adapter in ``raft.api.released_helpers``, and the arguments that it has lost."""
 _OLD_MODULES = {"raft." + place.partition(":")[0] for place in (*MOVES, *MEMBERS, *ARGUMENTS)}
+_PARENTS = {"raft." + old.rpartition(".")[0] for old in MOVES if ":" not in old}  # which have lost a module
 _OLD_PACKAGES = {"raft.tools"}  # all their modules have moved
 
 
@@ -365,6 +366,8 @@ def _forward_missing_names(module: ModuleType) -> None:
     old = module.__name__.removeprefix("raft.")
 
     def find(name: str) -> Any:
+        if f"{old}.{name}" in MOVES:  # a package had this attribute as soon as anything imported the module
+            return importlib.import_module(f"{module.__name__}.{name}")
         place = MOVES.get(f"{old}:{name}") or MOVES.get(old)
         is_special = name.startswith("__") and (name != "__all__" or old not in MOVES)
         if place is None or is_special or _is_submodule(module, name):
@@ -448,7 +451,7 @@ class _Finder:
     def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name in _OLD_PACKAGES:
             return ModuleSpec(name, _Loader(name, ""), is_package=True)
-        if name not in _OLD_MODULES:
+        if name not in _OLD_MODULES and name not in _PARENTS:
             return None
         spec = PathFinder.find_spec(name, path) or ModuleSpec(name, None)
         spec.loader = _Loader(name, spec.origin or "")

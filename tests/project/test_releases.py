@@ -123,6 +123,12 @@ def test_every_move_leads_to_the_same_objects():
         assert before is now or (names and all(getattr(before, name) is getattr(now, name) for name in names))
 
 
+def test_a_package_still_has_its_moved_modules_as_attributes():
+    program = "import raft.onpolicy; print(raft.onpolicy.stopping.__name__, hasattr(raft.onpolicy, 'stoping'))"
+    printed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert printed.split() == ["raft.onpolicy.stopping", "False"]
+
+
 def test_functions_of_the_first_release_take_their_arguments():
     from raft.functional.diversity import distinct_n, repetition_share
     from raft.functional.selection import select_local, select_top
