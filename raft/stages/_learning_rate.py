@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -76,7 +77,8 @@ def _default(config: StageConfig, rate: float, measured: dict[str, int]) -> Deci
 
 def _marked_as_searched(config: AlignConfig) -> AlignConfig:
     """Record the search in config.yaml, where a repeat would otherwise take the run for one of 1.4.0."""
-    if not had_rule(config) or given_settings(config).is_choice(RATE):
+    has_new_rules = had_rule(config) or math.isfinite(highest_with_anchor(config))
+    if not has_new_rules or given_settings(config).is_choice(RATE):
         return config
     rate = Given({RATE: config.training.learning_rate}, "searched")
     return replace(config, training=with_origins(config.training, rate))

@@ -191,6 +191,16 @@ def test_a_run_names_that_limit(command, capsys):
     assert "It rises at most to 2e-05" in capsys.readouterr().out
 
 
+def test_a_repeat_has_that_limit_only_if_its_run_had_it(command, monkeypatch):
+    measuring(monkeypatch, [1e-9] * 20)
+    assert cli.main(command("run", f"{SMALL} --kl_budget 6")) == 0
+    stored = Path("run/run/config.yaml")
+    assert cli.main(["align", "--config", str(stored), "--output_dir", "again/run"]) == 0
+    stored.write_text(stored.read_text().replace("searched", "derived"))  # as 1.4.0 wrote it
+    assert cli.main(["align", "--config", str(stored), "--output_dir", "earlier/run"]) == 0
+    assert [max(rates(name)) for name in ("run", "again", "earlier")] == pytest.approx([2e-5, 2e-5, 1e-4])
+
+
 def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):
     measuring(monkeypatch, [4, 1e-6, 1e-6])
     assert cli.main(command("run", SMALL)) == 0
