@@ -9,7 +9,7 @@ from raft.core import moves
 
 moves.install()
 
-__version__ = "1.4.0"
+__version__ = "1.5.0"
 __all__ = ["Run", "align", "dpo", "evaluate", "merge", "ppo", "probe", "reward_model", "score", "sft"]
 
 if TYPE_CHECKING:
