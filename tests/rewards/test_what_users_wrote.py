@@ -44,6 +44,16 @@ def test_patterns_and_completions_see_an_opened_thought():
     assert source.score_batch([opened]) == [len("<think>\nHm</think>4")]
 
 
+def zero_on_errors(score):
+    def guarded(prompt, completion):
+        try:
+            return score(prompt, completion)
+        except TypeError:
+            return 0
+
+    return guarded
+
+
 @pytest.mark.parametrize(
     ("score", "expected"),
     [
@@ -56,7 +66,10 @@ def test_patterns_and_completions_see_an_opened_thought():
         (lambda p, c: len(c.split()), [1, 2]),
         (lambda p, c: bool(re.match("Y", c)), [1, 0]),
         (lambda p, c: p.startswith("How"), [0, 1]),
+        (zero_on_errors(lambda p, c: len("<think>" + c)), [10, 13]),
+        (zero_on_errors(lambda p, c: len(c + "!")), [4, 7]),
         # Messages
+        (lambda p, c: len([{"content": "a"}] + c + [{"content": "b"}]) + len(c[0]["content"]), [6, 9]),  # noqa: RUF005
         (lambda p, c: len(c) + len(c[0]["content"]), [4, 7]),
         (lambda p, c: sum(len(turn.get("content")) for turn in p + c), [7, 13]),
         (lambda p, c: len(c) + len(json.loads(json.dumps(c))[0]["content"]), [4, 7]),

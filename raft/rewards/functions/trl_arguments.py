@@ -138,6 +138,14 @@ class _Messages(list[Any]):
     def __ne__(self, other: object) -> bool:
         return not self == other
 
+    def __add__(self, other: Any) -> Any:
+        self._use.expects_text |= isinstance(other, str)
+        return super().__add__(other)
+
+    def __radd__(self, other: Any) -> Any:
+        self._use.expects_text |= isinstance(other, str)
+        return NotImplemented
+
     def __len__(self) -> int:
         self._use.expects_text |= self._use.is_single
         return super().__len__()
