@@ -381,6 +381,24 @@ def _forward_missing_names(module: ModuleType) -> None:
     vars(module)["__getattr__"] = find
 
 
+class _MovedModule(ModuleType):
+    """The old place of a whole module. A patch there must reach the code, which runs at the new place."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name.startswith("__"):  # such as those that the import system sets
+            super().__setattr__(name, value)
+        else:
+            setattr(*self._place_of(name), value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(*self._place_of(name))
+
+    def _place_of(self, name: str) -> tuple[ModuleType, str]:
+        old = self.__name__.removeprefix("raft.")
+        new, _, new_name = MOVES.get(f"{old}:{name}", MOVES[old]).partition(":")
+        return importlib.import_module(f"raft.{new}"), new_name or name
+
+
 def _helper(name: str) -> Any:
     return attrgetter(name)(importlib.import_module(f"raft.{_HELPERS}"))
 
@@ -444,6 +462,8 @@ class _Loader(SourceFileLoader):
             super().exec_module(module)
         _forward_missing_names(module)
         _restore_members_and_arguments(module)
+        if not self.path and module.__name__.removeprefix("raft.") in MOVES:
+            module.__class__ = _MovedModule
 
 
 class _Finder:

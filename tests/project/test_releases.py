@@ -129,6 +129,17 @@ def test_a_package_still_has_its_moved_modules_as_attributes():
     assert printed.split() == ["raft.onpolicy.stopping", "False"]
 
 
+def test_a_patch_at_the_old_place_of_a_module_reaches_the_new_one():
+    from unittest import mock
+
+    from raft.onpolicy._measuring import metrics
+
+    original = metrics.ranking_metrics
+    with mock.patch("raft.onpolicy.metrics.ranking_metrics") as stand_in:
+        assert metrics.ranking_metrics is stand_in
+    assert metrics.ranking_metrics is original
+
+
 def test_functions_of_the_first_release_take_their_arguments():
     from raft.functional.diversity import distinct_n, repetition_share
     from raft.functional.selection import select_local, select_top
