@@ -105,7 +105,9 @@ def _run(argv: Sequence[str] | None) -> int:
         if _is_rank_0():
             print(complete)
     except signals.Stopped as stop:
-        _print_error(f"{prog}: {stop}. To continue: {prog} --resume --output_dir {stop.run}")
+        is_alone = os.environ.get("WORLD_SIZE", "1") == "1"  # otherwise the launcher must start the processes again
+        remedy = f"{prog} --resume --output_dir {stop.run}" if is_alone else "repeat your command with --resume"
+        _print_error(f"{prog}: {stop}. To continue: {remedy}")
         return stop.code
     except OSError as error:
         if error.errno not in _DISK_ERRORS:

@@ -221,7 +221,7 @@ def _add_lmflow_constants(translation: Translation) -> None:
     settings = translation.settings
     if translation.command != "align" or settings.get("algorithm", "raft") != "raft":
         return
-    constants: dict[str, Any] = {"temperature": 0.85}
+    constants: dict[str, Any] = {"temperature": 0.85, "loss_distribution": "model"}
     if not settings.keys() & {"kl_loss_coefficient", "kl_budget"}:
         constants["kl_loss_coefficient"] = 0.0
         translation.notes.append("LMFlow has no anchor. To keep a long run near its start, remove kl_loss_coefficient")

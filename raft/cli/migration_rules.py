@@ -156,6 +156,10 @@ def _strategy(value: Any, job: Job) -> Result:
     return "set the interval in steps" if value == "epoch" else {}
 
 
+def _save_strategy(value: Any, job: Job) -> Result:
+    return {"save_every_minutes": 0} if value in ("no", False) else _strategy(value, job)
+
+
 def _trackers(value: Any, job: Job) -> Result:
     names = [value] if isinstance(value, str) else value or []
     known = [name for name in names if name in ("tensorboard", "wandb", "trackio")]
@@ -451,7 +455,7 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "resume_from_checkpoint": lambda value, job: {"resume": "true"} if value else {},
     "reward_funcs": _reward_funcs,
     "reward_model": _reward_model,
-    "save_strategy": _strategy,
+    "save_strategy": _save_strategy,
     "simpo_gamma": lambda value, job: {"simpo_gamma": value} if job.settings.get("pref_loss") == "simpo" else {},
     "stage": _stage,
     "top_k": _full_distribution("top_k", 0),

@@ -308,7 +308,8 @@ class OnPolicyRun(Released):
         for warning in lower_score_warnings(self.phases.all[0].config, rewards, samples):
             self.say(warning)
         for name, score in idle_sources(rewards, samples).items():
-            self.say(f"warning: {name} gave every response {score:g}, so it has no part in the ranking: check it")
+            found = f"{name} gave every response {score:g}, so it has no part in the ranking"
+            self.say(f"warning: {found}. Check it, unless it is a penalty")
 
     def _warn_about_truncation(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         """Warn once if many responses are cut off at the length limit, and once if many favoured ones are."""

@@ -172,10 +172,15 @@ def test_hints(line, hint, capsys):
     assert hint in capsys.readouterr().err
 
 
+def test_checkpoints_that_were_turned_off_stay_off(capsys):
+    printed = migrate("sft.sh", "trl sft --model_name_or_path m --dataset_name d --save_strategy no", capsys)
+    assert yaml.safe_load(printed)["save_every_minutes"] == 0
+
+
 def test_a_translation_names_what_the_file_does_not_say(capsys):
     printed = migrate("raft.sh", "python raft_align.py --raft_batch_size 8 --exp_id x --output_min_length 96", capsys)
     lengths = {"output_max_length_from": 96, "output_max_length": 128}
-    constants = {"temperature": 0.85, "stop": ["###Human"], "kl_loss_coefficient": 0}
+    constants = {"temperature": 0.85, "loss_distribution": "model", "stop": ["###Human"], "kl_loss_coefficient": 0}
     assert yaml.safe_load(printed) == {"raft_batch_size": 8, **constants, **lengths}
     assert "# first: set reward" in printed
     line = "python raft_align.py --raft_batch_size 8 --exp_id x --max_new_tokens 200 --output_min_length 96"

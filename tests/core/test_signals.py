@@ -87,6 +87,9 @@ def test_the_exit_code_names_the_signal(
     expected = f"raft plot: stopped by {name}. To continue: raft plot --resume --output_dir runs/a\n"
     assert capsys.readouterr().err == expected
     assert signal.getsignal(number) is before
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    assert cli.main(["plot", "anywhere"]) == code
+    assert capsys.readouterr().err.endswith("To continue: repeat your command with --resume\n")
 
 
 @pytest.mark.parametrize("name", ["ENOSPC", "EROFS", "EDQUOT", "EISDIR", "EACCES"])

@@ -19,7 +19,8 @@ def doubts(found: Findings, trials: Trials) -> Iterator[str]:
     """Yield the reasons why a higher reward may not be a better response."""
     main, first, gains = found.main, found.main.curve[0], found.judges_gains
     for name, score in trials.idle.items():
-        yield f"{name} gave every response {score:g}, so it has no part in the selection: check it."
+        idle = f"{name} gave every response {score:g}, so it has no part in the selection"
+        yield f"{idle}. Check it, unless it is a penalty."
     if trials.may_be_checker and not found.solving and len(main.rewards) == 2:
         low, high = main.rewards
         yield f"The reward was only ever {low:g} or {high:g}. If a right answer earns more, the model wrote none."

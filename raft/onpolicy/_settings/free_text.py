@@ -46,10 +46,10 @@ def _reason_of(checker: Kind, prompts: Sequence[Prompt]) -> str | None:
     counted = (column for column in columns if _is_named_as_answer(column) or _varies(column, prompts))
     read = [*filter(checker.names, counted)]
     if not read:
-        return "the checker reads no conditions from the rows, so it may ask for a new form of answer"
+        return f"the checker {spec.name} reads no conditions from the rows, so it may ask for a new form of answer"
     for column in read:
         if _is_named_as_answer(column) or not _is_condition(column, prompts):
-            return f"the checker has a reference, the column {column}"
+            return f"the checker {spec.name} has a reference, the column {column}"
     return None
 
 
