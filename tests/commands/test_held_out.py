@@ -423,7 +423,8 @@ def test_the_base_of_an_adapter_without_a_record_removes_no_held_out_prompts_fro
 def test_released_models_are_recognised_outside_their_runs(card):
     release, run = card.parts[-4:-2]
     shutil.copytree(card.parent, "copy", ignore=shutil.ignore_patterns("raft_*"))
-    is_earlier = release not in ("896c640c", "1642f5d5", "44c89816", "7c48bc65") and not run.startswith("reward")
+    since_1_0_0 = ("896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353")
+    is_earlier = release not in since_1_0_0 and not run.startswith("reward")
     assert _seen.seen_by("copy").tolist() == [_seen.UNRECORDED, _seen.EARLIER_RELEASE][: 1 + is_earlier]
 
 

@@ -20,7 +20,9 @@ from raft.core.moves import ARGUMENTS
 from tests.processes import ROOT
 
 RELEASES = ROOT / "tests/releases"
-COMMITS = ("e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5", "44c89816", "7c48bc65")
+COMMITS = (
+    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353"
+)  # fmt: skip
 FORWARDED = {
     "OnPolicyRun.export": Checkpoints.export,
     "OnPolicyRun.save": Checkpoints.save,

@@ -34,8 +34,8 @@ from raft.runs.files import read_jsonl, write_jsonl
 from tests.processes import ROOT, Forked, working_directory
 
 RELEASES = ROOT / "tests/releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = COMMITS = (
-    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5", "44c89816", "7c48bc65"
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH = COMMITS = (
+    "e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043", "896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353"
 )  # fmt: skip
 STOPPED = [(path.parent.name, path.name) for path in sorted(RELEASES.glob("*/*_stopped"))]
 
@@ -78,11 +78,15 @@ def continued(tmp_path_factory):
     return resume
 
 
+def of_steps(run, key):
+    return [row[key] for row in read_jsonl(Path(run, "metrics.jsonl")) if {"step", "train/loss"} <= set(row)]
+
+
 def losses(run):
-    return [row["train/loss"] for row in read_jsonl(Path(run, "metrics.jsonl")) if {"step", "train/loss"} <= set(row)]
+    return of_steps(run, "train/loss")
 
 
-def assert_same_adapter(file, expected_file):
+def assert_same_weights(file, expected_file):
     """At a low rate, the losses hardly show another rule. The tolerance is for the rounding of other CPUs."""
     weights, expected = load_file(file), load_file(expected_file)
     assert weights.keys() == expected.keys()
@@ -172,17 +176,23 @@ def test_a_stopped_run_continues(continued, no_curves, commit, run):
     release = RELEASES / commit
     before, is_within = losses(release / run), any((release / run).glob("checkpoints/*-*"))
     copy, printed = continued(commit, run)
-    assert (copy / "final/adapter_model.safetensors").is_file()
+    has_adapter = (commit, run) != (TENTH, "align_defaults_stopped")
+    weights = copy / "final" / ("adapter_model.safetensors" if has_adapter else "model.safetensors")
+    assert weights.is_file()
     assert len(losses(copy)) > len(before)
     (lacking,) = (line for line in printed.splitlines() if line.startswith("this run keeps the rules of "))
-    assert ("rules of 1.2.0" in lacking, "rules of 1.3.0" in lacking) == (commit == EIGHTH, commit == NINTH)
-    assert ("the split of changed data" in lacking) == (commit not in (EIGHTH, NINTH))
-    assert ("KL budget" in lacking) == (run.startswith("align") and commit != NINTH)
+    for named, version in ((EIGHTH, "1.2.0"), (NINTH, "1.3.0"), (TENTH, "1.4.0")):
+        assert (f"rules of {version}" in lacking) == (commit == named)
+    assert ("the split of changed data" in lacking) == (commit not in (EIGHTH, NINTH, TENTH))
+    assert ("KL budget" in lacking) == (run.startswith("align") and commit not in (NINTH, TENTH))
     assert ("going back to the last whole checkpoint" in printed) == (commit == FIRST and is_within)
     expected = json.loads((release / "losses.json").read_text())[run] if commit != FIRST else before
     assert losses(copy)[: len(expected)] == pytest.approx(expected, abs=0.05 if "bf16" in run else 1e-3)
-    if commit == NINTH:
-        assert_same_adapter(copy / "final/adapter_model.safetensors", release / f"weights/{run}.safetensors")
+    if commit in (NINTH, TENTH):
+        assert_same_weights(weights, release / f"weights/{run}.safetensors")
+    if commit == TENTH:
+        rates = json.loads((release / "rates.json").read_text())[run]
+        assert of_steps(copy, "train/learning_rate") == pytest.approx(rates, rel=0.01)
 
 
 def test_a_resumed_run_names_every_rule_that_changes_more_than_speed_or_memory():
@@ -218,6 +228,27 @@ def test_a_stored_run_keeps_its_responses_epochs_and_loss_if_its_command_is_repe
     assert len(read_jsonl(Path(run, "iterations/0003/samples.jsonl"))) == 4 * 8
     assert losses(run) == pytest.approx(json.loads(Path("losses.json").read_text())[run], abs=1e-4)
     assert "kl_loss_coefficient: 0.0\n" in Path(run, "config.yaml").read_text()
+
+
+@pytest.mark.parametrize("commit", [TENTH])
+def test_a_stored_run_keeps_its_rates_and_its_second_try_if_its_command_is_repeated(raft):
+    run = "align_checker_stopped"
+    raft(" ".join([*json.loads(Path(run, "environment.json").read_text())["arguments"], "--resume auto"]))
+    assert any(row.get("example_ids") for row in read_jsonl(Path(run, "iterations/0003/samples.jsonl")))
+    assert_same_weights(f"{run}/final/adapter_model.safetensors", f"weights/{run}.safetensors")
+
+
+def test_a_stored_reward_run_writes_a_contract_that_its_release_can_read(continued, no_curves):
+    folders = (continued(TENTH, "reward_stopped")[0], RELEASES / TENTH / "reward_lora")
+    written, released = (json.loads((folder / "final/reward_model.json").read_text()) for folder in folders)
+    assert written.keys() == released.keys()
+
+
+@pytest.mark.parametrize("commit", [TENTH])
+def test_a_stored_model_keeps_the_tags_of_its_calls(raft):
+    for model, has_tags in (("sft_lora/final", True), ("tiny", False)):
+        shown = raft(f"preview --model_name_or_path {model} --dataset_path calls.jsonl")
+        assert ("<calc>1 + 3</calc>" in shown) == has_tags
 
 
 @pytest.mark.parametrize("commit", COMMITS)
