@@ -209,6 +209,12 @@ def test_a_stored_run_with_a_checker_keeps_its_linear_schedule(continued, no_cur
     assert rates == pytest.approx([5e-4 * (12 - step) / 12 for step in range(12)])
 
 
+def test_a_stored_run_samples_in_rounds_only_to_finish_its_iteration(continued, no_curves):
+    run, _ = continued(FIFTH, "align_rounds_stopped")
+    first, stopped, last = (len(read_jsonl(run / f"iterations/000{i}/samples.jsonl")) for i in (1, 2, 3))
+    assert stopped < first == last == 4 * 16
+
+
 def test_a_stored_run_keeps_its_step_control_and_its_discards(continued, no_curves):
     run, _ = continued(SIXTH, "align_defaults_stopped")
     last = json.loads((run / "iterations/0003/metrics.json").read_text())

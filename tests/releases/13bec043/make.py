@@ -20,6 +20,7 @@ RUNS = {  # name: command, and the optimizer step in which SIGTERM arrives
     "reward_lora": (f"reward {L} {FAST} --dataset_path pairs.jsonl {SPLIT}", None),
     "align_complete": (f"align {A} {FAST} --num_samples_per_prompt 2 --reward reward_lora/final", None),
     "align_checker_stopped": (f"align {A} --reward my_rewards.py:even,correct=1", 6),
+    "align_rounds_stopped": (f"align {A} --num_samples_per_prompt 16 --reward independent.py:mostly,correct=1", 6),
 }
 log, losses = RunDirectory.log, {}
 

@@ -1,0 +1,5 @@
+def mostly(responses):
+    return [float(len(response) % 5 > 0) for response in responses]
+
+
+mostly.independent = True
