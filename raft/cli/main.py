@@ -106,8 +106,8 @@ def _run(argv: Sequence[str] | None) -> int:
             print(complete)
     except signals.Stopped as stop:
         is_alone = os.environ.get("WORLD_SIZE", "1") == "1"  # otherwise the launcher must start the processes again
-        remedy = f"{prog} --resume --output_dir {stop.run}" if is_alone else "repeat your command with --resume"
-        _print_error(f"{prog}: {stop}. To continue: {remedy}")
+        how = "" if is_alone else ", start this command on as many processes"
+        _print_error(f"{prog}: {stop}. To continue{how}: {prog} --resume --output_dir {stop.run}")
         return stop.code
     except OSError as error:
         if error.errno not in _DISK_ERRORS:

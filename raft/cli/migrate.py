@@ -206,6 +206,8 @@ def translate(
     if translation.tool == "ColossalChat" and translation.command == "ppo":
         translation.settings["use_lora"] = False
     _fill(translation, rules.Job(job, directory, translation.command, num_ranks, translation.notes), is_script)
+    if translation.settings.get("save_every_minutes") == 0 and translation.settings.pop("save_steps", None):
+        translation.not_needed["save_steps"] = "save_strategy turns checkpoints off"
     if shortest := translation.settings.get("output_max_length_from"):
         translation.settings.setdefault("output_max_length", max(128, shortest))  # LMFlow's default
     if translation.tool == "LMFlow" and job.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}:

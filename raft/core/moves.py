@@ -343,7 +343,7 @@ ARGUMENTS = {
 }
 """A function with new arguments -> its adapter in ``raft.api.released_helpers``, and the arguments that it has lost."""
 _OLD_MODULES = {"raft." + place.partition(":")[0] for place in (*MOVES, *MEMBERS, *ARGUMENTS)}
-_PARENTS = {"raft." + old.rpartition(".")[0] for old in MOVES if ":" not in old}  # which have lost a module
+_PARENTS = {"raft." + old.rpartition(".")[0] for old in MOVES if "." in old and ":" not in old}  # of moved modules
 _OLD_PACKAGES = {"raft.tools"}  # all their modules have moved
 
 
@@ -381,17 +381,31 @@ def _forward_missing_names(module: ModuleType) -> None:
     vars(module)["__getattr__"] = find
 
 
+_replaced: dict[tuple[ModuleType, str], list[Any]] = {}  # the values that patches have replaced, the latest last
+
+
 class _MovedModule(ModuleType):
     """The old place of a whole module. A patch there must reach the code, which runs at the new place."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("__"):  # such as those that the import system sets
             super().__setattr__(name, value)
-        else:
-            setattr(*self._place_of(name), value)
+            return
+        module, new_name = self._place_of(name)
+        if new_name in vars(module):
+            _replaced.setdefault((module, new_name), []).append(vars(module)[new_name])
+        setattr(module, new_name, value)
 
     def __delattr__(self, name: str) -> None:
-        delattr(*self._place_of(name))
+        if name.startswith("__"):
+            super().__delattr__(name)
+        elif earlier := _replaced.get(self._place_of(name)):  # mock ends a patch so, and expects the original back
+            setattr(*self._place_of(name), earlier.pop())
+        else:
+            delattr(*self._place_of(name))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return importlib.import_module, (self.__name__,)  # cloudpickle and dill know only the plain type of modules
 
     def _place_of(self, name: str) -> tuple[ModuleType, str]:
         old = self.__name__.removeprefix("raft.")

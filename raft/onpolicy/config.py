@@ -94,7 +94,7 @@ class RaftConfig:
     )
     save_steps: int = argument(
         0,
-        "Also checkpoint within an iteration, every N optimizer steps. To write none at all: --save_every_minutes 0.",
+        "Also checkpoint within an iteration, every N optimizer steps. See also --save_every_minutes.",
         on_resume="free",
     )
     save_total_limit: int = argument(1, "Checkpoints to keep; older ones are deleted.", on_resume="free")

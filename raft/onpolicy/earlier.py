@@ -159,10 +159,8 @@ class _Format10SecondTry(SecondTry):
     def reason_against(self, rewards: Rewards) -> str | None:
         if (reason := super().reason_against(rewards)) or self._is_forced:
             return reason
-        texts = [
-            frozenset(f"{setting_of(prompt)} {word}" for word in self._common.wording(text_in(prompt.messages)).own)
-            for prompt in self._compared
-        ]
+        pairs = ((setting_of(one), self._common.wording(text_in(one.messages)).own) for one in self._compared)
+        texts = [frozenset(f"{setting} {word}" for word in words) for setting, words in pairs]
         index = WordIndex(texts)
         if len(texts) > 1 and median(sorted(index.resemblances(words))[-2] for words in texts) >= 0.5:
             return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -14,7 +13,7 @@ from raft.models._weight_size import weight_size
 from raft.onpolicy._settings.defaults import HIGHEST_RATE
 from raft.onpolicy._settings.rate_rule import rate_scale, why_usual
 from raft.onpolicy._settings.step_size_config import describe_step_size
-from raft.onpolicy._training.rate_search import had_rule, highest_with_anchor, searches_its_rate
+from raft.onpolicy._training.rate_search import had_rule, has_earlier_default, highest_with_anchor, searches_its_rate
 from raft.onpolicy.config import AlignConfig
 from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory
@@ -55,11 +54,16 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     if config.lora.use_lora and is_open(config, RATE) and not run.resumes:
         default = _default(config, rate, {})
         config, reason = with_decisions(config, {RATE: default}), f"\n  That is {default.reason}"
-    if not run.resumes and (highest := highest_with_anchor(config)) < HIGHEST_RATE["full"]:
-        reason = f"\n  It rises at most to {highest:g}, to keep the wording varied. A higher rate may gain more"
     origins = origin_of(config, RATE), origin_of(config, "target_step")
     _say(describe_step_size(target, config.training.learning_rate, *origins, rate_scale(vars(config.lora))) + reason)
     return _marked_as_searched(config)
+
+
+def say_highest_rate(config: AlignConfig, run: RunDirectory) -> None:
+    """Name the limit of a new run's search. Only a loaded run knows whether its checker gets an anchor."""
+    highest = highest_with_anchor(config)
+    if config.step.target_step and not run.resumes and highest < HIGHEST_RATE["full"]:
+        _say(f"with the anchor, the rate rises at most to {highest:g}. That keeps more variety, but may gain less")
 
 
 def usual_rate(config: Any) -> float:
@@ -77,8 +81,8 @@ def _default(config: StageConfig, rate: float, measured: dict[str, int]) -> Deci
 
 def _marked_as_searched(config: AlignConfig) -> AlignConfig:
     """Record the search in config.yaml, where a repeat would otherwise take the run for one of 1.4.0."""
-    has_new_rules = had_rule(config) or math.isfinite(highest_with_anchor(config))
-    if not has_new_rules or given_settings(config).is_choice(RATE):
+    stays_unlimited = has_earlier_default(config) and not had_rule(config)
+    if stays_unlimited or given_settings(config).is_choice(RATE):
         return config
     rate = Given({RATE: config.training.learning_rate}, "searched")
     return replace(config, training=with_origins(config.training, rate))

@@ -6,12 +6,13 @@ raft align --model_name_or_path HuggingFaceTB/SmolLM2-135M-Instruct --dataset_pa
 from __future__ import annotations
 
 from pathlib import Path
+from typing import cast
 
 from raft.algorithms.registry import algorithm_of
 from raft.onpolicy._records.progress import OnIteration
 from raft.onpolicy.config import AlignConfig
 from raft.runs.formats import its_rules
-from raft.stages._learning_rate import with_raft_rate
+from raft.stages._learning_rate import say_highest_rate, with_raft_rate
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
 
@@ -29,6 +30,7 @@ def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
         config, directory = open_run(config, "align")
         config = with_raft_rate(config, directory)
         with loaded(config, directory, algorithm_of) as run:
+            say_highest_rate(cast(AlignConfig, run.config), directory)
             run.on_iteration = on_iteration
             run.run()
     return directory.path

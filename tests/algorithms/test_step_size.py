@@ -188,7 +188,7 @@ def test_an_anchor_limits_the_rate_of_all_weights(kind, flags, highest, control)
 
 def test_a_run_names_that_limit(command, capsys):
     assert cli.main(command("run", f"{SMALL} --num_raft_iteration 1 --kl_budget 6")) == 0
-    assert "It rises at most to 2e-05" in capsys.readouterr().out
+    assert "the rate rises at most to 2e-05" in capsys.readouterr().out
 
 
 def test_a_repeat_has_that_limit_only_if_its_run_had_it(command, monkeypatch):
@@ -199,6 +199,21 @@ def test_a_repeat_has_that_limit_only_if_its_run_had_it(command, monkeypatch):
     stored.write_text(stored.read_text().replace("searched", "derived"))  # as 1.4.0 wrote it
     assert cli.main(["align", "--config", str(stored), "--output_dir", "earlier/run"]) == 0
     assert [max(rates(name)) for name in ("run", "again", "earlier")] == pytest.approx([2e-5, 2e-5, 1e-4])
+
+
+def test_a_checker_of_conditions_keeps_that_limit_when_it_is_repeated_or_resumed(command, monkeypatch, capsys):
+    measuring(monkeypatch, [1e-9] * 20)
+    checker = "def noise(responses, word):\n    return [crc32(text.encode()) for text in responses]\n"
+    Path("rewards.py").write_text(f"from zlib import crc32\n{checker}noise.correct_score = 0\n")
+    words = [a + b for a in "abcdef" for b in "ghij"]
+    write_jsonl(Path("rows.jsonl"), [{"prompt": f"Use {word}", "word": word} for word in words])
+    flags = f"{SMALL} --num_raft_iteration 1 --save_every_n_iterations 1 --kl_num_responses 2"
+    assert cli.main(command("run", flags, data="rows.jsonl")) == 0
+    assert "the rate rises at most to 2e-05" in capsys.readouterr().out
+    longer = ["align", "--num_raft_iteration", "2", "--output_dir"]
+    assert cli.main([*longer, "again/run", "--config", "run/run/config.yaml"]) == 0
+    assert cli.main([*longer, "run/run", "--resume"]) == 0
+    assert [max(rates(name)) for name in ("run", "again")] == pytest.approx([2e-5, 2e-5])
 
 
 def test_a_run_that_searches_recovers_from_a_lowered_rate(command, monkeypatch):

@@ -173,8 +173,8 @@ def test_hints(line, hint, capsys):
 
 
 def test_checkpoints_that_were_turned_off_stay_off(capsys):
-    printed = migrate("sft.sh", "trl sft --model_name_or_path m --dataset_name d --save_strategy no", capsys)
-    assert yaml.safe_load(printed)["save_every_minutes"] == 0
+    printed = migrate("sft.sh", "trl sft --dataset_name d --save_strategy no --save_steps 5", capsys)
+    assert {key: value for key, value in yaml.safe_load(printed).items() if "save" in key} == {"save_every_minutes": 0}
 
 
 def test_a_translation_names_what_the_file_does_not_say(capsys):

@@ -89,7 +89,8 @@ def test_the_exit_code_names_the_signal(
     assert signal.getsignal(number) is before
     monkeypatch.setenv("WORLD_SIZE", "2")
     assert cli.main(["plot", "anywhere"]) == code
-    assert capsys.readouterr().err.endswith("To continue: repeat your command with --resume\n")
+    expected = expected.replace("continue:", "continue, start this command on as many processes:")
+    assert capsys.readouterr().err == expected
 
 
 @pytest.mark.parametrize("name", ["ENOSPC", "EROFS", "EDQUOT", "EISDIR", "EACCES"])

@@ -136,12 +136,17 @@ def test_a_package_still_has_its_moved_modules_as_attributes():
 def test_a_patch_at_the_old_place_of_a_module_reaches_the_new_one():
     from unittest import mock
 
+    import dill
+
     from raft.onpolicy._measuring import metrics
 
     original = metrics.ranking_metrics
-    with mock.patch("raft.onpolicy.metrics.ranking_metrics") as stand_in:
-        assert metrics.ranking_metrics is stand_in
-    assert metrics.ranking_metrics is original
+    for create in (False, True):
+        with mock.patch("raft.onpolicy.metrics.ranking_metrics", create=create) as stand_in:
+            assert metrics.ranking_metrics is stand_in
+        assert metrics.ranking_metrics is original
+    old = importlib.import_module("raft.onpolicy.metrics")
+    assert dill.loads(dill.dumps(old)) is old
 
 
 def test_functions_of_the_first_release_take_their_arguments():

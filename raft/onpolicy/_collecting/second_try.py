@@ -166,6 +166,8 @@ class SecondTry:
 
     def reason_against(self, rewards: Rewards) -> str | None:
         """Say why the run should do without it."""
+        if self._num_prompts == 1:
+            return "the run has only one distinct prompt"
         if self._num_alone == self._num_prompts:
             return f"no two prompts have {_SETTING}, as a prompt and its examples must"
         paid = next((named.name for named in rewards.sources if named.source.is_paid), None)

@@ -41,11 +41,11 @@ def searches_its_rate(config: AlignConfig) -> bool:
     """Whether a run's rate is neither fixed, nor one that a run of 1.4.0 has fitted to the size of the weights."""
     if config.step.target_step <= 0:
         return False
-    return not (_has_earlier_default(config) and had_rule(config))
+    return not (has_earlier_default(config) and had_rule(config))
 
 
-def _has_earlier_default(config: AlignConfig) -> bool:
-    """Whether a run repeats one of an earlier release. Where today's rules differ, a run marks its rate as searched."""
+def has_earlier_default(config: AlignConfig) -> bool:
+    """Whether a run keeps the default rate of a run of 1.4.0 or earlier. Later runs mark theirs as searched."""
     given = given_settings(config)
     return given.is_inherited("learning_rate") and not is_searched(given)
 
@@ -57,7 +57,7 @@ def had_rule(config: AlignConfig) -> bool:
 
 def highest_with_anchor(config: AlignConfig) -> float:
     """Return the highest rate of an anchored run of all weights; infinity for any other run."""
-    if config.lora.use_lora or not config.is_anchored or _has_earlier_default(config):
+    if config.lora.use_lora or not config.is_anchored or has_earlier_default(config):
         return math.inf
     return max(config.training.learning_rate, _HIGHEST_WITH_ANCHOR * config.step.target_step / TARGET_STEP)
 
