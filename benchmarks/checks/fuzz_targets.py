@@ -190,7 +190,8 @@ def model_targets(material: Path) -> list[Target]:
         Target("reward contract", changes(), read_contract, naming(r"reward_model\.json(: |, line)"), 10),
         Target("adapter", st.tuples(st.sampled_from(adapter_files), changes()), read_adapter,
                naming("|".join(map(re.escape, adapter_files))), 6),
-        Target("model", st.tuples(st.sampled_from(files), changes()), load, naming(r"--model_name_or_path"), 2),
+        Target("model", st.tuples(st.sampled_from(files), changes()), load,
+               naming("|".join(["--model_name_or_path", *map(re.escape, files)])), 2),
     ]  # fmt: skip
 
 
