@@ -24,6 +24,7 @@ _STYLES = {
     RAFT: (canvas.BLUE, "o"),
 }
 _BESIDE_THE_SCORE = {"fluent": "fluent {}", "distinct-2": "distinct-2 {}"}
+_PROMPTS = {"": "the plain one", "both": "advice and examples"}
 Entries = dict[str, dict[str, list[Result]]]
 """The tested results, by task and method. It has only the tasks with a result."""
 
@@ -101,8 +102,8 @@ def _notes(entries: Entries) -> list[str]:
     """Give the differences, the minutes and the choices of each task, and the code that was measured."""
     lines = [f"- **{_label(task)}.** {' '.join(_facts(methods))}" for task, methods in entries.items()]
     results = [result for methods in entries.values() for method in (SFT, RAFT) for result in methods[method]]
-    commits, processors = (" and ".join(sorted({one[key] for one in results})) for key in ("commit", "processor"))
-    origin = [f"SFT and RAFT were trained at {commits}, on one thread of {processors}."] if results else []
+    commits, processors = (", ".join(sorted({one[key] for one in results})) for key in ("commit", "processor"))
+    origin = [f"SFT and RAFT were trained on one thread of {processors}. Their commits: {commits}."] if results else []
     return ["\n".join(lines), *origin]
 
 
@@ -120,7 +121,8 @@ def _facts(methods: dict[str, list[Result]]) -> Iterable[str]:
     if minutes:
         yield f"Minutes of training: {', '.join(minutes)}."
     for result in methods[PROMPT]:
-        yield f"Best prompt: {' '.join(Cell.named(result['chosen']).words) or 'the plain one'}."
+        name = " ".join(Cell.named(result["chosen"]).words)
+        yield f"Best prompt: {_PROMPTS.get(name, name)}."
     for result in methods[GRPO]:
         yield f"TRL {result['trl']} had `{' '.join(Cell.named(result['chosen']).words)}`."
     if verdicts := [f'"{result["verdict"]}"' for result in of_raft if "verdict" in result]:

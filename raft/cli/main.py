@@ -106,7 +106,7 @@ def _run(argv: Sequence[str] | None) -> int:
             print(complete)
     except signals.Stopped as stop:
         is_alone = os.environ.get("WORLD_SIZE", "1") == "1"  # otherwise the launcher must start the processes again
-        how = "" if is_alone else ", start this command on as many processes"
+        how = "" if is_alone else ", start this command on the same number of processes"
         _print_error(f"{prog}: {stop}. To continue{how}: {prog} --resume --output_dir {stop.run}")
         return stop.code
     except OSError as error:

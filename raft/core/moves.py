@@ -392,8 +392,11 @@ class _MovedModule(ModuleType):
             super().__setattr__(name, value)
             return
         module, new_name = self._place_of(name)
-        if new_name in vars(module):
-            _replaced.setdefault((module, new_name), []).append(vars(module)[new_name])
+        earlier = _replaced.setdefault((module, new_name), [])
+        if earlier and earlier[-1] is value:  # a patch that is undone by an assignment
+            earlier.pop()
+        elif new_name in vars(module):
+            earlier.append(vars(module)[new_name])
         setattr(module, new_name, value)
 
     def __delattr__(self, name: str) -> None:

@@ -89,7 +89,7 @@ def test_the_exit_code_names_the_signal(
     assert signal.getsignal(number) is before
     monkeypatch.setenv("WORLD_SIZE", "2")
     assert cli.main(["plot", "anywhere"]) == code
-    expected = expected.replace("continue:", "continue, start this command on as many processes:")
+    expected = expected.replace("continue:", "continue, start this command on the same number of processes:")
     assert capsys.readouterr().err == expected
 
 
