@@ -198,12 +198,3 @@ def test_the_published_tables_are_those_of_the_record(tmp_path):
     for name in files:
         assert table in Path(ROOT, name).read_text()
         assert (tmp_path / name).read_text() == Path(ROOT, name).read_text(), "run python -m benchmarks.scoreboard"
-
-
-def test_the_published_tables_are_those_of_the_record(tmp_path):
-    (tmp_path / "pages/results").mkdir(parents=True)
-    record = shutil.copy(Path(ROOT, "benchmarks/results/scoreboard.jsonl"), tmp_path / "pages/results")
-    table = page.write(Record(Path(record)), tmp_path / "pages/scoreboard.md")
-    assert "not yet run" not in table
-    for name in ("README.md", "benchmarks/scoreboard.md"):
-        assert table in Path(ROOT, name).read_text(encoding="utf-8")
