@@ -61,7 +61,12 @@ class OnPolicyRun(Released):
     def run(self) -> None:
         """Run all remaining iterations. This is Algorithm 1 of arXiv 2304.06767, with an exchangeable update."""
         with self.checkpoints.guarding():
-            self._begin()
+            if self.directory.resumes:
+                self.resume()
+            if self.progress.at_the_start:
+                self.evaluator.evaluate()
+            self._of_evaluation = _bill.taken()
+
             for iteration in self.iterations():
                 self.progress.iteration = iteration
                 phase = self.phases.current
@@ -190,14 +195,6 @@ class OnPolicyRun(Released):
         say(self.directory, text)
 
     # ---------------------------------------------------------------- the steps of the loop
-
-    def _begin(self) -> None:
-        """Resume the run, or evaluate the initial policy."""
-        if self.directory.resumes:
-            self.resume()
-        if self.progress.at_the_start:
-            self.evaluator.evaluate()
-        self._of_evaluation = _bill.taken()
 
     def iterations(self) -> Iterator[int]:
         """Yield the numbers of the remaining iterations, with a progress bar. The first iteration of a run is 1.

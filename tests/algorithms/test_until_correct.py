@@ -46,7 +46,7 @@ def command(talkative_model, prompts, tmp_path, monkeypatch):
 
     def make(name, **others):
         settings = {"raft_batch_size": B, "num_samples_per_prompt": K, "sampling_strategy": "until_correct"}
-        settings |= {"num_raft_iteration": 1, "output_max_length": 10} | others
+        settings |= {"num_raft_iteration": 1, "output_max_length": 10, "second_try": "false"} | others
         return flags(talkative_model, prompts, tmp_path / "rewards.py", tmp_path / name / "run", **settings)
 
     return make

@@ -63,7 +63,9 @@ class Rules(TorchDispatchMode):
         if place == GPU:
             hosted = [tensor for tensor, its_place in zip(inputs, places, strict=True) if its_place == HOST]
             _check_operator(func, name, args, kwargs, hosted)
-        if state.capture and place != HOST:
+        # A replay must not repeat another thread's torch.empty, which would overwrite what gloo has received.
+        is_captured = state.capture and place != HOST and state.capture.thread is threading.current_thread()
+        if is_captured:
             state.capture.keep(_written(func, args, kwargs))
         if place == GPU and torch.Tag.nondeterministic_seeded in _tags(func):
             with _own_random_state():
@@ -74,7 +76,7 @@ class Rules(TorchDispatchMode):
         for output in tensors_in(result):
             if id(storage := output.untyped_storage()) not in known:
                 settle(storage, place)
-        if state.capture and place != HOST and not func.is_view:
+        if is_captured and not func.is_view:
             state.capture.record(func, args, kwargs, result)
         return result
 

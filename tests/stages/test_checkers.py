@@ -187,7 +187,7 @@ def test_a_run_on_sql_says_why_queries_fail_and_resumes_exactly(capsys):
     write_jsonl(Path("numbers.jsonl"), [{"prompt": "How many?", "answer": 123456}])
     Path("t.sql").write_text("CREATE TABLE t (x); INSERT INTO t VALUES (1);")
     flags = "--reward rule:sql,database=t.sql --candidates column:known --benchmark queries.jsonl,numbers.jsonl"
-    flags += " --output_max_length 20"
+    flags += " --output_max_length 20 --second_try false"
     samples, metrics = align(flags)
     assert [row["prompt"][0]["content"] for row in samples if row["selected"]] == ["trainQ1"]
     assert metrics["reward_failed/sql no query"] == 16

@@ -189,7 +189,7 @@ def test_a_reward_of_zero_and_one_is_a_proportion(command):
 
 
 def test_partial_credit_is_shown_next_to_the_accuracy(command):
-    printed = command(f"{WITH_PAGE} --reward own.py:graded,correct=1 --num_raft_iteration 1")
+    printed = command(f"{WITH_PAGE} --reward own.py:graded,correct=1 --num_raft_iteration 1 --second_try false")
     assert re.search(r"iteration 1: \S+ of 32 correct, mean reward 0\.\d+", printed)
     assert "\naccuracy  " in printed
     assert "\nmean reward  " in printed
