@@ -73,7 +73,7 @@ def test_raft_under_another_name_trains_the_same_weights(align):
     plain, other = align("plain", **flags), align("other", algorithm="mine", **flags)
 
     assert {name for name in plain if plain[name] != other[name]} == {"algorithm", "output_dir", "origins"}
-    assert (plain["target_step"], plain["kl_budget"]) == (4, 6)
+    assert (plain["target_step"], plain["kl_budget"]) == (4, 12)
     assert any("second_try/num_prompts" in row for row in read_jsonl(Path("other/metrics.jsonl")))
     assert not differences(Path("plain/final"), Path("other/final"), re.compile(r"(?!.*safetensors).*"))
 
@@ -149,7 +149,8 @@ def test_a_selection_that_the_run_cannot_train_on_is_refused(align, indices, mes
 
 
 @pytest.mark.parametrize(
-    ("declared", "column", "budget"), [(None, "word", 6), (None, "answer", 0), (False, "answer", 6), (True, "word", 0)]
+    ("declared", "column", "budget"),
+    [(None, "word", 12), (None, "answer", 0), (False, "answer", 12), (True, "word", 0)],
 )
 def test_a_rule_gets_the_anchor_by_its_row_or_else_as_a_function_does(align, declared, column, budget):
     RULES["letter"] = RuleRow(HasLetter, has_reference=declared)

@@ -72,20 +72,20 @@ def test_a_column_is_a_reference_unless_the_prompt_spells_it_out(function, rows)
         assert (coefficient, budget) == (0, 0)
         assert line.startswith(f"no anchor, because the checker {function} has a reference, the column wanted")
     else:
-        assert (coefficient, budget) == (0.1, 6)
+        assert (coefficient, budget) == (0.1, 12)
 
 
 @pytest.mark.parametrize(
     ("flags", "expected", "said"),
     [
-        ("--reward rewards.py:by_column", (0.1, 6), "anchor: the checker only tests conditions"),
-        ("--reward rule:instructions rule:echo", (0.1, 6), "anchor: the checker only tests conditions"),
+        ("--reward rewards.py:by_column", (0.1, 12), "anchor: the checker only tests conditions"),
+        ("--reward rule:instructions rule:echo", (0.1, 12), "anchor: the checker only tests conditions"),
         ("--reward rewards.py:short", (0, 0), "it may ask for a new form"),
-        ("--reward rewards.py:of_task", (0.1, 6), "anchor: the checker only tests conditions"),
+        ("--reward rewards.py:of_task", (0.1, 12), "anchor: the checker only tests conditions"),
         ("--reward rewards.py:by_answer", (0, 0), "the column gold_answer"),
         ("--reward rewards.py:by_column rule:sql", (0, 0), "rule:sql knows the right answer"),
         ("--reward rewards.py:by_column --sampling_system Help.", (0, 0), "--sampling_system is meant to move"),
-        ("--reward rewards.py:by_column --candidates mine=mine.jsonl", (0.1, 6), "anchor: the checker only"),
+        ("--reward rewards.py:by_column --candidates mine=mine.jsonl", (0.1, 12), "anchor: the checker only"),
         ("--reward rewards.py:by_column --candidates teacher", (0, 0), "--candidates is meant to move"),
         ("--reward rewards.py:by_column --kl_num_responses 0", (0, 0), "needs the copy of the model"),
         ("--reward rewards.py:by_column --kl_loss_coefficient 0", (0, 0), None),
@@ -109,9 +109,9 @@ def test_the_default_is_the_run_with_a_budget_and_a_resumed_run_keeps_its_choice
 
     assert cli.main(f"{usual} default".split()) == 0
     assert "anchor: the checker only tests conditions" in capsys.readouterr().out
-    assert yaml.safe_load(Path("default/config.yaml").read_text())["algorithm"]["kl_budget"] == 6
+    assert yaml.safe_load(Path("default/config.yaml").read_text())["algorithm"]["kl_budget"] == 12
     assert rows_of(Path("default"), "train/anchor_kl")[-1]["train/anchor_kl"] > 0
-    assert cli.main(f"{usual} given --kl_budget 6".split()) == 0
+    assert cli.main(f"{usual} given --kl_budget 12".split()) == 0
     assert cli.main(f"{usual} resumed --num_raft_iteration 1".split()) == 0
     assert cli.main(f"{usual} resumed --resume".split()) == 0
     for other in ("given", "resumed"):

@@ -14,7 +14,14 @@ from raft.core._deciding import Default, Derived, Flags, derive, usual
 from raft.core.config import TrainingConfig
 from raft.core.resources import GYM, held_out_of
 from raft.environments.config import ENVIRONMENT_REWARD, OWN_PROMPTS
-from raft.onpolicy._settings.anchoring import KL_BUDGET, KL_COEFFICIENT, SFT_COEFFICIENT, has_learned_reward, objection
+from raft.onpolicy._settings.anchoring import (
+    CHECKER_BUDGET,
+    KL_BUDGET,
+    KL_COEFFICIENT,
+    SFT_COEFFICIENT,
+    has_learned_reward,
+    objection,
+)
 from raft.onpolicy._settings.like_raft import is_like_raft, starts_like_raft
 from raft.onpolicy._settings.rate_rule import has_large_weights, rate_scale, scaled_rate, why_scaled
 from raft.onpolicy._settings.teachers import TEACHERS
@@ -338,10 +345,10 @@ _SAME = Derived("the value of --temperature", "", lambda flags: flags["temperatu
 
 def _says_anchor(flags: Flags, value: float) -> str:
     if reason := _why_no_anchor(flags):
-        return f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
+        return f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {CHECKER_BUDGET:g}"
     return (
         "anchor: the checker only tests conditions and may accept nonsense, so the loss holds the model near its "
-        f"start (--kl_budget {KL_BUDGET:g}). If the model must move far, set --kl_loss_coefficient 0"
+        f"start (--kl_budget {CHECKER_BUDGET:g}). If the model must move far, set --kl_loss_coefficient 0"
     )
 
 
@@ -419,7 +426,7 @@ ALIGN = (
     Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _DECISIONS),
     Default("kl_loss_coefficient", (OTHER_CHECKERS,), 0.0, "The model may have to move far", _says_anchor),
     Default("kl_loss_coefficient", (FREE_TEXT,), KL_COEFFICIENT, "The checker may accept nonsense", _says_anchor),
-    Default("kl_budget", (FREE_TEXT, _without("kl_loss_coefficient")), KL_BUDGET, _DECISIONS),
+    Default("kl_budget", (FREE_TEXT, _without("kl_loss_coefficient")), CHECKER_BUDGET, _DECISIONS),
     Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),
     Default("target_step", (ADAPTING,), TARGET_STEP, f"No fixed rate suits every model: {_DECISIONS}"),
     Default("learning_rate", (), 1e-5, "A fixed rate for full fine-tuning"),

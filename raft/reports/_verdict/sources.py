@@ -83,7 +83,7 @@ class Sources:
     """The sources of a run or an evaluation by name. Of any other name, only its scores are known.
 
     Attributes:
-        allowed_kl: the nats per response that the user has accepted, with teachers or a --kl_budget above the default.
+        allowed_kl: the nats per response that the run accepts, with teachers or a --kl_budget above ``KL_BUDGET``.
     """
 
     rewards: Mapping[str, Source] = field(default_factory=dict)
