@@ -9,7 +9,7 @@ from raft.onpolicy._settings.teachers import teacher_in
 from raft.rewards._learned import RATER, learned_in, specs_in
 
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
-CHECKER_BUDGET = 12.0  # for checkers of conditions, which gain much less within the budget of a learned reward
+CHECKER_BUDGET = 12.0  # for checkers of conditions, which gain less within the budget of a learned reward
 SFT_COEFFICIENT = 1.0
 BUDGET_TOKENS = 100
 

@@ -94,6 +94,7 @@ def _stay_closer(settings: Mapping[str, Any]) -> Remedy:
         return Remedy(action, ("--kl_budget", f"{budget / 2:g}"))
     if weight > 0:
         return Remedy(action, ("--kl_loss_coefficient", f"{2 * weight:g}"))
+    # The run has done harm, so a checker gets the stricter budget too.
     return Remedy(action, ("--kl_loss_coefficient", f"{KL_COEFFICIENT:g}", "--kl_budget", f"{KL_BUDGET:g}"))
 
 
