@@ -26,7 +26,7 @@ _PADDING = re.compile(r"\A(?:\s|\\n)+")  # some files spell the line breaks arou
 def tools_in_system(text: str, *, has_calls: bool) -> list[Schema]:
     """List the tools between the tags of a system message: one list, or an object on each line.
 
-    Mere names count only in a conversation with calls, since a list of hammers is no list of functions.
+    Mere names count only in a conversation with calls, since a list of hammers is not a list of functions.
     """
     for block in _TOOLS.findall(text):
         for parts in ([block], block.splitlines()):

@@ -80,7 +80,7 @@ def may_write(run: Path, name: str, size: int, *, final: int, room: int, minutes
 
 
 def delete_precautions(run: Path) -> str:
-    """Delete the checkpoints that nobody asked for, on rank 0. Name them; "" if there were none."""
+    """Delete the default checkpoints, on rank 0. Name them; "" if there were none."""
     deleted = ""
     for file in [*run.glob(f"checkpoints/*[0-9]/{STATE}")]:
         with suppress(UserError):  # a damaged one may have been asked for

@@ -1,4 +1,4 @@
-"""How a model counts positions, and how many it can read: from its config.json. Does not import torch.
+"""Read a model's position encoding and context length from its config.json. Does not import torch.
 
 transformers 4 has ``rope_scaling`` and ``rope_theta``, and version 5 has ``rope_parameters``. Makers describe a longer
 context by a factor alone, and often leave ``max_position_embeddings`` at the original length.

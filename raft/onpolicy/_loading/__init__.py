@@ -1,1 +1,1 @@
-"""From settings to a run: its task, its data, its sampler, and the checks before it starts."""
+"""Build a run from its settings: its task, its data, its sampler, and the checks before it starts."""

@@ -1,1 +1,1 @@
-"""What a run measures: its samples, its held-out prompts, its policy and its benchmarks."""
+"""Measure a run's samples, its held-out prompts, its policy and its benchmarks."""

@@ -1,1 +1,1 @@
-"""What a run saves and prints: its progress, its checkpoints and its reports."""
+"""The records of a run: its progress, its checkpoints and its reports."""

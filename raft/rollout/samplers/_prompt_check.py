@@ -76,7 +76,7 @@ class PromptCheck:
         yield from count_findings(counts, has_bos=has_bos, is_same_text=not self._of_text if self._is_shown else None)
 
     def _can_count(self, endpoint: Endpoint, counts: Sequence[Count]) -> bool:
-        """Some servers leave out the tokens that they have in their cache. A repeated request shows that."""
+        """Some servers do not count the tokens that they have in their cache. A repeated request shows that."""
         for (messages, *_), count in zip(self._prompts, counts, strict=True):
             if 0 < count.served < count.own:
                 again = (endpoint.ask(messages, SamplingParams(0, max_tokens=1)) for _ in range(2))
