@@ -128,8 +128,7 @@ def write_data() -> None:
     files = {
         "prompts": [{"prompt": prompt} for prompt in prompts],
         "chats": [{"messages": chats[i] + (chats[i + 24] if i % 4 == 0 else [])} for i in range(24)],
-        # Without the question mark, two words meet, and the raw template must put a space between them.
-        "answers": [{"prompt": prompt.rstrip("?"), "response": answer} for prompt, answer in rows[:24]],
+        "answers": [{"prompt": prompt, "response": answer} for prompt, answer in rows[:24]],
         "tagged": [{"prompt": prompt, "response": f"<answer>{answer}</answer>"} for prompt, answer in rows[:24]],
         "texts": [{"text": f"{prompt} {answer}"} for prompt, answer in rows],
         "calls": [tool_row(number) for number in range(12)],

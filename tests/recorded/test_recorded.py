@@ -36,6 +36,7 @@ RUNS = {  # name: command, model, and other flags
     "sft_added_tokens": ("sft", "tied", "--dataset_path tagged.jsonl --use_lora --add_tokens <answer> </answer>"),
     "sft_experts": ("sft", "experts", "--dataset_path chats.jsonl --use_lora"),
     "reward": ("reward", "chat", f"--dataset_path pairs.jsonl {QUARTER}"),
+    "reward_raw": ("reward", "base", "--dataset_path pairs.jsonl --template raw --no_use_lora"),
     "dpo": ("dpo", "chat", f"--dataset_path pairs.jsonl {QUARTER}"),
     "ppo": ("ppo", "chat", f"{SHORT} --use_lora --reward reward/final"),
     "align_checker": ("align", "chat", f"{LOOP} --use_lora {CHECKER}"),
