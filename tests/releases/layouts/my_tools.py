@@ -1,0 +1,7 @@
+def calc(sum: str) -> str:
+    """Add.
+
+    Args:
+        sum: such as 1 + 3
+    """
+    return str(len(sum))
