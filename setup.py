@@ -43,10 +43,6 @@ EXTRAS = {
     "serve": ["starlette>=0.41", "uvicorn>=0.30"],  # raft serve-reward
     "quant": ["bitsandbytes>=0.50,<0.52"],  # --load_in_4bit
     "language": ["py3langid>=0.4"],  # rule:language
-    # Every installation has these three. They remain for existing commands, and for the advice if a package is missing.
-    "math": ["math-verify[antlr4_13_2]>=0.9"],
-    "json": ["jsonschema>=4.20"],
-    "instructions": ["langdetect>=1.0.9", "nltk>=3.9"],
     # --dataset_path reasoning-gym:TASK. Not in dev: it pins an older tabulate than constraints.txt.
     "reasoning-gym": ["reasoning-gym>=0.1.25,<0.2"],
     "monty": ["pydantic-monty>=1.7,<2; python_version >= '3.11'"],  # rule:code,sandbox=monty

@@ -5,11 +5,7 @@ The commands are functions: ``from raft import align``. They are imported at the
 
 from typing import TYPE_CHECKING, Any
 
-from raft.core import moves
-
-moves.install()
-
-__version__ = "1.5.0"
+__version__ = "2.0.0"
 __all__ = ["Run", "align", "dpo", "evaluate", "merge", "ppo", "probe", "reward_model", "score", "sft"]
 
 if TYPE_CHECKING:

@@ -23,7 +23,6 @@ RAFT_ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)"
 RAFT_VENV="${RAFT_VENV:-$RAFT_ROOT/.venv}"
 case "$RAFT_VENV" in /*) ;; *) RAFT_VENV="$RAFT_CALLER_DIR/$RAFT_VENV" ;; esac
 CPU_TORCH_INDEX="https://download.pytorch.org/whl/cpu"
-DEFAULT_MODEL="output_models/SmolLM2-135M-Instruct" # of 0.1.0
 PYTHON="${RAFT_PYTHON:-python3}"
 cd "$RAFT_ROOT"
 
@@ -287,67 +286,6 @@ die_with_log() {
     die "pip failed (last lines above, full log in $RAFT_VENV/setup.log); run the script again to continue"
 }
 
-# ---------------------------------------------------------------- for scripts written against 0.1.0
-
-# ensure_default_model: write $DEFAULT_MODEL unless it exists.
-ensure_default_model() {
-    if dry_run || [ -e "$DEFAULT_MODEL/raft_prepared.json" ]; then return; fi
-    mkdir -p output_models
-    locked output_models/.prepare.lock prepare_default_model
-}
-
-prepare_default_model() {
-    "$PYTHON" -m raft prepare --output_dir "$DEFAULT_MODEL" >&2 || die "could not prepare $DEFAULT_MODEL"
-}
-
-# uses_defaults FLAG... -- ARGUMENT...: true if neither the arguments nor their --config files set one of the flags.
-uses_defaults() {
-    local flag wanted="" value="" configs=""
-    while [ "$1" != -- ]; do
-        wanted="$wanted $1"
-        shift
-    done
-    shift
-    for value in "$@"; do
-        case "$value" in --help | -h) return 1 ;; esac
-    done
-    configs="$(config_files "$@")"
-    for flag in $wanted; do
-        named_in_arguments "$flag" "$@" || named_in_files "$flag" "$configs" || return 0
-    done
-    return 1
-}
-
-named_in_arguments() {
-    local flag="$1" value
-    shift
-    for value in "$@"; do
-        value="${value%%=*}"
-        [ "${value//-/_}" = "__$flag" ] && return 0
-    done
-    return 1
-}
-
-named_in_files() {
-    local flag="$1" file
-    while read -r file; do
-        if [ -f "$file" ] && grep -Eq "^[[:space:]]*['\"]?${flag}['\"]?[[:space:]]*:" "$file"; then return 0; fi
-    done <<<"$2"
-    return 1
-}
-
-config_files() {
-    local value taking=""
-    for value in "$@"; do
-        case "$value" in
-            --config) taking=1 ;;
-            --config=*) own_path config "${value#--config=}" && printf '%s\n' "$REPLY" ;;
-            --*) taking="" ;;
-            *) if [ -n "$taking" ]; then own_path config "$value" && printf '%s\n' "$REPLY"; fi ;;
-        esac
-    done
-}
-
 # ---------------------------------------------------------------- launching
 
 # launch COMMAND ARGUMENTS...: run `python -m raft COMMAND ARGUMENTS...` in the requested number of processes.
@@ -355,10 +293,6 @@ launch() {
     local command="$1" num_processes
     shift
     read_arguments "$@"
-    case "$command $* " in
-        prepare\ *) ;;
-        *[\ =]data/reward_model[\ ,/]* | *[\ =]"$DEFAULT_MODEL"[\ ,/]*) [ -e "$DEFAULT_MODEL" ] || ensure_default_model ;;
-    esac
     num_processes="$NPROC"
     # Under torchrun or deepspeed, this script is already one of the ranks.
     if [ -n "${RANK:-}" ] && [ -n "${WORLD_SIZE:-}" ]; then num_processes=1; fi

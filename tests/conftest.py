@@ -296,9 +296,9 @@ def _answers_are_new(tmp_path_factory, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _warnings_are_new():
-    from raft.core.terminal import warn_once
+    from raft.core._once import start_command
 
-    warn_once.cache_clear()
+    start_command()
 
 
 @pytest.fixture

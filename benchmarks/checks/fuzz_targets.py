@@ -125,9 +125,9 @@ def books(plan: Any, directory: Path) -> None:
         recorded = load_yaml(directory / "config.yaml")
         config = resume_policy.apply_recorded_settings(config, recorded)
         resume_policy.check_settings_unchanged(config, recorded)
-        resume_policy.keep_rows_per_step(
-            config.training, resume_policy.initial_step_settings(directory, recorded, 2), recorded, 2
-        )
+        now = {"processes": 2} | resume_policy.step_size(config.training)
+        started = resume_policy.initial_step_settings(directory, now)
+        resume_policy.keep_rows_per_step(config.training, started, recorded, 2)
 
 
 # ---------------------------------------------------------------- models

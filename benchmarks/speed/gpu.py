@@ -302,7 +302,7 @@ def backend_rows(name: str, measuring: Measuring) -> Iterator[dict[str, Any]]:
                 part.save_pretrained(folder)
             source, width = ModelConfig(folder, "bf16" if on_gpu else "fp32"), len(prompts[0]) + sampling.max_tokens
             torch.cuda.empty_cache()
-            backend = load_backend(config, source, tokenizer, width=width, num_rows=size)
+            backend = load_backend(config, source, tokenizer, width=width)
         with backend.sampling_from(nullcontext(model)):
             for iteration in range(2):  # the first is a warm-up
                 begin = time.perf_counter()

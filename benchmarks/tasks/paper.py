@@ -35,6 +35,7 @@ from raft.data.dialogues import parse_markup
 from raft.data.files.values import iter_values
 from raft.reports._verdict.measures import repeats_itself
 from raft.reports.blind import count_verdicts, write_sheet
+from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 
 MAX_PROMPT, MAX_RESPONSE = 256, 128  # tokens, as in the paper
@@ -232,7 +233,8 @@ class Experiment:
                     "lengths": "similar" if longer <= SIMILAR * shorter else "different",
                     "reward": f"prefers {name if own['reward'] > rival['reward'] else PROMPTED}",
                 }
-            write_sheet(sheet, pairs, seed=ROWS.index(row))
+            samples = {name: [*map(Sample.from_json, rows)] for name, rows in pairs.items()}
+            write_sheet(sheet, samples, seed=ROWS.index(row))
         return "\n".join(count_verdicts(sheet, group_by=column) for column in ("lengths", "reward"))
 
     def rankings(self, part: str) -> dict[str, str]:

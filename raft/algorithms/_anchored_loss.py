@@ -17,11 +17,11 @@ import numpy as np
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from raft.algorithms._earlier import has_growing_budget
 from raft.core import distributed
 from raft.core.memory import halve_on_oom
 from raft.core.progress import tqdm
 from raft.data.tokens._sampled import PLAIN
+from raft.data.tokens._token_limit import measuring_groups
 from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.losses import read_in_chunks
@@ -29,11 +29,10 @@ from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional._anchor import excess_penalty, logprob_and_kl, sketch
 from raft.functional._as_sampled import as_sampled
 from raft.functional.logprobs import token_logprobs
-from raft.models._earlier import anchor_groups
 from raft.models.forward import read
 from raft.models.logprobs import in_slices, reference_policy
 from raft.models.sharding import layer_by_layer
-from raft.onpolicy._settings.anchoring import BUDGET_TOKENS, scaled_budget
+from raft.onpolicy._settings.anchoring import scaled_budget
 from raft.onpolicy.run import OnPolicyRun
 from raft.rollout.samples import Sample, first_tries
 
@@ -46,8 +45,6 @@ _MOST_ROUNDING = 0.01  # nats per token; bf16 causes about 0.001
 
 def budget_of(run: OnPolicyRun, samples: Sequence[Sample], flag: float) -> float:
     """Turn ``--kl_budget`` into nats per response. The samples of the first iteration decide that for the whole run."""
-    if has_growing_budget():
-        return flag
     is_first = _INITIAL_LENGTH not in run.progress.memory
     lengths = [sum(sample.loss_mask) for sample in first_tries(samples)]
     length = run.progress.memory.setdefault(_INITIAL_LENGTH, fmean(lengths or [0]))
@@ -59,14 +56,13 @@ def budget_of(run: OnPolicyRun, samples: Sequence[Sample], flag: float) -> float
 
 def anchored_loss(coefficient: float, budget: float) -> LossFn:
     """Return the loss of SFT plus the anchor, for the rows of :func:`with_reference`. A budget of 0 is unlimited."""
-    grows = has_growing_budget()
 
     def loss(model: Any, batch: Batch) -> LossSums:
         logprobs, kl = map(batch.sum_by_row, read_in_chunks(model, batch, _logprob_and_kl).unbind(-1))
         lengths = batch.sum_by_row(torch.ones_like(batch.targets, dtype=kl.dtype))
         penalty, metrics = kl, {"anchor_kl": kl.sum()}
         if budget:
-            excess = excess_penalty(kl, budget * (lengths / BUDGET_TOKENS).clamp(min=1) if grows else budget)
+            excess = excess_penalty(kl, budget)
             penalty, metrics["over_kl_budget"] = kl + excess, (lengths * (excess > 0)).sum()
         return LossSums((coefficient * penalty - logprobs).sum(), metrics)
 
@@ -99,7 +95,7 @@ def with_reference(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list[TokenRow]
     copy, batching = run.measures.reference, run.measures.batching
     have_copy = distributed.all_gather(copy is not None)  # all ranks, only rank 0, or none: an adapter needs no copy
     rank, num_readers = distributed.rank(), sum(have_copy) or len(have_copy)
-    groups = anchor_groups(rows, batching, run.config.training.per_device_train_batch_size)
+    groups = measuring_groups(rows, batching, run.config.training.per_device_train_batch_size)
 
     anchored, per_round = [*rows], _PASSES_PER_ROUND * num_readers
     with (

@@ -29,7 +29,6 @@ import numpy as np
 import torch
 
 from raft.algorithms._anchored_loss import anchored_loss, budget_of, checked_for_noise, with_reference
-from raft.algorithms._earlier import read_selected
 from raft.core import distributed
 from raft.core.config import TrainingConfig, require
 from raft.data.tokens._sampled import fitted_as_sampled
@@ -46,7 +45,8 @@ from raft.onpolicy._training.step_size import Evidence
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, RaftConfig
 from raft.onpolicy.run import OnPolicyRun
-from raft.rollout.samples import POLICY, Sample, rewards_of
+from raft.rollout._aborted import has_malformed_call
+from raft.rollout.samples import POLICY, Sample, read_samples, rewards_of
 
 
 @dataclass(frozen=True)
@@ -195,7 +195,9 @@ def _earlier_samples(run: OnPolicyRun, count: int) -> list[Sample]:
     samples = []
     for iteration in range(max(1, current - count), current):
         path = run.directory.path / run.directory.iteration(iteration) / "selected.jsonl"
-        for sample in read_selected(path):
+        for sample in read_samples(path):
+            if sample.source != POLICY and has_malformed_call(sample):  # it has no tokens of the policy to train on
+                continue
             prompt_tokens = run.template.encode_prompt(sample.prompt.messages)  # the file has only the messages
             sample.prompt = replace(sample.prompt, tokens=prompt_tokens)
             samples.append(sample)

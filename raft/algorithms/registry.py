@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 from raft.algorithms.online_dpo import OnlineDpo
 from raft.algorithms.policy_gradient import PolicyGradient
 from raft.algorithms.raft import Raft
 from raft.core.errors import UserError, nearest
-from raft.core.terminal import note
 from raft.functional.advantages import ESTIMATORS
 from raft.onpolicy.algorithm import Algorithm
 from raft.onpolicy.config import AlignConfig
@@ -27,28 +25,19 @@ def register(name: str, make: Make, needs: Needs | None = None) -> None:
     """Add an algorithm as ``--algorithm NAME``.
 
     Args:
-        needs: by default RAFT's for a subclass of ``Raft`` with its own ``select``, and otherwise those of a policy
-            gradient. Only a class that keeps ``Raft.update`` can be like RAFT, because that method applies the anchor
-            and measures the step.
+        needs: by default those that the name already has. A new name gets RAFT's for a subclass of ``Raft``, or for a
+            ``functools.partial`` of one, and otherwise those of a policy gradient.
     """
     kind = make.func if isinstance(make, partial) else make
-    is_raft = isinstance(kind, type) and issubclass(kind, Raft)
-    keeps_update = getattr(kind, "update", None) is Raft.update
     if name in _inferred:  # as in a notebook, where a cell runs again
         _inferred.remove(name)
         NEEDS.pop(name, None)
-    if needs is None and name not in NEEDS and keeps_update and getattr(kind, "select", None) is not Raft.select:
+    if needs is None and name not in NEEDS and isinstance(kind, type) and issubclass(kind, Raft):
         needs = NEEDS["raft"]
         _inferred.add(name)
-    needs = needs or NEEDS.get(name)
-    declares_raft = bool(needs and needs.is_like_raft)
-    is_like_raft = declares_raft and (keeps_update or name == "raft")  # a program may replace RAFT itself
-    if (is_raft or declares_raft) and not is_like_raft:
-        remedy = "register a subclass of Raft, or a functools.partial of one, that overrides select and not update"
-        note(f"--algorithm {name} has neither RAFT's defaults nor its step control. To get them, {remedy}")
     _ALGORITHMS[name] = make
     if needs:
-        NEEDS[name] = replace(needs, is_like_raft=is_like_raft)
+        NEEDS[name] = needs
 
 
 def algorithm_of(config: AlignConfig) -> Plan:

@@ -37,7 +37,6 @@ from raft.data.files import _arrays, _in_memory
 from raft.endpoints._answers import keeping_answers
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.registered import register, registered
-from raft.runs._changed import ChangedData
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -185,11 +184,6 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
     _arrays.libraries.clear()
     load_discard_rule.cache_clear()
     config = agreed_config(COMMANDS[name], partial(_checked, name, config, flags))
-    try:
-        return _run(name, config, **options)
-    except ChangedData:
-        if not _in_memory.stop_converting(flags):
-            raise
     return _run(name, config, **options)
 
 

@@ -50,7 +50,6 @@ class _Reading(TypedDict, total=False):
     columns: Text | Sequence[Text]
     invalid_rows: Literal["refuse", "skip"]
     encoding: Text | None
-    data_rules: int
     prompt_template: Text | None
     reference_columns: Text | Sequence[Text]
     sql_schema: Text | None
@@ -214,7 +213,7 @@ class _Sampling(TypedDict, total=False):
 
 
 class _Rounds(TypedDict, total=False):
-    sampling_strategy: Literal["auto", "fixed", "until_correct", "dynamic", "adaptive"]
+    sampling_strategy: Literal["fixed", "until_correct", "dynamic", "adaptive"]
     max_samples_per_prompt: int | None
     target_quantile: float
 

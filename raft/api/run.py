@@ -40,7 +40,7 @@ class Run:
 
     @property
     def verdict(self) -> dict[str, Any] | None:
-        """The verdict of a finished run; None for others, and for `raft sft`, `reward` and `dpo` up to 1.2.0."""
+        """The verdict of a finished run; None if it has none."""
         from raft.reports.verdict import verdict_of_run
 
         return verdict_of_run(self.path, self.summary)
@@ -72,7 +72,6 @@ class Run:
         device_map: Any = None,
         max_memory: dict[Any, Any] | None = None,
         offload_folder: str | None = None,
-        torch_dtype: Any = None,
     ) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
         """Load a model and its tokenizer with transformers; an adapter is merged into its base model.
 
@@ -82,7 +81,6 @@ class Run:
             device_map: as in ``from_pretrained``; None is the CPU.
             max_memory: the most that an automatic ``device_map`` may take, by device.
             offload_folder: for the weights that ``device_map`` puts on disk.
-            torch_dtype: the earlier name of ``dtype``.
         """
         from raft.core.config import ModelConfig
         from raft.core.precision import resolve_dtype
@@ -93,7 +91,7 @@ class Run:
         from raft.models.pretrained import load_tokenizer
         from raft.runs._stored_run import groups_of
 
-        config, dtype = ModelConfig(str(self.path / name)), dtype or torch_dtype or "fp32"
+        config, dtype = ModelConfig(str(self.path / name)), dtype or "fp32"
         if dtype == "auto":
             dtype = resolve_dtype(groups_of(self.path).get("model", {}).get("dtype", "auto"))
         scores = has_saved_score_head(config)

@@ -1,6 +1,6 @@
 """A new run from an earlier run's config.yaml: what the file says is what runs.
 
-The file lists the user's choices and the defaults that its run derived. Such a default stays, even if this release has
+The file lists the user's choices and the defaults that its run derived. Such a default stays, even if this version has
 another. It is derived again only if the user has changed something that it depends on, or if it describes the machine.
 """
 
@@ -13,12 +13,10 @@ from typing import Any
 
 from raft.cli.schema import Schema
 from raft.core._choices import KEY, OF_A_START
-from raft.core._deciding import Default, Derived, Flags, is_searched
+from raft.core._deciding import Default, Derived, Flags
 from raft.core.origins import Given
 from raft.core.terminal import note
 from raft.onpolicy._settings.defaults import dependent_on
-from raft.rewards.references import has_only_checkers
-from raft.runs._later_flags import before_later_flags
 from raft.runs._moved import has_other_contents, names_same_inputs
 
 OF_THE_MACHINE = {
@@ -54,8 +52,6 @@ class Repeat:
         values = Given(fresh)
         values.add(kept, "inherited")
         values.rewrite({name: self.stored[name] for name in fresh if self._is_of_both_default_runs(name, fresh)})
-        if self._searched_where_1_4_had_a_rule(values):
-            values.add({"learning_rate": values["learning_rate"]}, "searched")
 
         causes = sorted(name for name in changed if self._outdated(fresh, {name}) & outdated & stated.keys())
         reason = f"because you changed {', '.join(causes or sorted(changed))}, the run chooses again"
@@ -66,10 +62,8 @@ class Repeat:
         return values
 
     def _defaults(self) -> dict[str, Any]:
-        """Return what the run had without anyone choosing it, also for flags that its release lacked."""
-        listed = {name: value for name, value in self.stored.items() if self.stored.is_inherited(name)}
-        unlisted = {name: value for name, value in before_later_flags(self.stored).items() if name in self.schema.flags}
-        return listed | unlisted
+        """Return what the run had without anyone choosing it."""
+        return {name: value for name, value in self.stored.items() if self.stored.is_inherited(name)}
 
     @property
     def _measured(self) -> set[str]:
@@ -85,9 +79,7 @@ class Repeat:
     def _changes(self, fresh: Given) -> set[str]:
         """Name the flags that the user has changed: by a flag, by an edit, or by replacing an input."""
         chosen = {name for name in fresh if name in self.schema.flags and fresh.is_choice(name)}
-        implied = {name for name in chosen - self.stored.keys() if fresh.origin(name) == "run"}  # by the file's age
-        candidates = chosen - implied - {KEY, "data_rules", *OF_A_START}
-        changed = {name for name in candidates if self._is_changed(name, fresh[name])}
+        changed = {name for name in chosen - {KEY, *OF_A_START} if self._is_changed(name, fresh[name])}
         deleted = set(self.stored.get(KEY, "").split())
         of_default_run = {name for name in self.stored if self.stored.is_of_default_run(name)}
         return changed | deleted | (of_default_run - fresh.keys())
@@ -98,7 +90,7 @@ class Repeat:
         was_chosen = self.stored.is_choice(name)
         if not was_chosen and any(row.flag == name for row in self.table):
             return True  # to give RAFT's first rate, for example, is to fix it
-        has_record = any(map(self.stored.is_inherited, self.stored))  # up to 1.0.0, an edit leaves no trace
+        has_record = any(map(self.stored.is_inherited, self.stored))  # without one, an edit leaves no trace
         is_edited = has_record and was_chosen and self.stored.origin(name) != "run"
         if is_edited:
             return True
@@ -113,23 +105,12 @@ class Repeat:
 
     def _outdated(self, fresh: Given, changed: set[str]) -> set[str]:
         """Name the stored defaults that depend on the changes."""
-        of_the_data = {"data_rules"} if "dataset_path" in changed else set()
         if "algorithm" in changed:  # which can bring defaults for any flag
-            return of_the_data | (self._defaults().keys() - {"data_rules"})
+            return {*self._defaults()}
         rows = [row for row in self.table if not fresh.is_choice(row.flag)]
         given = fresh.only(lambda name: fresh.origin(name) != "default")
         declared = {name: flag.default for name, flag in self.schema.flags.items()}
-        return of_the_data | dependent_on(changed, rows, Flags(given, fresh, declared))
-
-    def _searched_where_1_4_had_a_rule(self, values: Given) -> bool:
-        """Whether the run keeps a default rate from which RAFT with LoRA and checkers searched."""
-        if not values.is_inherited("learning_rate"):
-            return False
-        if is_searched(self.stored):
-            return True
-        predates_rule = "second_try" in before_later_flags(self.stored)
-        has_rule = values.get("target_step") and values.get("use_lora") and has_only_checkers(values)
-        return predates_rule and bool(has_rule)
+        return dependent_on(changed, rows, Flags(given, fresh, declared))
 
     def _say(self, reason: str, stated: Mapping[str, Any], names: Collection[str], fresh: Given) -> None:
         replaced = [self._replacement(name, value, fresh) for name, value in stated.items() if name in names]

@@ -18,7 +18,7 @@ from raft.cli.command_help import help_text
 from raft.cli.flag import FALSE_WORDS, TRUE_WORDS, Flag, convert, convert_texts, of_caller, shown, underscored
 from raft.cli.flag_aliases import WHERE, resolve_alias, tool_of
 from raft.cli.schema import Schema, schema_of
-from raft.core._choices import KEY, OF_A_START, as_recorded, edited_in, still_derived
+from raft.core._choices import KEY, OF_A_START, as_recorded, edited_in, is_of_run, still_derived
 from raft.core._identity import merging_with
 from raft.core.errors import UserError, closest, nearest
 from raft.core.origins import Given, Origin, with_origins
@@ -26,9 +26,8 @@ from raft.core.resources import located
 from raft.core.shared_files import flattened
 from raft.core.terminal import warn_once
 from raft.core.yaml_file import KeyPath, load_yaml_with_lines
-from raft.rewards.references import reference_columns
-from raft.runs import formats
-from raft.runs._later_flags import is_of_run, with_todays_default
+from raft.rewards.references import with_references
+from raft.runs import upgrade
 from raft.runs._moved import followed
 from raft.runs._stored_run import as_written, place_to_resume, run_of, run_of_config
 
@@ -66,7 +65,6 @@ def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given, r
     given = given.only(lambda name: name not in names)
     if given.get(KEY):  # the names of deleted choices
         del given[KEY]
-    given.rewrite(formats.with_included_prompts(given))
 
     own = given.only(lambda name: not given.is_inherited(name))
     values = Given(_default_run(config_class, schema, own), "default_run")
@@ -76,7 +74,7 @@ def _build(config_class: type[C], schema: Schema, from_files_and_flags: Given, r
     if repeat and not resumed:
         values = repeat.applied_to(values)
     if "reference_columns" in schema.flags:
-        values.rewrite(formats.with_references(values, reference_columns))
+        values.rewrite({"reference_columns": with_references(values)})
 
     for name, flag in schema.flags.items():
         if name != flag.name:  # an alias
@@ -130,31 +128,21 @@ def _run_to_resume(schema: Schema, values: Mapping[str, Any]) -> Given:
     mapping, lines = as_written(path.parent)
     known = {
         group: {name: value for name, value in settings.items() if name in schema.flags and name not in OF_A_START}
-        for group, settings in formats.upgraded(mapping).items()
+        for group, settings in mapping.items()
         if group in schema.groups and isinstance(settings, Mapping)
     }
     settings = _read_mapping(schema, known, str(path), lines)
     for name in edited_in(settings, {name: flag.default for name, flag in schema.flags.items()}):
         options = schema.flags[name].options
         may_move = options["reads"] or name in ("reward", "judge")
-        if options["on_resume"] == "fixed" and not may_move and name != "data_rules":  # each format has its default
+        if options["on_resume"] == "fixed" and not may_move:
             warn_once(
                 f"{path}: {name} was edited, but a resumed run may ignore that. For a new run, pass it as --config"
             )
     stored = _with_origins(schema, settings, "run")
     with merging_with({**stored, **values}, plans="plan" in schema.groups):
         stored.rewrite(followed(stored, path.parent, values, subject=path.parent))
-    if _predates_anchor(schema, stored):
-        stored.add({"kl_loss_coefficient": 0.0}, "run")
     return stored
-
-
-def _predates_anchor(schema: Schema, settings: Mapping[str, Any]) -> bool:
-    """Whether these are the settings of a run without a KL in its loss, from before its stage had an anchor."""
-    if settings.keys() >= {"adam_epsilon", "packing", "overlong", "num_rows"}:  # of SFT
-        return "kl_loss_coefficient" in schema.flags.keys() - settings
-    is_of_raft = settings.keys() >= {"adam_epsilon", "num_raft_iteration", "save_total_limit", "drift_ratio"}
-    return is_of_raft and "kl_budget" in schema.flags.keys() - settings and not settings.get("kl_loss_coefficient")
 
 
 def _with_origins(schema: Schema, settings: Mapping[str, Any], origin: Origin) -> Given:
@@ -206,7 +194,7 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
         flags.rewrite(completed, "run")
     values = Given({"config": files} if files else {})
     read = [_read_file(config_class, schema, path, flags) for path in files]
-    resumed, keeps_loss = _settle_place(schema, read, flags), _predates_anchor(schema, flags)
+    resumed = _settle_place(schema, read, flags)
     evaluated = [run.resolve() for run in map(run_of, flags.get("models", ())) if run]
     repeat = _repeat_of(config_class, schema, flags, flags, None)
     for file in read:
@@ -215,21 +203,12 @@ def _with_files(config_class: type, schema: Schema, files: Sequence[str], flags:
             subject = run if run.resolve() in evaluated else resumed
             with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
                 settings.rewrite(followed(settings, run, flags, subject=subject))
-        if formats.format_of(file.kept) == 1:
-            settings.rewrite(formats.with_first_prompts(settings))
-        if _predates_anchor(schema, settings):
-            keeps_loss = True
-            settings.pop("kl_loss_coefficient", None)  # RAFT took only 0, so it gives way to a budget
         repeat = _repeat_of(config_class, schema, settings, written, run) or repeat
         for name in still_derived(written) & settings.keys():
             if _is_open(schema.flags[name]):  # a command that does not train keeps the rest, such as the run's limits
                 del settings[name]
         _add_choices_first(values, settings)
     _add_choices_first(values, flags)
-    if keeps_loss and values.is_inherited("loss_distribution"):
-        values.add({"loss_distribution": values["loss_distribution"]}, "run")
-    if keeps_loss and not values.get("kl_budget") and not values.is_choice("kl_loss_coefficient"):
-        values.add({"kl_loss_coefficient": 0.0}, "run")
     if hasattr(config_class, "implied_by"):
         values.rewrite(config_class.implied_by([file.written for file in read], values), "file")
     return values, repeat
@@ -247,7 +226,7 @@ def _repeat_of(
 
 
 class _File(NamedTuple):
-    """A config file: as it is written, the part that the command keeps, and that part by flag."""
+    """A config file: in today's spelling, the part that the command keeps, and that part by flag."""
 
     path: Path
     written: Mapping[str, Any]
@@ -257,6 +236,7 @@ class _File(NamedTuple):
 
 def _read_file(config_class: type, schema: Schema, path: str, flags: Given) -> _File:
     written, lines = load_yaml_with_lines(located(path, "--config"))
+    written = upgrade.settings(written)
     kept = config_class.of_file(written, flags) if hasattr(config_class, "of_file") else written
     if tool := tool_of(kept.keys() - schema.flags.keys() - schema.groups.keys()):
         command = f"raft migrate {shlex.quote(path)} > run.yaml"
@@ -398,7 +378,8 @@ def from_dict(config_class: type[C], mapping: Mapping[str, Any], files: Sequence
     The values of the mapping are the user's, unless it is a ``Given``, which knows their origins.
     """
     schema = schema_of(config_class)
-    flags = Given(_read_mapping(schema, mapping, "", {}))
+    is_stored = is_of_run(flattened(mapping))  # a run's config.yaml that a program has loaded
+    flags = Given(_read_mapping(schema, upgrade.settings(mapping) if is_stored else mapping, "", {}))
     if isinstance(mapping, Given):
         flags.take_origins(mapping)
     return _build(config_class, schema, *_with_files(config_class, schema, files, flags))
@@ -416,7 +397,7 @@ def _read_mapping(
         if flag.name in values:
             raise UserError(f'{prefix}"{".".join(path)}" sets {flag.name} a second time')
         values[flag.name] = convert(flag, value, prefix + ".".join(path))
-    return with_todays_default(values)
+    return values
 
 
 def _entries(schema: Schema, mapping: Mapping[Any, Any]) -> Iterator[tuple[KeyPath, Any]]:

@@ -15,7 +15,7 @@ MODELS = "Use a model elsewhere"
 STEPS = "Single steps, on files"
 OTHER = "Other commands"
 HIDDEN = ""
-"""The group of the commands that only earlier releases need. They work, but no list shows them."""
+"""The group of the commands that only some stored models need. They work, but no list shows them."""
 
 
 @dataclass(frozen=True)

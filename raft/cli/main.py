@@ -13,7 +13,6 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
-from types import ModuleType
 from typing import Any
 
 from raft import __version__
@@ -241,17 +240,6 @@ def _overview() -> str:
     ]
     return help_page(ABOUT, "raft COMMAND [--flag value ...]", EXAMPLES, [*sections.items()])
 
-
-class _CallableModule(ModuleType):
-    """A module that can be called, to keep the ``raft`` script of an editable installation of 0.1.0 working.
-
-    That script imports ``main`` from ``raft.cli`` and calls it. Today, that name is this module.
-    """
-
-    __call__ = staticmethod(main)
-
-
-sys.modules[__name__].__class__ = _CallableModule
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -13,21 +13,14 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from raft.core._deciding import is_searched
 from raft.core.origins import Given, Origin, given_settings
 from raft.core.shared_files import flattened
 
 KEY = "origins"
 OF_A_START = ("output_dir", "overwrite_output_dir", "resume")
 """Flags that say how a run starts, not what it does."""
-_SOURCES: dict[str, Any] = {
-    "chosen": "run",
-    "derived": "inherited",
-    "default_run": "default_run",
-    "searched": "searched",
-}
-_ALL = 0.8  # of the flags are given only by the config.yaml of an earlier release, whose choices are unknown
-_ALWAYS_RECORDED = ("save_every_minutes",)  # its default has changed, so a missing entry marks the earlier one
+_SOURCES: dict[str, Any] = {"chosen": "run", "derived": "inherited", "default_run": "default_run"}
+_ALL = 0.8  # of the flags are given only by a config.yaml without a record, whose choices are unknown
 _Record = dict[str, tuple[str, str]]  # the kind and the checksum of each flag
 
 
@@ -41,7 +34,7 @@ def record_of(config: Any, groups: Mapping[str, Any]) -> str:
         kind = _kind_of(given, name)
         is_plain = kind == "derived" and _checksum(value) == _checksum(plain[name])
         is_omitted = is_plain or name in (KEY, "changed_inputs", *OF_A_START)
-        if name in _ALWAYS_RECORDED or not is_omitted:
+        if not is_omitted:
             entries[kind].append(f"{name}={_checksum(value)}")
     return "; ".join(" ".join([kind, *its]) for kind, its in entries.items() if its)
 
@@ -49,9 +42,22 @@ def record_of(config: Any, groups: Mapping[str, Any]) -> str:
 def _kind_of(given: Given, name: str) -> str:
     if given.is_choice(name):
         return "chosen"
-    if given.is_of_default_run(name):
-        return "default_run"
-    return "searched" if is_searched(given, name) else "derived"
+    return "default_run" if given.is_of_default_run(name) else "derived"
+
+
+def is_of_run(settings: Mapping[str, Any]) -> bool:
+    """Whether a training command wrote these settings. No one types all of the flags that tell."""
+    return settings.keys() >= {"adam_epsilon", "nonfinite_steps", "max_nonfinite_steps", "attn_implementation"}
+
+
+def restamped(record: str, settings: Mapping[str, Any], changes: Mapping[str, Any]) -> str:
+    """Rewrite a record, so that these changes of the settings count as no edit. New settings count as derived."""
+    for name, value in changes.items():
+        if name in settings:
+            record = record.replace(f" {name}={_checksum(settings[name])}", f" {name}={_checksum(value)}")
+        elif record:
+            record += f"; derived {name}={_checksum(value)}"
+    return record
 
 
 def as_recorded(settings: Mapping[str, Any], plain: Mapping[str, Any], origin: Origin) -> Given:
@@ -86,7 +92,7 @@ def still_derived(settings: Mapping[str, Any]) -> set[str]:
 def was_derived(settings: Mapping[str, Any], name: str) -> bool:
     """Whether a run is known not to have been given a setting."""
     record = _read(settings)
-    return bool(record) and record.get(name, ("derived",))[0] in ("derived", "searched")
+    return bool(record) and record.get(name, ("derived",))[0] == "derived"
 
 
 def recorded_names(settings: Mapping[str, Any]) -> set[str]:

@@ -230,8 +230,3 @@ def opened(config: C) -> C:
         if RATE in vars(group) and Given._sources_of(group).get(RATE, "default") == "default":
             Given._sources_of(group)[RATE] = "open"
     return config
-
-
-def is_searched(given: Given, flag: str = RATE) -> bool:
-    """Whether a default rate is only the start of a search, and was not fitted to the model as in 1.4.0."""
-    return given._source(flag) == "searched"

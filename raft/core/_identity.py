@@ -195,7 +195,7 @@ def write_copy(adapter: str, base: str | None, dtype: str, folder: Path, merge: 
 
 
 def check_copy(adapter: str, base: str | None, dtype: str, folder: Path) -> None:
-    """Raise UserError if a merged copy has changed since it was written. One of 1.1.0 gets its record now."""
+    """Raise UserError if a merged copy has changed since it was written. One without a record gets it now."""
     record, weights = _record_of_copy(folder), _digest_of_model(folder)
     if not weights or (record and record.weights != weights):
         raise _stale(folder, adapter)

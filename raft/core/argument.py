@@ -49,7 +49,6 @@ def argument(
     bare: str | None = None,
     on_resume: OnResume = "fixed",
     resolved_at_start: bool = False,
-    legacy_value: str | None = None,
     reads: Reads | None = None,
 ) -> Any:
     """Declare a dataclass field that is a flag.
@@ -61,13 +60,11 @@ def argument(
         bare: what the flag means without a value.
         on_resume: whether a resumed run may change the flag.
         resolved_at_start: a resumed run replaces ``auto`` and none by what the first start used.
-        legacy_value: what runs used that are older than the flag; None: anything.
         reads: the flag names an input, which is checked before a command starts and can be ``raft:NAME``.
     """
     metadata: dict[str, Any] = {"help": help, "aliases": tuple(aliases), "metavar": metavar}
     metadata |= {"required": required, "commas": commas, "positional": positional, "bare": bare}
-    metadata |= {"on_resume": on_resume, "resolved_at_start": resolved_at_start, "legacy_value": legacy_value}
-    metadata["reads"] = reads
+    metadata |= {"on_resume": on_resume, "resolved_at_start": resolved_at_start, "reads": reads}
     if isinstance(default, list):
         declared: Any = field(default_factory=lambda: copy.copy(default), metadata=metadata)
     else:

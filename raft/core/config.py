@@ -174,7 +174,6 @@ class TrainingConfig:
         "For full fine-tuning in fp32. auto: if loading in bf16 would erase the update, evaluate and export weights "
         "that bf16 can store, and keep the exact ones in final/exact. none: only the exact ones.",
         resolved_at_start=True,
-        legacy_value="none",
     )
     _: KW_ONLY
     micro_batch_tokens: int | None = argument(

@@ -27,15 +27,14 @@ Origin = Literal["user", "file", "run", "default"]
     default  no one gave it; it may depend on other flags
 """
 
-_Source = Literal[Origin, "default_run", "inherited", "searched", "open"]
+_Source = Literal[Origin, "default_run", "inherited", "open"]
 """The same, with names for values that were not chosen.
 
     default_run  from raft:default
     inherited    the default of a stored run
-    searched     the same for a rate from which that run searched, where 1.4.0 would have followed a rule
     open         a default rate that the run may fit to its model: see ``raft.core._deciding``
 """
-_SHOWN_AS: dict[_Source, Origin] = {"default_run": "file", "inherited": "run", "searched": "run", "open": "default"}
+_SHOWN_AS: dict[_Source, Origin] = {"default_run": "file", "inherited": "run", "open": "default"}
 
 _recorded: dict[int, dict[str, _Source]] = {}
 """The origins in each living group, by its ``id``. A flag without an entry has the default of its group."""
@@ -91,7 +90,7 @@ class Given(dict[str, Any]):
 
     def is_inherited(self, name: str) -> bool:
         """Whether a value is the default of a stored run."""
-        return self._source(name) in ("inherited", "searched")
+        return self._source(name) == "inherited"
 
     def only(self, keeps: Callable[[str], bool]) -> Given:
         """Return a copy with some of the values."""

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import chain, zip_longest
 from typing import Any
 
-from raft.core._once import is_trial, once_per_command, start_command
+from raft.core._once import is_trial, once_per_command
 
 # Characters that a terminal interprets: C0 (including escape) and C1 controls except tab and newline, and bidi marks.
 _CONTROLS = chain(
@@ -106,6 +106,3 @@ def warn_once(message: str, *, in_trials: bool = False) -> bool:
 @once_per_command
 def _warn(message: str) -> None:
     note(f"warning: {message}")
-
-
-warn_once.cache_clear = start_command  # type: ignore[attr-defined]  # it was released as a functools.cache

@@ -175,7 +175,9 @@ class Cells:
         if role is Role.SHOWN and not (plain_name(name) == "context" and "instruction" in row):  # Dolly's is a text
             return self._shown(name, column, text, source)
         if role in (Role.ANSWERS, Role.INDEX) and _WHOLE_FLOAT.fullmatch(text):
-            return text.removesuffix(".0") if role is Role.INDEX else self._whole_float(name, column, text)
+            if role is Role.INDEX:
+                return text.removesuffix(".0")
+            return text if self._is_own(name) else WholeFloat(text)
         if role in (Role.ANSWER, Role.ANSWERS, Role.INDEX, Role.RESPONSES):
             return self._answers(name, column, text, role, source)
         if role in (Role.SETTING, Role.STORED, Role.STRUCTURE, Role.JSON) or self._has_objects(name, text):
@@ -188,9 +190,6 @@ class Cells:
         if role is Role.RESPONSE and self.trains and _is_list_of(structured(text), str):
             self._warn(name, f"is trained on as text. If its cells are meant as lists, save {_AS_JSONL}")
         return text
-
-    def _whole_float(self, name: str, column: str, text: str) -> str:
-        return text if self._is_own(name) else WholeFloat(text)
 
     def _has_objects(self, name: str, text: str) -> bool:
         """Whether a text has declared JSON, messages, or objects for a reward, such as a rubric."""

@@ -16,9 +16,10 @@ from xxhash import xxh3_64_intdigest
 
 from raft.core.terminal import note
 from raft.data import _seen
-from raft.data.earlier import keeps_split
 from raft.data.loading import Dataset
 from raft.data.rows import Row
+from raft.data.split import split_rows
+from raft.runs import upgrade
 from raft.runs.run_directory import RunDirectory
 
 _FILE = "split.digests"
@@ -31,18 +32,27 @@ def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
     """
     from raft.core._rank_0 import from_rank_0  # imports torch
 
-    if not (data.held_out_percentage and keeps_split()):
+    if not data.held_out_percentage:
         return data
     recorded = from_rank_0(lambda: _seen.recorded_in(run.path, _FILE) if run.resumes else _seen.NOTHING)
-    data, sides = _kept(data, recorded)
+    data, sides = _kept(split_again(data, run.kept.split), recorded)
     run.records[_FILE] = _seen.as_bytes(_seen.union(recorded, sides))
     return data
 
 
 def as_stored_in(run: Path, data: Dataset) -> Dataset:
     """Split the rows as that run would if it resumed on them."""
-    recorded = _seen.recorded_in(run, _FILE)
+    recorded, data = _seen.recorded_in(run, _FILE), split_again(data, upgrade.kept(run).split)
     return _kept(data, recorded)[0] if len(recorded) and data.held_out_percentage else data
+
+
+def split_again(data: Dataset, split: upgrade.Split | None) -> Dataset:
+    """Hold out the same percentage in the way that a stored run or reward model names, if it names one."""
+    if not (split and data.held_out_percentage):
+        return data
+    in_file_order = sorted([*data.rows, *data.held_out], key=lambda row: row.number or 0)
+    rows, held_out = split_rows(in_file_order, data.held_out_percentage, from_end=split == "end")
+    return replace(data, rows=rows, held_out=held_out)
 
 
 def _kept(data: Dataset, recorded: _seen.Digests) -> tuple[Dataset, _seen.Digests]:

@@ -9,7 +9,6 @@ Training that left no record is a mark among the digests, so every model that de
 
 from __future__ import annotations
 
-import re
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
@@ -24,6 +23,7 @@ from raft.core.config import require
 from raft.data.dialogues import OWN_PROMPT, Message, user
 from raft.data.prompt_template import PromptTemplate
 from raft.data.rows import Row
+from raft.runs import upgrade
 from raft.runs._stored_run import run_of
 
 FILE = "raft_seen_prompts.digests"
@@ -31,13 +31,7 @@ _STORED = "<u8"  # the file has the number of digests, and then the digests
 Digests = NDArray[np.uint64]
 NOTHING: Digests = np.empty(0, np.uint64)
 UNRECORDED = 0  # marks fine-tuning without a record
-EARLIER_RELEASE = 1  # marks that a release before 1.0.0 did that fine-tuning
-_OWN_CARD = re.compile(  # other people's cards also have the tag "raft", for retrieval-augmented fine-tuning
-    r"The figures hold for data like .*, and for one run with one seed\."  # a result
-    r"|aligned by RAFT \(arXiv 2304\.06767\), iteration \d|fine-tuned by `raft sft` on"  # a result of 0.1.0
-    r"|in fp32 by `raft merge`"
-    r'|over jet lag\?"\},\n\]\n(stop = .*\n)?answer = chat\(|answer = chat\("The sea is"'  # the example of an export
-)
+FIVE_PERCENT = 1  # marks that this fine-tuning held out only 5% by default
 _OF_FINE_TUNING = ("adapter_config.json", "training_args.bin", "trainer_state.json")
 
 
@@ -70,7 +64,7 @@ def digests_of_answers(rows: Iterable[Row], template: PromptTemplate | None) -> 
 
 
 def had_other_answers(pair: Row, template: PromptTemplate | None, seen: Digests) -> bool:
-    """Whether SFT has had a pair's prompt, but no training either response. Up to format 9, that is not recorded."""
+    """Whether SFT has had a pair's prompt, but no training either response."""
     last = sum(message["role"] == "user" for message in pair.messages) - 1
     (prompts, chosen), (_, rejected) = (exchanges[last] for exchanges in _exchanges(pair, template))
 
@@ -149,12 +143,11 @@ def _without_record(model: str) -> Digests:
     def text_of(name: str) -> str:
         return file.read_text(encoding="utf-8", errors="replace") if (file := folder / name).is_file() else ""
 
-    # The default split of reward models has never changed, so their release does not matter.
     is_reward = (folder / "reward_model.json").is_file() or "margin_weight:" in text_of("config.yaml")
     if is_reward or '"training_task"' in text_of("tokenizer_config.json"):
         return np.array([UNRECORDED], np.uint64)
-    if run_of(str(folder)) or (folder / "raft_adapter.json").is_file() or _OWN_CARD.search(text_of("README.md")):
-        return np.array([UNRECORDED, EARLIER_RELEASE], np.uint64)
+    if upgrade.held_out_five_percent(folder, run_of(str(folder))):
+        return np.array([UNRECORDED, FIVE_PERCENT], np.uint64)
     # Many published models come with the files of their trainer.
     is_downloaded = folder.parent.name == "snapshots" or any(
         (folder / name).exists() for name in (".gitattributes", ".cache/huggingface")

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
 from decimal import Decimal
 from typing import Any
 
 from raft.data._cells import CANDIDATES, DIALOGUES, role_of, with_structures
-from raft.data._printed import structured as structured
+from raft.data._printed import structured
 from raft.data._readers import Reads
 from raft.data.columns import CHOICES, NAMES, PAIR_PROMPTS, REPLIES, format_of, plain_name
 from raft.data.dialogues import ROLES, assistant, raise_field_error, user
@@ -29,14 +28,12 @@ def standardized(
     source: str,
     *,
     trains: bool,
-    scalars: Collection[type] = SCALARS,
     takes_any_messages: Reads = lambda name: True,
 ) -> tuple[Columns, dict[str, str]]:
     """Rewrite a row.
 
     Args:
         trains: whether a reply is a text to train on, not a reference answer.
-        scalars: a reply of one of these types is trained on as text.
         takes_any_messages: see :func:`raft.data._cells.with_structures`.
 
     Returns:
@@ -85,7 +82,7 @@ def standardized(
                 rename(dialogue, "prompt")
             rename(reply, "response")
     if trains:
-        _write_numbers(row, source, scalars)
+        _write_numbers(row, source)
     return row, origins
 
 
@@ -115,13 +112,13 @@ def _messages_of(turn: Any, takes_any: bool) -> list[Any]:
     return [message]
 
 
-def _write_numbers(row: Columns, source: str, scalars: Collection[type]) -> None:
+def _write_numbers(row: Columns, source: str) -> None:
     """Turn a number or truth value into text, unless it is the index of a choice, which may count from 0 or 1."""
     choices = next((structured(row[name]) for name in CHOICES if not _is_empty(row.get(name))), None)
     layout = format_of(frozenset(key for key, value in row.items() if value is not None))
     for name in layout.replies if layout else ():
         value = row[name]
-        if type(value) in scalars:
+        if type(value) in SCALARS:
             row[name] = str(value).removesuffix(".0")
         is_index = isinstance(choices, list) and row[name] in [*map(str, range(len(choices) + 1))]
         if is_index and (type(value) is int or row[name] not in map(str, choices or ())):

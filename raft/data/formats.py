@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from raft.core.errors import UserError
@@ -64,19 +64,6 @@ _METADATA = re.compile(
 _INSTRUCTION_PARTS = {"input", "context", "history"}
 
 
-@dataclass(frozen=True)
-class RowParser:
-    """The two steps of parsing that ``raft.data.earlier`` replaces.
-
-    Attributes:
-        tidy: gets a row, the names of its columns with prompt and replies, and its source. It returns the row to parse.
-        take_branches: see :func:`raft.data.pairs.take_branches`.
-    """
-
-    tidy: Callable[[dict[str, Any], Collection[str], str], dict[str, Any]] = tidied
-    take_branches: Callable[[list[list[Message]]], tuple[tuple[Message, ...], ...]] = take_branches
-
-
 def instances_of(raw: object, source: str) -> list[tuple[object, str]]:
     """The rows in a raw JSON value, with their places: itself, or the ``instances`` of an LMFlow object."""
     if isinstance(raw, dict) and raw.get("instances") is not None:
@@ -89,7 +76,7 @@ def instances_of(raw: object, source: str) -> list[tuple[object, str]]:
     return [(raw, source)]
 
 
-def parse_row(raw: object, source: str, skipped: Tally | None = None, parser: RowParser | None = None) -> list[Row]:
+def parse_row(raw: object, source: str, skipped: Tally | None = None) -> list[Row]:
     """Parse a raw JSON value into its rows: see :func:`instances_of`.
 
     Rows without anything to train on are counted in ``skipped`` by reason. An invalid row is a ``UserError`` naming
@@ -98,14 +85,14 @@ def parse_row(raw: object, source: str, skipped: Tally | None = None, parser: Ro
     rows = []
     for item, place in instances_of(raw, source):
         try:
-            rows.append(_parse(item, place, parser or RowParser()))
+            rows.append(_parse(item, place))
         except SkipRow as skip:
             if skipped is not None:
                 skipped.add(str(skip), place)
     return rows
 
 
-def _parse(raw: object, source: str, parser: RowParser) -> Row:
+def _parse(raw: object, source: str) -> Row:
     if not isinstance(raw, dict):
         raise UserError(f"{source}: found {type_name(raw)}, expected a JSON object")
     columns = {key: value for key, value in raw.items() if value is not None}
@@ -120,9 +107,9 @@ def _parse(raw: object, source: str, parser: RowParser) -> Row:
     if not is_pair and layout.prompt and columns[layout.prompt] == []:
         raise SkipRow(SKIPPED_EMPTY_PROMPT)
 
-    tidy = parser.tidy(columns, layout.columns, source)
+    tidy = tidied(columns, layout.columns, source)
     if is_pair:
-        row = _preference(layout, tidy, source, parser)
+        row = _preference(layout, tidy, source)
     elif layout.prompt == "text":
         row = _text(tidy, source)
     else:
@@ -214,7 +201,7 @@ def _conversation(
     return Row(source, messages=tuple(messages), response_tokens=tokens, extra=extra, no_loss=no_loss)
 
 
-def _preference(layout: ColumnFormat, columns: dict[str, Any], source: str, parser: RowParser) -> Row:
+def _preference(layout: ColumnFormat, columns: dict[str, Any], source: str) -> Row:
     check_text_only(columns, source)
     better, worse = (columns[name] for name in layout.replies)
     if layout.prompt is None and isinstance(better, str) and isinstance(worse, str):
@@ -230,7 +217,7 @@ def _preference(layout: ColumnFormat, columns: dict[str, Any], source: str, pars
         # Some files repeat the prompt in each reply, others do not.
         turns = parse_reply(value, source, name, prompt, is_marked_up=is_marked_up, is_candidate=True)
         dialogues.append(take_flags(_with_system_column(turns, columns, source))[0])
-    branches = parser.take_branches(dialogues)
+    branches = take_branches(dialogues)
     messages, chosen, rejected = split_common_turns(*dialogues, has_branches=any(branches))
     margin = _margin(columns.get("margin"), source)
     extra = _extra(layout, columns, source)

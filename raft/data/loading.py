@@ -17,14 +17,12 @@ from raft.data._leftovers import had_only_an_end
 from raft.data._plain import changed
 from raft.data._readers import NO_READERS, Readers
 from raft.data._votes import advice_on_votes
-from raft.data.earlier import reader_for, split_for
-from raft.data.files.locations import HELD_OUT, _advice_on_unsplit_file
+from raft.data.files.locations import HELD_OUT, _advice_on_unsplit_file, find_files
 from raft.data.pairs import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWANTED
 from raft.data.reading import ReadingConfig, reason
 from raft.data.row_reader import RowReader
 from raft.data.rows import Row
-from raft.data.split import ROWS_THAT_SUFFICE, enough_to_hold_out
-from raft.data.split import split_rows as split_rows
+from raft.data.split import ROWS_THAT_SUFFICE, enough_to_hold_out, split_dialogues
 from raft.data.tally import Tally, listed
 
 SKIPPED_NO_RESPONSE = "prompt without a response"
@@ -58,7 +56,6 @@ class Dataset:
     skipped: Tally  # skipped rows, and remarks on kept ones
     held_out: list[Row] = field(default_factory=list)  # of load_split
     doubt: str = ""  # a warning that plain texts have a column which may be the response to them
-    packs_first_fit: bool = False  # see raft.data.tokens.encoding.pack
     held_out_percentage: float | None = None  # of load_split, if it has split the rows
 
 
@@ -105,11 +102,11 @@ def load_rows(
         raise UserError(f"--num_rows: got {max_rows}, expected an integer >= 1.")
     if flag not in OF_THE_TASK:
         reading = replace(reading, prompt_template=None, reference_columns=[], sql_schema=None)
-    reader = reader_for(reading, kinds, readers)
+    reader = RowReader(reading, kinds, readers)
     files: list[str] = []
 
     def values() -> Iterator[tuple[str, object]]:
-        for path in reader.find_files(dataset_path, flag, splits):
+        for path in find_files(dataset_path, flag, splits, reading):
             files.append(path)
             yield from reader.values(path, flag, splits)
 
@@ -127,7 +124,7 @@ def load_rows(
     doubt = _report_columns(reader, rows, named(dataset_path), say)
     if not rows:
         _refuse_empty(f"{flag} {dataset_path}", kinds, reader.skipped)
-    return Dataset(rows, files, reader.skipped, doubt=doubt, packs_first_fit=reader.packs_first_fit)
+    return Dataset(rows, files, reader.skipped, doubt=doubt)
 
 
 def _parse_all(
@@ -181,7 +178,7 @@ def _mended(
     parsed: Sequence[tuple[Row, Row]], reader: RowReader, kinds: Collection[str], say: Callable[[str], object]
 ) -> list[Row]:
     """Convert the rows again that the reader mends, now that it can see whole files. Add the system message."""
-    mended = reader._as_meant([original for original, _ in parsed], say)
+    mended = reader.as_meant([original for original, _ in parsed], say)
     rows = []
     for (original, converted), row in zip(parsed, mended, strict=True):
         usable = converted if row is original else _as_kind(row, kinds, Tally())
@@ -269,7 +266,7 @@ def load_split(
                 skipping = replace(reading, invalid_rows="skip")
                 counted = load(dataset_path, reading=skipping, max_rows=ROWS_THAT_SUFFICE, say=lambda line: None).rows
             percentage = enough_to_hold_out(counted, percentage)
-        rows, others = split_for(reading)(data.rows, percentage)
+        rows, others = split_dialogues(data.rows, percentage)
         return replace(data, rows=rows, held_out=others, held_out_percentage=percentage)
     evaluation = load(held_out.eval_dataset_path, flag="--eval_dataset_path", splits=HELD_OUT)
     return replace(data, held_out=evaluation.rows, skipped=data.skipped.merged(evaluation.skipped))

@@ -57,9 +57,6 @@ class OtherColumns:
 
     Attributes:
         is_named_by_reward: tells whether a reward asks for a column by its name, perhaps as the answer.
-        may_be_answers: the columns that stay out of the prompt if a reward asks for them.
-        hidden: the columns that never join a prompt, although they can be one.
-        answers_beside: a column -> the column that is an answer next to it. In Spider, ``query`` is the SQL to write.
         joined: the columns that were added to the prompt.
         withheld: the columns that would have been added, if a reward did not read them.
         shown: the columns that are in the prompt, although a reward reads them.
@@ -70,9 +67,6 @@ class OtherColumns:
         self.trains = trains
         self._is_read = readers.reads
         self.is_named_by_reward: Reads = cache(readers.names)
-        self.may_be_answers: Collection[str] = _JOINED_BY_GUESS
-        self.hidden: Collection[str] = ()
-        self.answers_beside = {"db_id": "query"}
         self.joined: dict[str, None] = {}
         self.withheld: dict[str, None] = {}
         self.shown: dict[str, None] = {}
@@ -126,7 +120,7 @@ class OtherColumns:
             return name in NAMES and any(map(self.is_named_by_reward, {name, in_file(name)}))
 
         read = {*filter(is_read_by_reward, others)}
-        hidden = {*references, *self.hidden, *read.intersection(self.may_be_answers)}
+        hidden = {*references, *read.intersection(_JOINED_BY_GUESS)}
         if hidden:
             wanted = [name for names, _, _ in self._needed(row, others) for name in names]
             self.withheld |= dict.fromkeys(in_file(name) for name in wanted if name in hidden)
@@ -137,7 +131,7 @@ class OtherColumns:
         return row, added + present
 
     def _needed(self, row: Row, others: Mapping[str, Any]) -> Iterator[Needed]:
-        answers = {answer for column, answer in self.answers_beside.items() if column in others}
+        answers = {"query"} if "db_id" in others else ()  # in Spider, that is the SQL to write
         return _needed(row, {name: value for name, value in others.items() if name not in answers})
 
     def _record_label(self, row: Row, others: Collection[str]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -16,9 +16,7 @@ from raft.data.dialogues import OWN_PROMPT, user
 from raft.data.nested_fields import MAX_NAMED, _as_spelled_in, describe_missing, field_at
 from raft.data.other_columns import _cell_text
 from raft.data.prompt_template import PromptTemplate, parse_template
-from raft.runs.formats import FORMAT
 
-_Spelling = Callable[[Collection[str], str], str]
 _WITH_RESPONSES = ("solution", "messages", "conversations", "conversation", "chosen", "rejected")
 """Columns whose responses are not part of the prompt anyway."""
 
@@ -56,10 +54,6 @@ class ReadingConfig:
         "refuse", "Rows in an unknown or unsupported format, such as those with images. skip: count them."
     )
     encoding: str | None = encoding_argument()
-    data_rules: int = argument(
-        FORMAT,
-        "Read rows as the release with this format number did (docs/guarantees.md). Nothing else changes.",
-    )
     prompt_template: str | None = argument(
         None,
         'Build each prompt from columns, such as "{text} It must pass {test_list.0}". No other column is added.',
@@ -80,7 +74,6 @@ class ReadingConfig:
     )
 
     def __post_init__(self) -> None:
-        require(1 <= self.data_rules <= FORMAT, f"--data_rules: got {self.data_rules}, expected 1 to {FORMAT}.")
         check_encoding(self.encoding)
         _ = self.template
         for text in self.columns:
@@ -125,20 +118,16 @@ class ReadingConfig:
 
     def renamed(self, row: object) -> object:
         """A row with its columns renamed; they replace others of the same name."""
-        return self._renamed(row, _as_spelled_in, _cell_text)
-
-    def _renamed(self, row: object, spell: _Spelling, as_text: Callable[[str, Any], str]) -> object:
-        """Do that. ``spell`` finds a column in the row, and ``as_text`` writes one that is joined with others."""
         if not (self.columns and isinstance(row, dict)):
             return row
-        values = self._values(row, spell)
-        parts_of = {name: self._parts(text, row, spell) for name, text in self._names()}
+        values = self._values(row)
+        parts_of = {name: self._parts(text, row) for name, text in self._names()}
         sources = {name: [part for part in parts if part in values] for name, parts in parts_of.items()}
         sources = {name: parts for name, parts in sources.items() if parts}
         taken = {*sources, *(part for parts in sources.values() for part in parts if len(parts) == 1)}
         kept = {column: value for column, value in row.items() if column not in taken}
         for name, parts in sources.items():
-            texts = (as_text(part if part in row else part.rpartition(".")[2], values[part]) for part in parts)
+            texts = (_cell_text(part if part in row else part.rpartition(".")[2], values[part]) for part in parts)
             kept[name] = "\n\n".join(filter(str.strip, texts)) if parts[1:] else values[parts[0]]
         return kept
 
@@ -184,17 +173,17 @@ class ReadingConfig:
             found = f"; found the columns {', '.join(names[:MAX_NAMED])}" if "." in column else ""
             raise UserError(f"--columns: no row of {path} has the column {column}{found}.{nearest(column, names)}")
 
-    def _values(self, row: Mapping[str, Any], spell: _Spelling = _as_spelled_in) -> dict[str, Any]:
+    def _values(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the columns and fields that ``columns`` names, unless they are null."""
-        parts = (part for _, text in self._names() for part in self._parts(text, row, spell))
+        parts = (part for _, text in self._names() for part in self._parts(text, row))
         return {part: value for part in parts if (value := field_at(row, part)) is not None}
 
     @staticmethod
-    def _parts(text: str, known: Collection[str], spell: _Spelling = _as_spelled_in) -> list[str]:
+    def _parts(text: str, known: Collection[str]) -> list[str]:
         """Split ``a+b``, unless a column has this name, and spell the parts as the data does."""
-        if (whole := spell(known, text)) in known:
+        if (whole := _as_spelled_in(known, text)) in known:
             return [whole]
-        return [spell(known, part) for part in text.split("+")]
+        return [_as_spelled_in(known, part) for part in text.split("+")]
 
     def _names(self) -> list[tuple[str, str]]:
         """Pairs of new and old names."""

@@ -20,11 +20,11 @@ from raft.data._readers import NO_READERS, Readers
 from raft.data._votes import SKIPPED_NO_WINNER, Ballot, advice_on_chosen, ballot_of, thumb_of, warn_of_thumbs
 from raft.data.chat.tool_calls import OPENER, Schema, schemas_of
 from raft.data.columns import ASKING, REPLIES, RESPONSES, ColumnFormat, format_of, plain_name
-from raft.data.dialects import SCALARS, standardized
+from raft.data.dialects import standardized
 from raft.data.dialogues import OWN_PROMPT, assistant, raise_field_error, user
-from raft.data.files.locations import find_files, iter_hub_values
+from raft.data.files.locations import iter_hub_values
 from raft.data.files.values import has_one_schema, is_local, iter_values, suffix_of
-from raft.data.formats import RowParser, instances_of, parse_row
+from raft.data.formats import instances_of, parse_row
 from raft.data.nested_fields import _as_spelled_in, field_at
 from raft.data.other_columns import QUALITY_TAGS, OtherColumns, label_of
 from raft.data.pairs import SKIPPED_UNWANTED
@@ -40,7 +40,7 @@ _WITH_TURNS = ("messages", "conversations", "prompt", "chosen")
 
 
 class RowReader:
-    """The steps from a path to rows. ``raft.data.earlier`` overrides the steps that a release did differently.
+    """The steps from a path to rows.
 
     Take the row ``{"Question": "2+2?", "gold": "4", "id": 7}`` with ``--columns answer=gold``. It is *renamed* as the
     flag says, and its cells are *decoded*. *References* that the model must not see are set aside. The rest is
@@ -48,17 +48,11 @@ class RowReader:
     context, may then join them.
 
     Attributes:
-        scalars: a response of one of these types is trained on as text.
-        packs_first_fit: see :func:`raft.data.tokens.encoding.pack`.
         trains: whether the caller trains on the responses of the data. Otherwise it only takes the prompts.
         takes_documents: whether a plain text is a row to train on.
         skipped: counts the rows that have nothing to train on.
         other_columns: records which columns joined the prompt, and which ones nothing reads.
     """
-
-    parser = RowParser()
-    scalars: Collection[type] = SCALARS
-    packs_first_fit = False
 
     def __init__(self, reading: ReadingConfig, kinds: Collection[str], readers: Readers = NO_READERS) -> None:
         self.reading = reading
@@ -75,10 +69,6 @@ class RowReader:
         self._readers = replace(
             readers, reads=cache(readers.reads), names=cache(readers.names), is_own=cache(readers.is_own)
         )
-
-    def find_files(self, dataset_path: str, flag: str, splits: Sequence[str]) -> list[str]:
-        """List the files and hub data sets that a flag names, in reading order."""
-        return find_files(dataset_path, flag, splits, self.reading)
 
     def values(self, path: str, flag: str, splits: Sequence[str]) -> Iterator[tuple[str, object]]:
         """Yield the place and the raw value of each row in a file or a hub data set."""
@@ -129,12 +119,12 @@ class RowReader:
         """Parse a raw value. A row with nothing to train on is counted in ``skipped``; an invalid one is an error."""
         if isinstance(raw, UserError):  # a line of a table that could not be read
             raise raw
-        given = self._renamed(raw)
+        given = self.reading.renamed(raw)
         if not (self._cells and isinstance(raw, dict) and isinstance(given, dict)):
             return self._rows(raw, given, source)
         if self._cells.are_texts:
             _check_size(given, source)
-        in_file, decoded = self._cells.decoded(raw, given, self._renamed, source)
+        in_file, decoded = self._cells.decoded(raw, given, self.reading.renamed, source)
         rows = self._rows(in_file, decoded, source)
         return [self._cells.for_rewards(row, given, decoded) for row in rows]
 
@@ -194,7 +184,7 @@ class RowReader:
             columns["prompt"] = self._filled(template, in_file | row, source)
 
         # The column label is not among these tags, because only the whole data set shows what its values mean.
-        is_unwanted = any(self._means_bad(columns[name]) for name in QUALITY_TAGS if name in columns)
+        is_unwanted = any(thumb_of(columns[name]) is False for name in QUALITY_TAGS if name in columns)
         may_skip = self.reading.invalid_rows == "skip"
         kept = row | as_json if self.trains else row  # a reward gets the columns as the file has them
         rows = []
@@ -261,10 +251,6 @@ class RowReader:
             row = calls.with_expected(row, reference.expected)
         return calls.as_prompt(row, columns) if self._only_prompts else row
 
-    def _warn_of_calls(self, rows: Sequence[Row], say: Callable[[str], object]) -> None:
-        if (self.trains or self._only_prompts) and (warning := describe_broken(rows)):
-            say(warning)
-
     def _named_winner(self, in_file: Columns) -> Columns:
         """Return the winner that ``--columns`` names. Renaming ignores a null, and another vote would then decide."""
         path = dict(self.reading._names()).get("winner")
@@ -291,12 +277,10 @@ class RowReader:
             has_own = bool(template or ASKING.intersection(filled)) and not ballot.has_lists_of_turns(row)
         return None if has_own else ballot
 
-    def _means_bad(self, tag: object) -> bool:
-        return thumb_of(tag) is False
-
-    def _as_meant(self, rows: list[Row], say: Callable[[str], object]) -> list[Row]:
+    def as_meant(self, rows: list[Row], say: Callable[[str], object]) -> list[Row]:
         """Mend what only a whole file shows, and say how the responses were read. Return a row for each row."""
-        self._warn_of_calls(rows, say)
+        if (self.trains or self._only_prompts) and (warning := describe_broken(rows)):
+            say(warning)
         if not self.takes_pairs:  # the earlier answers in a prompt must be those that other stages see
             return [*without_leftovers(rows, lambda line: None)]
         if self._ballots:
@@ -307,9 +291,6 @@ class RowReader:
             warn_of_scores(rows, say, minds_ties=self._needs_pairs)
             warn_of_thumbs(rows, say)
         return [*without_leftovers(rows, say)]
-
-    def _renamed(self, raw: object) -> object:
-        return self.reading.renamed(raw)
 
     def _filled(self, template: PromptTemplate, row: Columns, source: str) -> str:
         """Build a prompt. It is empty if the row has no text, as it is without a template."""
@@ -325,7 +306,7 @@ class RowReader:
         for column, value in (renamed | row).items():
             for name in (str(column), plain_name(str(column))):
                 is_lost = name not in present and name not in ("prompt", *REPLIES) and value is not None
-                if is_lost and self.other_columns.is_named_by_reward(name):
+                if is_lost and self._readers.names(name):
                     columns[name] = value
         return columns
 
@@ -368,9 +349,7 @@ class RowReader:
 
     def standardized(self, row: Columns, source: str) -> tuple[Columns, dict[str, str]]:
         """Rewrite another tool's dialect: see :func:`raft.data.dialects.standardized`."""
-        return standardized(
-            row, source, trains=self.trains, scalars=self.scalars, takes_any_messages=self._takes_any_messages
-        )
+        return standardized(row, source, trains=self.trains, takes_any_messages=self._takes_any_messages)
 
     def text_is_prompt(self, columns: Columns) -> bool:
         """Whether the column ``text`` is a prompt and not a document, because the user has named a response to it."""
@@ -384,7 +363,7 @@ class RowReader:
     def parse(self, raw: object, source: str) -> list[Row]:
         """Parse a row that has one of the known sets of columns."""
         try:
-            return parse_row(raw, source, self.skipped, self.parser)
+            return parse_row(raw, source, self.skipped)
         except UserError as error:
             if isinstance(raw, dict) and (advice := advice_on_chosen(raw)):
                 raise UserError(f"{error} ({advice})") from error

@@ -77,7 +77,7 @@ def split_rows(
     return [row for i, row in enumerate(rows) if i not in held], [rows[i] for i in sorted(held)]
 
 
-def _split_dialogues(rows: list[Row], validation_split_percentage: float) -> tuple[list[Row], list[Row]]:
+def split_dialogues(rows: list[Row], validation_split_percentage: float) -> tuple[list[Row], list[Row]]:
     """Split like :func:`split_rows`, but do not hold out a prompt with which a longer training dialogue starts.
 
     No other row is held out in its place, so a model that was trained with :func:`split_rows` has seen none of them.

@@ -120,7 +120,7 @@ class Answers:
     ) -> Reply:
         """Return a kept answer, or else send the request. Only a lasting answer that is not random serves twice."""
         name = _digest(request)
-        key = (_digest([name, 1]) if is_random else name).encode()  # as in the files of 1.3.0
+        key = (_digest([name, 1]) if is_random else name).encode()
         is_shared = self._is_lasting and not is_random
         turn = threading.Lock()
         if is_shared:  # an equal request may be on its way

@@ -16,7 +16,6 @@ from raft.core.hub import folder_of
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import PACKED, Batch, Batching, collate_packed, padded, row_length
 from raft.data.tokens.encoding import TokenRow
-from raft.engine import earlier
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.internals.of_deepspeed import full_shape, import_deepspeed
@@ -76,7 +75,7 @@ def build_policy(
     """
     bf16 = model.dtype == "bf16"
     with loading_for(training, model):
-        module = load_trainable(model, lora, seed=seed, tokens=earlier.trained_tokens(tokens))
+        module = load_trainable(model, lora, seed=seed, tokens=tokens)
     engine = Engine(
         module,
         training,
@@ -161,7 +160,7 @@ def _packed_or_padded(engines: Sequence[Engine], tokenizer: Any) -> Batching:
         return replace(collate_packed(rows, sharing=False), tree=None)  # FlashAttention finds rows by their positions
 
     if all(map(reads_trees, engines)):
-        return earlier.row_batching(PACKED, recomputes=any(engine.recomputes for engine in engines))
+        return PACKED
     if "flash" in attention_name(engine.module.config):
         with engine.generating(by_layer=True) as model:
             if supports_packing(model, num_rows=1):
@@ -171,12 +170,11 @@ def _packed_or_padded(engines: Sequence[Engine], tokenizer: Any) -> Batching:
     return padded(tokenizer.pad_token_id if has_embedding else 0)  # masked, so any valid ID works
 
 
-def isolates_documents(module: Any, training: TrainingConfig, *, recomputes: bool) -> bool:
+def isolates_documents(module: Any, training: TrainingConfig) -> bool:
     """Test whether training will avoid cross-document attention in packed rows; on all ranks together.
 
     Args:
         module: the loaded model, before its engine is built; tested with the batches of :func:`text_batching`.
-        recomputes: whether gradient checkpointing is on, which makes no difference.
     """
     was_training = module.training
     module.eval().to(distributed.device())

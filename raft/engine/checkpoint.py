@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,9 @@ from raft.core.errors import AlreadyComplete, UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.engine.engine import Engine
 from raft.engine.state import StateFiles
-from raft.runs import manifest
+from raft.internals.of_deepspeed import read_trained_names
+from raft.models._as_trained import as_trained
+from raft.runs import manifest, upgrade
 from raft.runs.files import disk_full_as_oserror, sync_directory, write_json
 from raft.runs.run_directory import RunDirectory
 
@@ -119,9 +120,17 @@ def latest_states(run: Path) -> list[dict[str, Any]]:
     """Read the states that a run may resume from: of every checkpoint, because the later ones may be corrupt."""
     states = []
     for path in _all_checkpoints(run / "checkpoints"):
-        with suppress(OSError, ValueError):  # a damaged checkpoint is never resumed
-            states.append(json.loads((path / STATE).read_text(encoding="utf-8")))
+        with suppress(UserError):  # a damaged checkpoint is never resumed
+            states.append(upgrade.state(path))
     return states
+
+
+def as_in_checkpoint(run: RunDirectory, name: str) -> AbstractContextManager[None]:
+    """Give the model that is built in this block the layers that the engine ``name`` of a resumed run has trained."""
+    for path in reversed(_all_checkpoints(run.path / "checkpoints") if run.resumes else []):
+        with suppress(Exception):  # a corrupt file can raise anything, and load_latest reports it
+            return as_trained(read_trained_names(upgrade.engine_folder(path, name) / "engine"))
+    return as_trained(())
 
 
 def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
@@ -183,10 +192,9 @@ def load_latest(engines: Mapping[str, Engine], run: RunDirectory, *, keep: int =
     if not paths:
         run.truncate_log(0)
         return {}
-    state: dict[str, Any] = json.loads((paths[-1] / STATE).read_text(encoding="utf-8"))
+    state = upgrade.state(paths[-1])
     for name, engine in engines.items():
-        folder = paths[-1] / name
-        engine.load_state(folder if folder.is_dir() else paths[-1])  # older checkpoints have no folder per engine
+        engine.load_state(upgrade.engine_folder(paths[-1], name))
     run.truncate_log(state["log_length"])
     if distributed.is_main():
         _remove_old(run.path / "checkpoints", paths[-1], keep)

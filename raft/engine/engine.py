@@ -26,7 +26,8 @@ from torch import nn
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.core.memory import is_out_of_memory
-from raft.engine import earlier, precision, state
+from raft.engine import precision, state
+from raft.engine.router_loss import with_router_loss
 from raft.engine.settings import deepspeed_config, make_optimizer, make_scheduler, sums_in_fp32
 from raft.engine.sums import (
     Accumulated,
@@ -126,7 +127,6 @@ class Engine:
         needs_fp32_sums = bf16 and sums_in_fp32(training, num_micro_batches)
         config = deepspeed_config(training, bf16=bf16, fp32_sums=needs_fp32_sums)
         self.zero_stage = int(config["zero_optimization"].get("stage", 0))
-        self._with_router_loss = earlier.loss_completion()
         self._sums_gradients = needs_fp32_sums and self.zero_stage < 2  # from ZeRO-2 on, DeepSpeed keeps the fp32 sums
 
         if gradient_checkpointing:
@@ -135,7 +135,7 @@ class Engine:
         if bf16:
             # DeepSpeed's own cast would round to nearest, which erases the small updates of an earlier fine-tuning.
             add_adapters_before_rounding(cast(model, torch.bfloat16))
-        elif self.zero_stage < 3 and earlier._fuses_adapters():
+        elif self.zero_stage < 3:
             fuse_adapters(model)
         model.to(distributed.device())
         self.trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -280,7 +280,7 @@ class Engine:
         weight = total_weight(micro_batches)
         totals = Totals()
         fp32_sums = precision.GradientSums(self.trained if self._sums_gradients else ())
-        loss_fn = self._with_router_loss(loss_fn, self.module)
+        loss_fn = with_router_loss(loss_fn, self.module)
         self.deepspeed.train()
         with self.context():
             for i, batch in enumerate(micro_batches):

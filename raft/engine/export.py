@@ -46,11 +46,10 @@ from raft.models.sharding import full_weights, is_sharded
 from raft.models.tokenizer_export import export_tokenizer
 from raft.models.usage import GENERATION, usage_card
 from raft.models.weights import shapes
+from raft.runs import upgrade
 from raft.runs.backlog import Backlog
 from raft.runs.files import atomic_directory, disk_full_as_oserror, write_json
 from raft.runs.run_directory import RunDirectory
-
-_GREEDY_IN_1_0_0 = 1e-6  # that release stored greedy decoding as this temperature, with which a model cannot sample
 
 
 def adopt_template(
@@ -210,29 +209,6 @@ def _in_file(tensor: torch.Tensor, path: Path) -> torch.Tensor:
     return torch.from_file(str(path), shared=True, size=tensor.numel(), dtype=tensor.dtype).view(tensor.shape)
 
 
-def save_pretrained(
-    module: nn.Module,
-    tokenizer: Any,
-    directory: Path,
-    *,
-    base_model: str,
-    card: str = "",
-    state: Mapping[str, torch.Tensor] | None = None,
-) -> None:
-    """Save a module with full weights; of a PEFT model only the adapter.
-
-    Args:
-        module: a transformers or PEFT model (or a ScoringModel around one), e.g. from ``Engine.gathered``.
-        directory: replaced atomically.
-        base_model: recorded in an adapter's settings.
-        card: text of README.md; runs with a summary replace it by ``raft.reports.model_card``.
-        state: full weights to save instead of those of the module.
-    """
-    with atomic_directory(directory) as temporary:
-        _write(_unwrap(module), tokenizer, temporary, base_model=base_model, state=state)
-        _write_card(card, _unwrap(module), temporary, directory)
-
-
 def _write_card(card: str, model: Any, temporary: Path, directory: Path) -> None:
     """Write README.md; a language model without a card gets the code that uses it."""
     if not card and model.can_generate():
@@ -329,8 +305,7 @@ def set_generation_eos(model: Any, tokenizer: Any) -> list[str]:
     settings.eos_token_id = ends[0] if len(ends) == 1 else ends
     text, pad = model.config.get_text_config(), tokenizer.pad_token_id
     text.pad_token_id = settings.pad_token_id = pad if pad is not None and pad < text.vocab_size else None
-    if settings.temperature == _GREEDY_IN_1_0_0:
-        settings.do_sample, settings.temperature, settings.top_k = False, None, None
+    upgrade.mend_generation_config(settings)
     task = ModelTask.of_tokenizer(tokenizer)
     changes = [] if task and task.generate_options else list(_make_consistent(settings))
     if task and (removed := task.configure(settings)):

@@ -13,7 +13,6 @@ from raft.core.memory import halve_on_oom
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.tokens.batching import PACKED, Batch, Batching, as_batch, of_pairs, padded
 from raft.data.tokens.preferences import PreferencePair
-from raft.engine import earlier
 from raft.engine._by_row import ItemisedSums
 from raft.engine.build import reads_trees
 from raft.engine.engine import Engine
@@ -124,4 +123,4 @@ def preference_batching(engine: Engine, *, share_prompts: bool = True) -> Batchi
     """Choose how this engine batches preference pairs: as a tree, if its model reads one. On all ranks together."""
     if not (share_prompts and reads_trees(engine)):
         return of_pairs(split_at_rope_switch(padded(0), engine.module))
-    return earlier.pair_batching(of_pairs(split_at_rope_switch(PACKED, engine.module)), recomputes=engine.recomputes)
+    return of_pairs(split_at_rope_switch(PACKED, engine.module))

@@ -13,11 +13,10 @@ from raft.core.workers import needs_main_thread
 from raft.data.chat.tool_calls import structured, with_tools
 from raft.data.dialogues import OWN_PROMPT, Message
 from raft.environments.config import ENVIRONMENT_REWARD, ActingConfig, Tools, methods_of, schemas_for
-from raft.environments.earlier import agent_features
 from raft.environments.sessions import Session, Sessions
 from raft.rewards.checkers import declared_by
-from raft.rewards.columns import function_reads
 from raft.rewards.functions.function import FunctionSource
+from raft.rewards.functions.kind import function_reads
 from raft.rewards.functions.registered import call_own_code, load_function
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate, of_environment
@@ -29,7 +28,6 @@ class Agent:
     """The tools, environments and replies of a command.
 
     Attributes:
-        features: all of them, unless a run of an earlier format is being resumed.
         has_reward: whether an environment has ``get_reward``.
         correct_score: the reward of a correct episode, if the environments say it.
         scorers: by key, reward functions that need the living environments; called when a chunk's episodes have ended.
@@ -37,7 +35,6 @@ class Agent:
 
     def __init__(self, config: ActingConfig) -> None:
         self.config, self.functions, self.factories = config, config.functions(), config.factories()
-        self.features = agent_features()
         self.reply = load_function(config.reply, "--reply") if config.reply else None
         examples = {name: call_own_code("--environment", make) for name, make in self.factories.items()}
         if not all(hasattr(one, "reset") for one in examples.values()):
@@ -51,7 +48,7 @@ class Agent:
             )
         self.correct_score = next(iter(declared), None)
         self.schemas = {name: schemas_for(self._tools_of(one)) for name, one in (examples or {"": None}).items()}
-        self.sessions = Sessions(config.tool_timeout, joins_text_blocks=self.features.joins_text_blocks)
+        self.sessions = Sessions(config.tool_timeout)
         self.scorers: dict[str, Callable[[Sequence[Candidate], list[Any]], list[Any]]] = {}
 
     def reads(self, column: str) -> bool:
@@ -61,7 +58,7 @@ class Agent:
 
     def _tools_of(self, environment: object) -> Tools:
         """Return the functions of ``--tools`` and the methods of an environment, by name."""
-        return self.functions | methods_of(environment, hide_static=self.features.hides_static_methods)
+        return self.functions | methods_of(environment)
 
     def _kind(self, columns: Mapping[str, Any]) -> str:
         name = "" if "" in self.schemas else str(columns.get("environment"))

@@ -15,7 +15,6 @@ from raft.data.reading import ForEnvironments, ReadingConfig
 from raft.environments import python_tool
 from raft.environments._names import name_and_code
 from raft.environments._schema_files import names_data
-from raft.environments.earlier import agent_features
 from raft.rewards.functions.registered import describe, load_function, load_module
 
 Tools = dict[str, Callable[..., Any]]
@@ -62,7 +61,7 @@ class ActingConfig:
 
     def reading(self, flags: ReadingConfig) -> ReadingConfig:
         """Return the settings to read prompts with: an environment takes rows without one."""
-        if self.environment and agent_features().takes_rows_without_prompt:
+        if self.environment:
             return ForEnvironments(**vars(flags))
         return flags
 
@@ -97,13 +96,11 @@ class ActingConfig:
         return {name: load_function(target, "--environment") for name, target in parts}
 
 
-def methods_of(environment: object, *, hide_static: bool = True) -> Tools:
+def methods_of(environment: object) -> Tools:
     """Return the tools of an environment, by name."""
     names = (name for name, _ in inspect.getmembers(type(environment), inspect.isroutine) if not name.startswith("_"))
     methods = {name: getattr(environment, name) for name in names if name not in ("reset", "get_reward")}
-    if hide_static:
-        return {name: method for name, method in methods.items() if inspect.ismethod(method)}
-    return methods
+    return {name: method for name, method in methods.items() if inspect.ismethod(method)}
 
 
 def schemas_for(tools: Mapping[str, Callable[..., Any]]) -> list[dict[str, Any]]:

@@ -137,7 +137,7 @@ class Episodes(Sampler):
     def _with_slots(self, call: _Call) -> _Call:
         """Use the slots of the sampler's backend, if it has them on every rank. All ranks call this."""
         backend = call.stage.backend
-        if backend is None or not self.agent.features.uses_slots:
+        if backend is None:
             return call
         if not all(distributed.all_gather(backend.has_slots_for_episodes())):
             return call

@@ -9,7 +9,6 @@ from itertools import takewhile
 
 from raft.core.errors import UserError
 from raft.core.terminal import visible
-from raft.environments.earlier import agent_features
 from raft.environments.sessions import ERROR
 from raft.rewards.source import MIN_FAILED
 from raft.rollout._aborted import describe_aborted
@@ -43,8 +42,6 @@ def common_failure(samples: Sequence[Sample]) -> str | None:
     """
     if _are_aborted(samples):
         return describe_aborted(samples)
-    if not agent_features().stops_on_broken_tool:
-        return None
     errors, total = Counter[str](), 0
     for sample in samples:
         results = [turn.content for turn in sample.turns if turn.role == "tool"]

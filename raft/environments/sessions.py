@@ -58,12 +58,10 @@ class Sessions:
 
     Args:
         timeout: limits each call of a tool, in seconds.
-        joins_text_blocks: see :meth:`as_text`.
     """
 
-    def __init__(self, timeout: float, *, joins_text_blocks: bool = True) -> None:
+    def __init__(self, timeout: float) -> None:
         self.timeout = timeout
-        self.joins_text_blocks = joins_text_blocks
         self.in_main_thread = False  # once the user's code has failed in another one
         self._has_main_thread, self._last_result = True, 0.0
 
@@ -117,7 +115,7 @@ class Sessions:
 
     def as_text(self, value: Any) -> str:
         """Convert what the user's code has returned. As in TRL, a list of text blocks may stand for its texts."""
-        if self.joins_text_blocks and _is_text_blocks(value):
+        if _is_text_blocks(value):
             return "".join(str(block.get("text")) for block in value)
         return str(value)
 

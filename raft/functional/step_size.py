@@ -12,8 +12,6 @@ from statistics import fmean
 
 import torch
 
-from raft.functional.sampling import restricted
-
 _LEAST_PROBABILITY = 1e-6  # fp32 cannot tell a smaller remainder from 0
 
 
@@ -42,13 +40,6 @@ def selection_kl(rewards: Sequence[float], groups: Sequence[Hashable], selected:
         num_as_good = sum(reward >= ranked[num_selected - 1] for reward in ranked)
         kl_by_group[group] = math.log(len(ranked) / num_as_good)
     return fmean(kl_by_group[groups[i]] for i in selected) if selected else 0.0
-
-
-def sampling_kl(logits: torch.Tensor, temperature: float, top_p: float, top_k: int) -> torch.Tensor:
-    """Compute the KL from the distribution that tokens are sampled from to that of the logits, (T, V) -> (T,)."""
-    sampled = torch.log_softmax(restricted(logits, temperature, top_p, top_k), -1)
-    plain = torch.log_softmax(logits.float(), -1)
-    return (sampled.exp() * (sampled - plain)).where(sampled > -math.inf, 0.0).sum(-1)
 
 
 def top_k_kl(logits: torch.Tensor, old_tokens: torch.Tensor, old_logprobs: torch.Tensor) -> torch.Tensor:

@@ -27,7 +27,7 @@ def record_of(adapter: Path | str) -> dict[str, Any]:
 
 
 def needs_quantised_base(adapter: Path | str) -> bool:
-    """Whether an adapter belongs on quantised weights. Those up to format 8 stay on the original ones."""
+    """Whether an adapter belongs on quantised weights. One without that record stays on the original ones."""
     return DTYPE_KEY in record_of(adapter)
 
 

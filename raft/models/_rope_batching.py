@@ -7,14 +7,13 @@ from typing import Any
 
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
-from raft.models import earlier
 from raft.models.kv_cache import rope_switch
 
 
 def split_at_rope_switch(batching: Batching, model: Any) -> Batching:
     """Keep token rows beyond a model's original context out of the batches of shorter rows."""
     switch = rope_switch(model.config)
-    if switch is None or not earlier._splits_at_rope_switch():
+    if switch is None:
         return batching
 
     def is_long(row: TokenRow) -> bool:

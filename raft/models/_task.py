@@ -25,7 +25,7 @@ from raft.data.prompt_template import PromptTemplate, parse_template
 from raft.models._tool_form import record_tool_form
 
 TASK = "training_task"
-"""The key in tokenizer_config.json. Models of earlier releases lack it."""
+"""The key in tokenizer_config.json. A stored model may lack it."""
 USUAL_CONTEXT, _CONTEXT_STEP = 4096, 1024  # the first is the default of Ollama
 _TOKEN_SETTINGS = ("bos_token_id", "eos_token_id", "pad_token_id", "decoder_start_token_id")
 _LIMITS_AND_CACHE = ("max_length", "max_new_tokens", "use_cache", "cache_implementation", "cache_config")

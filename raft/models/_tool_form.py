@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from collections.abc import Iterable
 from copy import copy
 from pathlib import Path
 from typing import Any
 
-from raft.core.errors import UserError
-from raft.core.folders import entries
 from raft.data.chat._served_tools import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM, with_preamble
 from raft.data.chat.markup import markup_of
-from raft.runs._moved import relocated
-from raft.runs._stored_run import settings_of
-
-_IN_EARLIER_CARDS = b"The results were measured with tools, an environment or replies"
-_KEYS_OF_TOOLS = re.compile(rb'"(tools|functions|tool_calls)"\s*:\s*("?\[)\s*[^\s\]]')
-_NUM_BYTES = 1 << 18  # of a file's start
+from raft.data.chat.tool_calls import uses_tools
+from raft.data.rows import Row
+from raft.runs import upgrade
+from raft.runs._stored_run import run_of
+from raft.runs.run_directory import RunDirectory
 
 
 def record_tool_form(tokenizer: Any, form: str | None) -> None:
@@ -40,26 +37,18 @@ def record_tool_form(tokenizer: Any, form: str | None) -> None:
     tokenizer.init_kwargs[TOOL_FORM] = form
 
 
-def run_shows_tools(run: Path) -> bool:
-    """Whether a run that has no record of it had tools: by its flags, its first samples, or the start of its data."""
-    with suppress(UserError):  # a damaged run must not keep its model from loading
-        settings = settings_of(run)
-        if settings.get("tools") or settings.get("environment"):
-            return True
-        data = relocated({"dataset_path": settings.get("dataset_path") or ""}, run)["dataset_path"]
-        files = [*entries(run, "iterations/*/samples.jsonl")[:1], *(Path(name.strip()) for name in data.split(","))]
-        return any(_KEYS_OF_TOOLS.search(_start_of(file)) for file in files)
-    return False
+def keep_tags_of_model(tokenizer: Any, model: str) -> None:
+    """Let a tokenizer write calls as tags, if its model has learned them without recording that."""
+    if TOOL_FORM not in tokenizer.init_kwargs and upgrade.has_learned_tags(Path(model), run_of(model)):
+        _write_tags(tokenizer)
 
 
-def card_shows_tools(model: Path) -> bool:
-    """Whether a model has the card that 1.4.0 and earlier wrote after a run with ``--tools``."""
-    return _IN_EARLIER_CARDS in _start_of(model / "README.md")
+def keep_tags_of_run(tokenizer: Any, run: RunDirectory, rows: Iterable[Row], *, has_tools: bool = False) -> None:
+    """Do the same for a resumed run that began with tags, if its flags or its rows have tools."""
+    if run.kept.calls_as_tags and (has_tools or any(uses_tools(row.messages) for row in rows)):
+        _write_tags(tokenizer)
 
 
-def _start_of(file: Path) -> bytes:
-    with suppress(OSError):
-        if file.is_file():  # reading a pipe would wait
-            with file.open("rb") as opened:
-                return opened.read(_NUM_BYTES)
-    return b""
+def _write_tags(tokenizer: Any) -> None:
+    if not (tokenizer.chat_template and markup_of(tokenizer).call_syntax):
+        tokenizer.init_kwargs[TOOL_FORM] = TAGS

@@ -18,8 +18,6 @@ from raft.core.terminal import warn_once
 from raft.functional.rounding import narrow
 from raft.internals._on_demand import OnDemand, set_source, source_of
 from raft.internals.of_peft import matrix_of
-from raft.models import earlier
-from raft.models._earlier import merges_whole
 from raft.models._merged_update import FILE, layer_name, read_update
 from raft.models._quantised_record import DTYPE_KEY, UPDATE_KEY, record_of
 from raft.models._quantized_layer import quantized_layer
@@ -31,7 +29,7 @@ from raft.models.sharding import full_weights
 
 def quantisation_of(model: Any, bits: int) -> dict[str, Any]:
     """Describe how a run stores its base, for the record of its adapters. Call this before quantising."""
-    if not ((bits or is_published_quantised(model)) and earlier._records_quantisation()):
+    if not (bits or is_published_quantised(model)):
         return {}
     is_bf16 = model.get_input_embeddings().weight.dtype == torch.bfloat16
     return {DTYPE_KEY: "bf16" if is_bf16 else "fp32", UPDATE_KEY: bool(read_update(model))}
@@ -52,9 +50,8 @@ def round_base(adapted: Any, adapter: str) -> None:
         return
     dtype = torch.bfloat16 if record[DTYPE_KEY] == "bf16" else torch.float32
     layers = [(name, layer) for name, layer in quantizable_layers(adapted) if ".lora_" not in name]
-    if merges_whole():  # text never reached the other modalities
-        others = tuple(f"{PREFIX}{name}." for name in other_modalities(adapted.get_base_model()))
-        layers = [(name, layer) for name, layer in layers if not f"{name}.".startswith(others)]
+    others = tuple(f"{PREFIX}{name}." for name in other_modalities(adapted.get_base_model()))  # text never reached them
+    layers = [(name, layer) for name, layer in layers if not f"{name}.".startswith(others)]
     for name, layer in tqdm(layers, desc="quantising the base", unit="layer", leave=False, delay=1):
         with full_weights([layer.weight], changed=True):
             copy = nn.Linear(layer.in_features, layer.out_features, bias=False, device="meta")
@@ -73,7 +70,7 @@ def _in_fp32(layer: nn.Module) -> torch.Tensor:
 
 def _obstacle(record: dict[str, Any], bits: int, *, has_update: bool) -> str | None:
     if DTYPE_KEY not in record:
-        return "adapters of 1.2.0 and earlier stay as they were"
+        return "it does not record how its run has quantised the base"
     if bits == 4 and find_spec("bitsandbytes") is None:
         return f"quantising needs {install_command('quant')}"
     if record.get(UPDATE_KEY) and not has_update:

@@ -8,14 +8,13 @@ from typing import Any
 from transformers import AutoModelForCausalLM
 
 from raft.core.config import ModelConfig
-from raft.models._earlier import merges_whole
 from raft.models.classes import is_multimodal
 from raft.models.lora import load_merged_config
 
 
 def with_other_modalities(merged: Any, base: ModelConfig, load: Callable[[ModelConfig], Any]) -> Any:
     """Put a language model back into its vision-language base, if its adapter knew only the text part."""
-    if is_multimodal(merged.config) or not merges_whole():
+    if is_multimodal(merged.config):
         return merged
     trust = base.trust_remote_code
     if not is_multimodal(load_merged_config(base.model_name_or_path, AutoModelForCausalLM, trust_remote_code=trust)):

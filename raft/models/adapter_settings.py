@@ -16,8 +16,8 @@ from typing import Any
 
 from raft.core import hub, json_file
 from raft.core.errors import UserError
-from raft.core.versions import FORMAT, following
 from raft.models import _base
+from raft.models._as_trained import as_trained
 from raft.models.weights import refuse_pickled, shapes
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -97,10 +97,9 @@ def _merge_remedy(adapter: str) -> str:
 
 
 def as_base_of(adapter: str) -> AbstractContextManager[None]:
-    """Load a vision-language base as format 2 does, without its vision part, if the adapter was trained on that."""
+    """Load a base in this block with the class that an adapter was trained on, such as one without a vision part."""
     file = Path(adapter) / ADAPTER_WEIGHTS
-    is_of_text = file.is_file() and all("language_model" not in name for name in shapes(file))
-    return following(2 if is_of_text else FORMAT)
+    return as_trained(shapes(file) if file.is_file() else ())
 
 
 def recorded_fingerprint(adapter: str) -> str | None:

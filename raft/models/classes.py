@@ -10,7 +10,7 @@ import transformers
 from transformers.modeling_layers import GenericForSequenceClassification
 
 from raft.internals.of_transformers import from_config, share_weight_names
-from raft.models import earlier
+from raft.models._as_trained import lacks, trained_names
 
 OTHER_HEADS = {
     "ctrl": "CTRLForSequenceClassification",
@@ -23,19 +23,17 @@ def model_class(auto_class: Any, config: Any) -> Any:
     """Return the class that loads a whole checkpoint for the task of ``auto_class``.
 
     ``AutoModelForCausalLM`` refuses a vision-language model or drops its vision weights, and many language models have
-    no classifier in transformers.
+    no classifier in transformers. Stored weights that were trained on such a class get it again.
     """
-    return earlier.model_class(auto_class, config, _whole_class(auto_class, config))
-
-
-def _whole_class(auto_class: Any, config: Any) -> Any:
     if auto_class is transformers.AutoModelForCausalLM and is_multimodal(config):
-        return transformers.AutoModelForImageTextToText
+        is_of_text = lacks("language_model") and type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+        return auto_class if is_of_text else transformers.AutoModelForImageTextToText
     if auto_class is not transformers.AutoModelForSequenceClassification:
         return auto_class
     other_head = OTHER_HEADS.get(config.model_type)
     lacks_score_head = other_head is not None and config.architectures != [other_head]
-    if has_classifier(config) and not lacks_score_head:
+    has_trained_own_head = any("classifier." in name for name in trained_names())
+    if has_classifier(config) and (has_trained_own_head or not lacks_score_head):
         return auto_class
     kind = config.__class__
     is_language_model = kind in transformers.MODEL_FOR_CAUSAL_LM_MAPPING or is_multimodal(config)
@@ -112,8 +110,8 @@ def other_modalities(model: Any) -> list[str]:
 
 def text_trainable(model: Any) -> Any:
     """Freeze the parameters that text never reaches: weight decay would shrink them, and Adam would store moments."""
-    others = tuple(f"{name}." for name in earlier.frozen_parts(other_modalities(model)))
+    others = tuple(f"{name}." for name in other_modalities(model))
     for name, parameter in model.named_parameters():
-        if f"{name}.".startswith(others):
+        if f"{name}.".startswith(others) and name not in trained_names():
             parameter.requires_grad_(False)
     return model

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import nn
@@ -28,7 +28,7 @@ from raft.internals.of_transformers import (
     is_stateful,
     keep_grouped_experts,
 )
-from raft.models._earlier import reads_scaled_context, samples_windows_fast, unties_own_head
+from raft.models._as_trained import has_lost_head
 from raft.models._on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models._own_head import has_own_head
 from raft.models._positions import context_in, describe_positions, trained_positions
@@ -40,7 +40,7 @@ from raft.models.sharding import full_weights
 from raft.models.weights import check_weights, main_dtype
 
 DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
-Tokenizer = PreTrainedTokenizerBase
+Tokenizer: TypeAlias = PreTrainedTokenizerBase
 # Settings of transformers configurations that limit how far back a layer attends.
 WINDOWS = (
     "sliding_window", "attention_window", "attention_window_size", "window_size", "keep_window_size",
@@ -79,7 +79,8 @@ def load_full_model(
         warn_once(f"{name} gets the settings with which {adapter} was trained: {describe_positions(positions)}")
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
     is_tied = auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False)
-    if is_tied and unties_own_head() and has_own_head(name):
+    has_two_tables = is_tied and has_own_head(name)
+    if has_two_tables and not has_lost_head():
         warn_once(f"{name} has tie_word_embeddings, but another lm_head in its files. It keeps both, and is untied.")
         options["tie_word_embeddings"] = False  # ZeRO-3 and other programs would drop the head
     stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)
@@ -95,6 +96,8 @@ def load_full_model(
             output_loading_info=True,
             **options,
         )
+    if has_two_tables and has_lost_head():  # outside of ZeRO-3, transformers would keep both
+        model.get_output_embeddings().weight = model.get_input_embeddings().weight
     if stays_on_disk:
         widen_on_demand(model)
     if has_attached_adapter(model):
@@ -222,7 +225,7 @@ def moved_to(model: nn.Module, device: torch.device) -> Iterator[None]:
 def max_context_length(config: Any) -> int:
     """Maximum number of tokens that a model supports, from its transformers configuration."""
     text = config.get_text_config()
-    names = ("model_type", "max_position_embeddings", *["rope_parameters"] * reads_scaled_context())
+    names = ("model_type", "max_position_embeddings", "rope_parameters")
     return context_in({name: getattr(text, name, None) for name in names}) or 10**9
 
 
@@ -242,7 +245,7 @@ def has_full_attention(config: Any, length: int | None = None) -> bool:
     text = config.get_text_config()
     named = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
     window = getattr(text, "sliding_window", None)
-    if length and isinstance(window, int) and length <= window and samples_windows_fast():
+    if length and isinstance(window, int) and length <= window:
         has_others = any(getattr(text, other, None) for other in WINDOWS if other != "sliding_window")
         return not has_others and set(named or ()) <= {"full_attention", "sliding_attention"}
     if named:  # other window settings may belong to other layers, but sliding_window has applied to all of them

@@ -28,8 +28,7 @@ from raft.internals._token_rows import keep_rows_apart, without_gathering
 from raft.internals.of_deepspeed import full_shape
 from raft.internals.of_peft import QUANTIZED_LAYERS, adapted_layers, matrix_of, prepare_peft, set_dropout, splits_tied
 from raft.internals.of_transformers import renamed_weights
-from raft.models import earlier
-from raft.models._earlier import keeps_rows_apart, reaches_named_weights
+from raft.models._as_trained import fit_adapter
 from raft.models._lora_rank import check_rank
 from raft.models._on_disk import is_on_demand
 from raft.models._positions import describe_positions, trained_positions
@@ -133,12 +132,13 @@ def adapt(
     check_rank(config, "--lora_r")
     names = config.lora_target_modules
     check_named_layers(model, names)
-    targets = {name: _targets_of(model, name) for name in names if name != ALL_LINEAR}
+    targets = {name: targets_of(model, name) for name in names if name != ALL_LINEAR}
     if missing := [name for name, found in targets.items() if not any(found)]:
         raise UserError(f"--lora_target_modules: got {missing[0]}, but the model has no module of that name.")
     spelled = {name: [*modules, *weights, FUSED.get(name, name)] for name, (modules, weights) in targets.items()}
     settings = _settings(model, config, task, modules_to_save, tokens)
     _set_targets(settings, model, config, [*targets.values()])
+    fit_adapter(settings, fused_targets(model, names) or ())
     embedding = model.get_input_embeddings().weight
     tied = [name for name, module in model.named_modules() if getattr(module, "weight", None) is embedding]
     try:
@@ -163,8 +163,7 @@ def adapt(
             f"--lora_target_modules: got {target}, which shares its weights with {other} (tied embeddings), so merging "
             "would change both. Remove it from the list."
         )
-    if keeps_rows_apart() or is_sharded(adapted):
-        keep_rows_apart(adapted)
+    keep_rows_apart(adapted)
     return adapted
 
 
@@ -185,10 +184,6 @@ def _settings(
     """Make peft's settings for an adapter on all linear layers."""
     import peft
 
-    layers = {
-        "exclude_modules": _unfit_modules(model, all_linear=ALL_LINEAR in config.lora_target_modules),
-        "trainable_token_indices": _trained_rows(model, config, tokens),
-    }
     return peft.LoraConfig(
         task_type=task,
         target_modules=ALL_LINEAR,
@@ -199,15 +194,9 @@ def _settings(
         init_lora_weights=True if config.init_lora_weights == "default" else config.init_lora_weights,
         modules_to_save=modules_to_save,
         bias="none",
-        **earlier.lora_options(layers),
+        exclude_modules=_unfit_modules(model, all_linear=ALL_LINEAR in config.lora_target_modules),
+        trainable_token_indices=_trained_rows(model, config, tokens),
     )
-
-
-def _targets_of(model: Any, name: str) -> Targets:
-    if reaches_named_weights():
-        return targets_of(model, name)
-    weights = earlier.lora_options({"target_parameters": fused_targets(model, [name])})["target_parameters"]
-    return [name], weights or []
 
 
 def _set_targets(settings: Any, model: Any, config: LoraConfig, named: Sequence[Targets]) -> None:

@@ -10,10 +10,10 @@ from typing import Any, TypedDict
 
 import torch
 
+from raft.data.tokens._token_limit import measuring_groups
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
-from raft.functional.step_size import sampling_kl, top_k_kl
-from raft.models._earlier import probe_groups
+from raft.functional.step_size import top_k_kl
 from raft.models.forward import target_logits
 from raft.models.logprobs import TARGETS_AT_ONCE
 
@@ -25,25 +25,19 @@ class Record(TypedDict):
 
     Attributes:
         tokens, logprobs: one list for each response token.
-        sampling_kl: the sum over these tokens of ``raft.functional.step_size.sampling_kl``; 0 unless requested.
     """
 
     tokens: list[list[int]]
     logprobs: list[list[float]]
-    sampling_kl: float
 
 
-def record_of(
-    model: Any, rows: Sequence[TokenRow], batching: Batching, sampling: tuple[float, float, int] | None = None
-) -> Record:
-    """Record the predictions of a model in eval mode. ``sampling`` is the temperature, top-p and top-k."""
-    record = Record(tokens=[], logprobs=[], sampling_kl=0.0)
+def record_of(model: Any, rows: Sequence[TokenRow], batching: Batching) -> Record:
+    """Record the predictions of a model in eval mode."""
+    record = Record(tokens=[], logprobs=[])
     for logits in _response_logits(model, rows, batching):
         logprobs, tokens = torch.log_softmax(logits.float(), -1).topk(min(_NUM_RECORDED, logits.shape[-1]))
         record["tokens"] += tokens.tolist()
         record["logprobs"] += logprobs.clamp(min=-1e4).tolist()  # JSON has no -inf
-        if sampling:
-            record["sampling_kl"] += float(sampling_kl(logits, *sampling).sum())
     return record
 
 
@@ -77,7 +71,7 @@ def rounding_kl(record: Record, model: Any, rows: Sequence[TokenRow], batching: 
 def _response_logits(model: Any, rows: Sequence[TokenRow], batching: Batching) -> Iterator[torch.Tensor]:
     """Yield the logits (tokens, vocabulary) that predict the response tokens, in slices and always in one order."""
     device = next(model.parameters()).device
-    for group in probe_groups(rows, batching):
+    for group in measuring_groups(rows, batching, len(rows)):
         batch = batching.collate([rows[i] for i in group]).to(device)
         logits, labels = target_logits(model, batch)
         targets = (labels >= 0).flatten().nonzero()[:, 0]

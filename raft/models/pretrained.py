@@ -23,16 +23,16 @@ from raft.core.resources import named
 from raft.data.chat.template_settings import set_defaults
 from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
-from raft.models import earlier, tokenizer_files
-from raft.models._earlier import recognise_tags
+from raft.models import tokenizer_files
 from raft.models._positions import warn_of_ignored_scaling
+from raft.models._tool_form import keep_tags_of_model
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _HUB_HINT = " Hub names include the owner, such as openai-community/gpt2."
 MODEL_FLAG = "--model_name_or_path"
-PREPARED = "output_models/SmolLM2-135M-Instruct"  # the default model of 0.1.0
+PREPARED = "output_models/SmolLM2-135M-Instruct"  # where `raft prepare` writes the base of some stored adapters
 TOKENIZER = "tokenizer_config.json"
 # Special tokens that end no turn, in the order in which they are used for padding.
 PAD_TOKENS = ("<pad>", "[PAD]", "<|pad|>", "<|finetune_right_pad_id|>", "<|endoftext|>", "<unk>")
@@ -54,11 +54,12 @@ def silence_libraries() -> None:
 
 
 def load_tokenizer(
-    config: ModelConfig, *, base: str | None = None, flag: str = MODEL_FLAG, needs_eos: bool = True
+    config: ModelConfig, *, base: str | None = None, flag: str = MODEL_FLAG, needs_eos: bool = True, checks: bool = True
 ) -> PreTrainedTokenizerBase:
     """Load a model's tokenizer with a pad token other than EOS, if its vocabulary has one: see :func:`pad_token`.
 
     For an adapter without a tokenizer, that of its base model is loaded: ``base``, or the one that the adapter records.
+    With ``checks``, the tokenizer is made to follow its tokenizer.json.
 
     Raises:
         UserError: if it cannot be loaded, or has no EOS token and ``needs_eos`` (encoders do not need one).
@@ -69,7 +70,7 @@ def load_tokenizer(
         from raft.models.adapter_settings import adapter_base
 
         config = replace(config, model_name_or_path=adapter_base(config.model_name_or_path, base=base))
-        return load_tokenizer(config, flag=flag, needs_eos=needs_eos)
+        return load_tokenizer(config, flag=flag, needs_eos=needs_eos, checks=checks)
     name = config.model_name_or_path
     tokenizer_files.refuse_missing(name, flag)
     options: dict[str, Any]
@@ -79,9 +80,9 @@ def load_tokenizer(
     if is_adapter(name) and not json_file.read_object(Path(name) / TOKENIZER, flag).get("tokenizer_class"):
         options |= _class_of_base(config, base, flag)
     tokenizer: Any = load_pretrained(kind, name, flag, trust_remote_code=config.trust_remote_code, **options)
-    verify = earlier.tokenizer_check()
-    verify(tokenizer, name, flag, generates=needs_eos)
-    recognise_tags(tokenizer, name)
+    if checks:
+        tokenizer_files.verify(tokenizer, name, flag, generates=needs_eos)
+    keep_tags_of_model(tokenizer, name)
     if needs_eos and config.template == "auto":
         tokenizer_files.notice_lost_template(tokenizer, name)
     if config.chat_template_kwargs:

@@ -13,7 +13,6 @@ from transformers.modeling_outputs import CausalLMOutput
 from raft.core.config import HeadInit
 from raft.core.errors import UserError
 from raft.core.memory import is_out_of_memory
-from raft.functional.branches import CHOSEN, REJECTED, SHARED
 from raft.models.packed_attention import packs
 from raft.models.sharding import full_weights, layer_by_layer
 
@@ -168,7 +167,6 @@ class ScoringModel(nn.Module):
         self,
         input_ids: torch.Tensor,
         attention_mask: torch.Tensor,
-        segments: torch.Tensor | None = None,
         *,
         position_ids: torch.Tensor | None = None,
         logits_to_keep: torch.Tensor | None = None,
@@ -179,11 +177,10 @@ class ScoringModel(nn.Module):
         Args:
             input_ids: (B, L).
             attention_mask: (B, L), 1 for real tokens; padding on either side.
-            segments: (B, L) if a row has both responses of a pair (see ``raft.functional.branches``).
             position_ids, logits_to_keep: from :func:`raft.models.forward.read`, which gets ``logits`` (B, K, 1).
 
         Returns:
-            (B,) in fp32; with ``segments`` (2B,), the scores of the chosen responses first.
+            (B,) in fp32.
         """
         classifier = self.classifier
         if not has_score_head(classifier):
@@ -196,7 +193,6 @@ class ScoringModel(nn.Module):
             if logits_to_keep is None:
                 return scores
             return CausalLMOutput(logits=scores[:, None, None].expand(-1, len(logits_to_keep), 1))
-        input_ids, attention_mask = separate_rows(input_ids, attention_mask, segments)
         options = {"position_ids": position_ids} if attention_mask is None else {"attention_mask": attention_mask}
         hidden = _body(classifier)(input_ids=input_ids, use_cache=use_cache, **options)
         if logits_to_keep is not None:
@@ -205,27 +201,6 @@ class ScoringModel(nn.Module):
         ends = (attention_mask * torch.arange(1, attention_mask.shape[1] + 1, device=input_ids.device)).argmax(1)
         rows = torch.arange(len(input_ids), device=input_ids.device)
         return self._score(classifier.score(hidden.last_hidden_state[rows, ends]))
-
-    def continuations(
-        self,
-        prefix_ids: torch.Tensor,
-        prefix_mask: torch.Tensor,
-        owners: torch.Tensor,
-        tail_ids: torch.Tensor,
-        tail_mask: torch.Tensor,
-    ) -> torch.Tensor:
-        """Score sequences that are given as prefixes and tails.
-
-        Args:
-            prefix_ids, prefix_mask: (P, L), padded on the left.
-            owners: (B,), the prefix of every sequence.
-            tail_ids, tail_mask: (B, M), the rest of each sequence, padded on the right.
-
-        Returns:
-            (B,) in fp32: the same scores as from ``forward``, up to rounding.
-        """
-        ids, mask = torch.cat([prefix_ids[owners], tail_ids], 1), torch.cat([prefix_mask[owners], tail_mask], 1)
-        return self(*_text_first(ids, mask))
 
     def _score(self, outputs: torch.Tensor) -> torch.Tensor:
         """Select the label's scores from outputs (..., labels); flat, in fp32."""
@@ -238,21 +213,6 @@ class ScoringModel(nn.Module):
 
 def _body(classifier: Any) -> Any:
     return getattr(classifier, classifier.base_model_prefix)
-
-
-def separate_rows(
-    input_ids: torch.Tensor, mask: torch.Tensor, segments: torch.Tensor | None
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Give each response of rows with ``segments`` a row of its own, the chosen ones first."""
-    if segments is None:
-        return input_ids, mask
-    mask = torch.cat([(segments == SHARED) | (segments == side) for side in (CHOSEN, REJECTED)])
-    return _text_first(input_ids.repeat(2, 1), mask.long())
-
-
-def _text_first(input_ids: torch.Tensor, mask: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    order = mask.argsort(dim=1, descending=True, stable=True)[:, : int(mask.sum(1).max())]
-    return input_ids.gather(1, order), mask.gather(1, order)
 
 
 def takes_trees(classifier: Any) -> bool:

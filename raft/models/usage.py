@@ -36,7 +36,7 @@ def answering_example(directory: Path, name: str, *, system: str | None = None, 
     """Format the code that uses and serves the model or adapter in ``directory``, which readers find as ``name``.
 
     Args:
-        system, task: for a model of an earlier release, whose files lack them.
+        system, task: for a model whose files lack them.
     """
 
     def read(file: str) -> dict[str, Any]:

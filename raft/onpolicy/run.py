@@ -46,16 +46,14 @@ from raft.onpolicy._training.time_budget import describe_budget, estimate_last_i
 from raft.onpolicy._training.trainer import Trainer
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Phases
-from raft.onpolicy.released import Released, takes_loaded_parts
 from raft.rollout._cut_off import favours_cut_off
 from raft.rollout.samples import Sample, first_tries
 from raft.runs.journal import compute_once
 from raft.runs.run_directory import RunDirectory
 
 
-@takes_loaded_parts
 @dataclass
-class OnPolicyRun(Released):
+class OnPolicyRun:
     """One run of `raft align` or `raft ppo`. :func:`raft.onpolicy.setup.load_run` builds it."""
 
     def run(self) -> None:

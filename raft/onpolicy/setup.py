@@ -26,13 +26,13 @@ from raft.engine.build import (
     loading_for,
     text_batching,
 )
+from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
 from raft.models.end_token import warn_of_untrained_end
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
 from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase
-from raft.onpolicy import earlier
 from raft.onpolicy._collecting.until_correct import check_until_correct
 from raft.onpolicy._loading.assembly import Loaded, assemble
 from raft.onpolicy._loading.data import (
@@ -43,11 +43,11 @@ from raft.onpolicy._loading.data import (
 )
 from raft.onpolicy._loading.sampler_setup import check_policy_supported, load_sampler
 from raft.onpolicy._loading.task_setup import _Inputs, settle_task
-from raft.onpolicy._loading.task_setup import load_run_agent as load_run_agent
 from raft.onpolicy._loading.unseen import SeenInRun
 from raft.onpolicy._measuring.policy_metrics import PolicyMetrics
 from raft.onpolicy._records.progress import Progress
 from raft.onpolicy._records.reporter import Reporter
+from raft.onpolicy._settings.refusals import check_signal
 from raft.onpolicy._settings.task_defaults import (
     chooses_response_limit,
     fitted_to_longest_responses,
@@ -55,7 +55,7 @@ from raft.onpolicy._settings.task_defaults import (
 )
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.phases import Plan
+from raft.onpolicy.phases import Plan, parts_of
 from raft.onpolicy.run import OnPolicyRun
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.loading import describe_default, load_judges, load_rewards
@@ -81,7 +81,7 @@ def load_run(
         reporter: or a function that makes it from the final settings.
         fit: adapts the settings to the memory before any model is loaded, given the length of the longest prompt.
     """
-    earlier.parts().check_signal(config)
+    check_signal(config)
     progress = Progress()
     with progress.timed("loading"), growing_heap():
         tokenizer = load_tokenizer(config.model)
@@ -95,12 +95,13 @@ def load_run(
         config = fitted_to_longest_responses(config, task.longest_context, lambda flags: fit(flags, directory, length))
         if isinstance(algorithm, Configured):  # it may build engines of its own from these settings
             algorithm = algorithm.with_config(config)
-        policy = load_policy(config, algorithm)
+        with as_in_checkpoint(directory, "policy"):
+            policy = load_policy(config, algorithm)
         check_policy_supported(config, policy, tokenizer, task.all_prompts)
         if chooses_response_limit(config):
             config = with_response_limit(config, least_limit, policy, template, task.prompts, task.guide)
         task = replace(task, replayed=load_replayed_rows(config, template))
-        models = _load_models(config, algorithm, policy, template, task)
+        models = _load_models(config, directory, algorithm, policy, template, task)
         check_until_correct(config, models.rewards)
         texts = {"--perplexity_dataset_path": models.measures.texts, "--replay_dataset_path": task.replayed}
         check_texts(config, models.policy, texts)
@@ -187,11 +188,17 @@ def _seen_so_far(seen: SeenInRun, task: _Inputs, directory: RunDirectory, made_f
 
 
 def _load_models(
-    config: OnPolicyConfig, algorithm: Plan, policy: Engine, template: ConversationTemplate, task: _Inputs
+    config: OnPolicyConfig,
+    directory: RunDirectory,
+    algorithm: Plan,
+    policy: Engine,
+    template: ConversationTemplate,
+    task: _Inputs,
 ) -> _Models:
     """Load the algorithm's other models, the rewards and the reference policy; check them on the task."""
     warn_of_untrained_end(policy.module, config.lora, template)
-    engines = {"policy": policy, **algorithm.build_engines(policy)}
+    with as_in_checkpoint(directory, "critic"):
+        engines = {"policy": policy, **algorithm.build_engines(policy)}
     batching = text_batching([*engines.values()], template.tokenizer)
 
     rewards, judges = load_scorers(config, share_base(config, policy))
@@ -201,7 +208,8 @@ def _load_models(
     judges.check_prompts(task.all_prompts)
     check_discard_rules(config.discard, task.all_prompts)
 
-    reference = load_reference(config, policy, every_rank=algorithm.reads_reference)
+    with as_in_checkpoint(directory, "policy"):
+        reference = load_reference(config, policy, every_rank=algorithm.reads_reference)
     context_length = max_context_length(policy.module.config)
     measures = PolicyMetrics(config, template, batching, reference, context_length, task.held_out_sources)
     return _Models(engines, batching, rewards, judges, measures)
@@ -225,8 +233,7 @@ def micro_batches_per_step(config: OnPolicyConfig, algorithm: Plan, num_processe
         num_steps = plan.num_steps(replace(its.training, num_train_epochs=1, max_steps=-1), num_iterations=1)
         return -(-plan.num_rows // (num_steps * its.training.per_device_train_batch_size * num_processes))
 
-    phases = earlier.parts().sized(algorithm, config)
-    most = max(count(plan, its_config) for plan, its_config in phases)
+    most = max(count(plan, its_config) for plan, its_config in parts_of(algorithm, config))
     return most * (2 if config.replay.replay_dataset_path else 1)
 
 

@@ -22,7 +22,6 @@ from raft.reports._verdict.measure_table import cells, laid_out, skill_rows
 from raft.reports._verdict.sources import Sources
 from raft.reports.changes import (
     change_in_accuracy,
-    describe_changes,
     held_out_changes,
     no_change,
     paired,
@@ -210,7 +209,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
 
 
 def _finished_share(samples: Sequence[Sample]) -> float:
-    """Count in the responses, because the metrics of earlier releases exclude those that a stop string ended."""
+    """Count in the responses, because the metrics of a stored run may exclude those that a stop string ended."""
     return sum(sample.finish_reason != "length" for sample in samples) / len(samples)
 
 
@@ -255,7 +254,7 @@ def examples(num_prompts: int) -> list[tuple[str, int]]:
 
 def describe(summary: Mapping[str, Any]) -> str:
     """Format the summary as a table for the screen."""
-    rows, count = summary.get("comparison") or [*_earlier_rows(summary)], summary["held_out_reward"]["num_prompts"]
+    rows, count = summary["comparison"], summary["held_out_reward"]["num_prompts"]
     lines = [laid_out(cells(rows, f"held-out prompts: {count}"))]
     lines += describe_by_answer(summary.get("correct_by_answer", {})).splitlines()
     if not count:
@@ -266,28 +265,12 @@ def describe(summary: Mapping[str, Any]) -> str:
         )
     if summary.get("held_out_prompts_changed"):
         lines.append("the held-out prompts changed during the run: the table has only the common ones")
-    lines += [] if "comparison" in summary else describe_changes(summary["changes"])
     lines += drift_lines(summary["drift"])
     if phases := [f"{phase} {value:.0f}" for phase, value in summary["seconds"].items() if round(value)]:
         lines.append("seconds: " + ", ".join(phases))
     if summary.get("stopped"):
         lines.append(f"stopped early after iteration {summary['num_iterations']}: {summary['stopped']['reason']}")
     return "\n".join(lines)
-
-
-def _earlier_rows(summary: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the rows that the summary of an earlier release has instead of a comparison."""
-    labels = {
-        "change_in_accuracy": ("accuracy", "accuracy"),
-        "held_out_reward": ("reward", "mean reward"),
-        "length": ("length", "tokens per response"),
-        "distinct_2": ("distinct_2", "distinct-2"),
-        "eos_share": ("finished", "finished, not cut off"),
-    }
-    for name, (key, label) in labels.items():
-        if name in summary:
-            yield {"key": key, "label": label, "is_fraction": key in ("accuracy", "finished"), **summary[name]}
-    yield from skill_rows(summary.get("skills", {}))
 
 
 def _held_out(run: Path, iteration: int) -> list[Sample]:

@@ -17,7 +17,7 @@ import numpy as np
 from raft.core import json_file
 from raft.core.errors import UserError
 from raft.reports.changes import group_name
-from raft.rollout.samples import Row, Sample, as_sample
+from raft.rollout.samples import Sample
 from raft.runs.files import write_json, write_text
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ def draw(items: Sequence[T], count: int | None, seed: int) -> list[T]:
 
 
 def write_sheet(
-    path: Path, responses: Mapping[str, Sequence[Sample | Row]], seed: int, models: Sequence[str] = ()
+    path: Path, responses: Mapping[str, Sequence[Sample]], seed: int, models: Sequence[str] = ()
 ) -> Path:
     """Write the sheet, with an empty column for verdicts, and its key.
 
@@ -47,8 +47,8 @@ def write_sheet(
     file, key = io.StringIO(), []
     sheet = csv.writer(file)
     sheet.writerow(["pair", "prompt", *SIDES, "verdict"])
-    for i, (rows, flip) in enumerate(zip(zip(*responses.values(), strict=True), flips, strict=True), start=1):
-        order, pair = (1, 0) if flip else (0, 1), [*map(as_sample, rows)]
+    for i, (pair, flip) in enumerate(zip(zip(*responses.values(), strict=True), flips, strict=True), start=1):
+        order = (1, 0) if flip else (0, 1)
         prompt = pair[0].prompt
         asked = "\n\n".join(message["content"] for message in prompt.messages)
         sheet.writerow([i, *map(_inert, [asked, *(pair[j].response for j in order)]), ""])

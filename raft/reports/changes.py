@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from raft.functional.statistics import describe_interval, describe_number, mean_interval, plausible_range
+from raft.functional.statistics import describe_interval, mean_interval, plausible_range
 from raft.rewards.discard_rules import NO_EOS, WRONG
 from raft.rollout._evidence import differences_per_prompt
-from raft.rollout.samples import Row, Sample, as_sample
+from raft.rollout.samples import Sample
 
 Change = dict[str, Any]
 Pair = tuple[Sample, Sample]
@@ -43,7 +43,7 @@ def _asked(sample: Sample) -> str:
 
 
 def held_out_changes(
-    before: Iterable[Sample | Row], after: Iterable[Sample | Row], group_by: str
+    before: Iterable[Sample], after: Iterable[Sample], group_by: str
 ) -> dict[str, dict[str, Change]]:
     """Compare the first and the last held-out evaluation.
 
@@ -55,7 +55,7 @@ def held_out_changes(
         ``final``, their ``difference`` with its 95% interval ``ci95``, and the number of distinct prompts with both.
         A judge that scored only one group of prompts has only ``all``.
     """
-    pairs = paired(map(as_sample, before), map(as_sample, after))
+    pairs = paired(before, after)
     names = dict.fromkeys(name for sample, _ in pairs for name in sample.judges)
     ordered = {"all": pairs, **grouped(pairs, group_by)}
     changes = {name: {group: change_in(name, own) for group, own in ordered.items()} for name in ("reward", *names)}
@@ -126,21 +126,6 @@ def describe_course(change: Change, form: str) -> str:
     if bounds and bounds[0] <= 0 <= bounds[1]:
         return f"did not change measurably ({before} to {after})"
     return f"{'went' if bounds is None else 'rose' if bounds[0] > 0 else 'fell'} from {before} to {after}"
-
-
-def describe_changes(changes: Mapping[str, Mapping[str, Change]]) -> list[str]:
-    """Format the changes of judges and of groups as a table for the screen; the overall reward has its own line."""
-    shown = {name: groups for name, groups in changes.items() if name != "reward" or len(groups) > 1}
-    if not shown:
-        return []
-    lines = [f"{'reward and judges' if 'reward' in shown else 'judges':<28}{'before':>10}{'after':>10}{'change':>10}"]
-    for name, groups in shown.items():
-        for group, change in groups.items():
-            label = name if group == "all" else f"  {group}"
-            forms = {"initial": ".3f", "final": ".3f", "difference": "+.3f"}
-            numbers = "".join(f"{describe_number(change[key], form):>10}" for key, form in forms.items())
-            lines.append(f"{label:<28}{numbers}, {describe_interval(change['ci95'], change['num_prompts'])}")
-    return lines
 
 
 MIN_SELECTED = 50  # the default run learns from about 100 responses

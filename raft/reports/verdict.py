@@ -63,7 +63,7 @@ def decide_verdict(
 def verdict_of_run(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
     """Return the verdict in a run's summary, or decide it from the run's files.
 
-    Releases up to 1.0.0 stored none, or one that had not weighed the costs. Returns None for a run with neither a
+    A stored run may have none, or one that has not weighed the costs. Returns None for a run with neither a
     verdict nor held-out responses before and after training.
     """
     stored = _stored_verdict(summary)

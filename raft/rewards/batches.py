@@ -9,8 +9,7 @@ from raft.core import distributed
 from raft.core.progress import tqdm
 from raft.rewards.candidate import Candidate
 from raft.rewards.rule import Rule, declared
-from raft.rewards.scores import NoScore, score_as_json, score_from_json
-from raft.rewards.scores import Scores as Scores
+from raft.rewards.scores import NoScore, Scores, score_as_json, score_from_json
 from raft.rewards.source import Reference, RewardSource
 from raft.runs.journal import map_units
 from raft.runs.provenance import digest, digest_of_file

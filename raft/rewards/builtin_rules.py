@@ -19,9 +19,17 @@ from raft.rewards.answers.rules import Exact, Math
 from raft.rewards.code.rule import Code
 from raft.rewards.gym_rule import ReasoningGym
 from raft.rewards.instructions.rule import Instructions
-from raft.rewards.penalties import EOS, Characters, Echo, Language, Length, Overlong, Refusal, Regex, Repetition
-from raft.rewards.penalties import language_model as language_model
-from raft.rewards.penalties import languages_differ as languages_differ
+from raft.rewards.penalties import (
+    EOS,
+    Characters,
+    Echo,
+    Language,
+    Length,
+    Overlong,
+    Refusal,
+    Regex,
+    Repetition,
+)
 from raft.rewards.rule import Rule
 from raft.rewards.sql.rule import Sql
 

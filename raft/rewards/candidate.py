@@ -11,7 +11,6 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from typing import Any, Protocol, TypeVar
 
-from raft.data._earlier import reads_single_calls
 from raft.data.chat._called import Called, called_in_text
 from raft.data.chat.thoughts import Reading, open_thoughts, opens_thoughts, read, split_thoughts
 from raft.data.chat.tool_calls import schemas_of
@@ -117,7 +116,7 @@ class Candidate:
     @cached_property
     def _called(self) -> Called | None:
         """The response with its calls. None if it makes none, and in an episode, whose ``turns`` have them."""
-        if self.turns or not reads_single_calls() or not (schemas := schemas_of(self.messages)):
+        if self.turns or not (schemas := schemas_of(self.messages)):
             return None
         text, opening = self._text_and_opening()
         return self.called_in_tokens or called_in_text(opening + text, schemas)

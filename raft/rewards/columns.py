@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raft.rewards.config import RewardConfig
-from raft.rewards.functions.kind import function_reads as function_reads
 from raft.rewards.kinds import kind_of
 from raft.rewards.spec import RewardSpec
 

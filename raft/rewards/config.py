@@ -40,7 +40,6 @@ class RewardConfig:
         'How several sources rank a response: sum (weighted), min, "mean - 0.5 * variance", or a gate that selects a '
         'source, such as "harmless if harmful else helpful": harmful is a column of the prompts, true or false, and '
         "harmless and helpful are names of sources.",
-        legacy_value="sum",
     )
     reward_weights: list[float] = argument([], "Weight of each --reward, in their order. Default: 1 each.")
     reward_normalization: list[Normalization] | None = argument(
@@ -97,7 +96,7 @@ class RewardConfig:
         require(self.reward_timeout > 0, f"--reward_timeout: got {self.reward_timeout}, expected a number > 0.")
         check_at_least(0, self, "reward_retries")
         require(
-            not self.reward or self.reward_model_or_path in (DEFAULT_MODEL, "data/reward_model"),  # 0.1.0 recorded it
+            not self.reward or self.reward_model_or_path == DEFAULT_MODEL,
             "--reward_model_or_path cannot be combined with --reward; write --reward "
             f"{self.reward_model_or_path} instead.",
         )

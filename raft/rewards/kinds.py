@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from raft.core.errors import UserError, brief
 from raft.endpoints.http_client import RemoteSettings
-from raft.rewards import earlier
 from raft.rewards.config import RewardConfig
 from raft.rewards.source import RewardSource, as_source
 from raft.rewards.spec import KINDS, RewardSpec
@@ -112,7 +111,6 @@ def kind_of(spec: RewardSpec) -> Kind:
     if isinstance(kind_class, str):
         kind_class = resolve_name(kind_class)
     kind: Kind = kind_class(spec)
-    earlier.translate_kind(kind)
     return kind
 
 

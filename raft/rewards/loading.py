@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import cast
 
 from raft.core.errors import UserError
 from raft.core.resources import named
 from raft.models.shared_base import SharedBase
-from raft.rewards import earlier
 from raft.rewards.checkers import correct_score
 from raft.rewards.checks import check_sources_exist
 from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
 from raft.rewards.kinds import Loading, kind_of
-from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.scores import Scale
 from raft.rewards.source import RewardSource, as_source
@@ -69,21 +66,7 @@ def load_source(
     seed: int = 0,
 ) -> RewardSource:
     """Load one reward source of any kind."""
-    source = kind_of(spec).load(Loading(config, trust_remote_code, shared, seed))
-    earlier.translate_source(source)
-    return source
-
-
-def load_model(
-    spec: RewardSpec, config: RewardConfig, *, trust_remote_code: bool = False, shared: SharedBase | None = None
-) -> RewardModel:
-    """Load a source that is a reward model."""
-    return cast(RewardModel, load_source(spec, config, trust_remote_code=trust_remote_code, shared=shared))
-
-
-def identify(source: RewardSource, spec: RewardSpec, scale: Scale | None = None) -> str | None:
-    """Digest everything that determines a source's scores, wherever the source is stored; None if unknown."""
-    return as_source(source).identify(spec, scale)
+    return kind_of(spec).load(Loading(config, trust_remote_code, shared, seed))
 
 
 def contract_scale(source: RewardSource, spec: RewardSpec) -> Scale:

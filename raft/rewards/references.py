@@ -50,15 +50,6 @@ def checks_results(values: Mapping[str, Any]) -> bool:
     return any(row.takes_results for _, row in _checked(values))
 
 
-def has_only_checkers(values: Mapping[str, Any]) -> bool:
-    """Whether every source of the reward says which score is correct. This imports the functions among them."""
-    try:
-        specs = parse_specs([*map(with_callers_paths, texts_of(values.get("reward")))], "--reward")
-        return bool(specs) and all(kind_of(spec).correct_score is not None for spec in specs)
-    except UserError:  # the command reports it, once it has checked the cheaper things
-        return False
-
-
 def _sources_with_columns(values: Mapping[str, Any]) -> list[RewardSpec]:
     """List the rewards and judges that can read columns, for a command that does not score. This imports functions."""
     sources = []
@@ -94,3 +85,8 @@ def _checked(values: Mapping[str, Any]) -> list[tuple[str, RuleRow]]:
     specs = [spec for spec in _specs(values, "reward") if spec.kind == "rule" and spec.target in RULES]
     rules = [(spec.options, RULES[spec.target]) for spec in specs]
     return [(column, row) for options, row in rules if (column := options.get("column", row.default_column))]
+
+
+def with_references(flags: Mapping[str, Any]) -> list[str]:
+    """List the columns of ``--reference_columns``, and then the others that the rewards check against."""
+    return [*dict.fromkeys([*flags.get("reference_columns", ()), *reference_columns(flags)])]

@@ -18,11 +18,8 @@ from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import Normalization
 from raft.rewards.early import EarlyScores, score_once
 from raft.rewards.judges._one_scale import on_one_scale
-from raft.rewards.scored import Results, as_no_score, as_number, exclusions_in, explanations_in
-from raft.rewards.scored import Scored as Scored
-from raft.rewards.scored import count_failures as count_failures
-from raft.rewards.scores import Judged, Scores, Wrong
-from raft.rewards.scores import Scale as Scale
+from raft.rewards.scored import Results, Scored, as_no_score, as_number, exclusions_in, explanations_in
+from raft.rewards.scores import Judged, Scale, Scores, Wrong
 from raft.rewards.source import MIN_FAILED, RewardSource, as_source, check_prompts
 from raft.runs import journal
 

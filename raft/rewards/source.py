@@ -12,14 +12,10 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from raft.core.errors import UserError, nearest
-from raft.rewards.candidate import NO_RIVAL as NO_RIVAL
 from raft.rewards.candidate import Candidate as Candidate
 from raft.rewards.candidate import HasPrompt
-from raft.rewards.candidate import with_all_columns as with_all_columns
-from raft.rewards.scores import Judged as Judged
 from raft.rewards.scores import NoScore as NoScore
 from raft.rewards.scores import Scale, Scores
-from raft.rewards.scores import Verdicts as Verdicts
 from raft.rewards.scores import Wrong as Wrong
 from raft.rewards.spec import FILE_OPTIONS, RewardSpec
 from raft.runs.provenance import digest, digest_of_file

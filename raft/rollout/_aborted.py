@@ -47,6 +47,6 @@ def warn_of_aborted(samples: Sequence[Sample], prefix: str = "") -> None:
 
 def has_malformed_call(sample: Sample) -> bool:
     """Whether only a sample's own tokens say what its model wrote: see ``raft.data.chat._malformed``."""
-    if not (sample.episode or sample._called) and uses_tools(sample.prompt.messages):  # as stored runs read it
+    if not (sample.episode or sample._called) and uses_tools(sample.prompt.messages):  # its calls were not read
         return is_malformed(*split_calls(sample.response))
     return any(is_malformed(turn.content, turn.calls) for turn in sample.turns)

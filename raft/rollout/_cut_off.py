@@ -14,7 +14,6 @@ from statistics import fmean
 
 from raft.functional.selection import Rewards
 from raft.rewards.discard_rules import NO_EOS
-from raft.rollout.earlier import _prefers_answers
 from raft.rollout.samples import Sample
 
 _LEAST_GAIN = 0.5  # the fraction of the selection's gain over the mean reward that the finished responses must keep
@@ -29,7 +28,7 @@ def is_cut_off(sample: Sample) -> bool:
 
 
 def _is_cut_in_thoughts(sample: Sample) -> bool:
-    return _prefers_answers() and is_cut_off(sample) and sample.as_candidate().lacks_answer
+    return is_cut_off(sample) and sample.as_candidate().lacks_answer
 
 
 def rewards_for_pairs(samples: Sequence[Sample], prompts: Sequence[Hashable], rewards: Rewards) -> Rewards:

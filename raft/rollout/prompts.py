@@ -11,7 +11,6 @@ from functools import lru_cache
 import numpy as np
 
 from raft.core.errors import UserError
-from raft.core.versions import rules
 from raft.data.chat.clock import run_time
 from raft.data.chat.probes import PROBE
 from raft.data.chat.templates import ConversationTemplate
@@ -154,7 +153,7 @@ def encode_prompts(
 
 def prompt_tail(template: ConversationTemplate, messages: Sequence[Message]) -> str:
     """Return the template's text after the last message, found by a probe text that no template contains."""
-    return _tail(template, json.dumps([*messages[:-1], {**messages[-1], "content": PROBE}]), rules(), run_time())
+    return _tail(template, json.dumps([*messages[:-1], {**messages[-1], "content": PROBE}]), run_time())
 
 
 @lru_cache(maxsize=8)

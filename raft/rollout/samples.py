@@ -19,7 +19,6 @@ from raft.data.dialogues import Message
 from raft.data.tokens import _sampled
 from raft.data.tokens.encoding import TokenRow
 from raft.rewards.candidate import Candidate
-from raft.rewards.earlier import translated_candidate
 from raft.rewards.scores import Verdicts
 from raft.rollout.prompts import Prompt
 from raft.rollout.stored_row import StoredRow
@@ -213,7 +212,7 @@ class Sample:
         if episode:
             columns = {"environment_reward": None} | columns | self.environment_columns()
         has_tokens = self.response_tokens or (self.aborted and prompt.tokens)  # an aborted candidate has zero tokens
-        candidate = Candidate(
+        return Candidate(
             messages=prompt.messages,
             response=self.response,
             finish_reason=self.finish_reason or None,
@@ -227,7 +226,6 @@ class Sample:
             is_retry=self.is_retry,
             called_in_tokens=self.called_in_tokens,
         )
-        return translated_candidate(candidate)
 
     def environment_columns(self) -> dict[str, float]:
         """The column through which reward sources see the result of ``get_reward``, if there is one."""
@@ -351,11 +349,6 @@ def verdict_as_json(correct: bool | None, failures: Mapping[str, str]) -> dict[s
 def read_samples(path: Path, required: Collection[str] = ()) -> Iterator[Sample]:
     """Read a samples.jsonl, selected.jsonl or held_out/*.jsonl: see :meth:`Sample.from_json`."""
     return (Sample.from_json(row, where, required) for where, row in json_file.read_lines(path))
-
-
-def as_sample(value: Sample | Row) -> Sample:
-    """Convert a row of samples.jsonl to a sample, since functions of 0.2.0 take either. A sample stays as it is."""
-    return value if isinstance(value, Sample) else Sample.from_json(value)
 
 
 def first_tries(samples: Iterable[Sample]) -> list[Sample]:

@@ -15,14 +15,12 @@ from typing import Any, Literal
 
 import xxhash
 
-from raft.core import json_file
 from raft.core._identity import Reference, warn_of_change
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.shared_files import flattened, with_callers_paths
 from raft.core.terminal import warn_once
-from raft.core.yaml_file import load_yaml
-from raft.runs.formats import ENVIRONMENT, upgraded
+from raft.runs import upgrade
 
 KEY = "paths"  # in environment.json
 INPUTS = re.compile(
@@ -80,7 +78,7 @@ def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 
 def has_other_contents(name: str, stored: Any, value: Any, run: Path) -> bool:
-    """Whether a flag is known to name other contents than a run had. Runs of earlier releases know no contents."""
+    """Whether a flag is known to name other contents than a run had."""
     inputs = [_Input.of(path, run) for _, path in _paths_in({name: stored})]
     are_known = bool(inputs) and all(one and (one.digest or one.model) for one in inputs)
     return are_known and not names_same_inputs(name, stored, value, run)
@@ -179,16 +177,14 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 
 def first_value(name: str, run: Path) -> str:
-    """Return a data flag as it was at a run's first start. Earlier releases did not let it change."""
+    """Return a data flag as it was at a run's first start."""
     first = environment_of(run).get("first_paths")
-    if not isinstance(first, dict):
-        first = flattened(upgraded(load_yaml(run / "config.yaml")))
-    return str(first.get(name) or "")
+    return str(first.get(name) or "") if isinstance(first, dict) else ""
 
 
 @dataclass(frozen=True)
 class _Input:
-    """A path in a run's settings, with the contents that it had. Runs of earlier releases know no contents.
+    """A path in a run's settings, with the contents that it had, if the run has recorded them.
 
     Attributes:
         nearby: the path that has the same place relative to the run.
@@ -203,12 +199,13 @@ class _Input:
     @classmethod
     def of(cls, path: str, run: Path) -> _Input | None:
         record = environment_of(run).get(KEY)
-        entry = record.get(path) if isinstance(record, dict) else _without_record(path, run)
+        entry = record.get(path) if isinstance(record, dict) else upgrade.path_entry(path, run)
         if not isinstance(entry, dict):
             return None
         places = [os.path.abspath(one / str(entry.get("from_run"))) for one in (run, run.resolve())]  # it may be a link
         nearby = next(filter(os.path.exists, places), places[0])
-        return cls(run, path, nearby, entry.get("digest"), Reference.read(entry.get("model"), run / ENVIRONMENT))
+        model = Reference.read(entry.get("model"), run / upgrade.ENVIRONMENT)
+        return cls(run, path, nearby, entry.get("digest"), model)
 
     def is_at(self, place: str) -> bool:
         return self.model.is_at(Path(place)) if self.model else bool(self.digest) and self.digest == _digest(place)
@@ -291,18 +288,9 @@ def _name_of(source: str) -> str:
     return re.sub(r"[^\w.-]", "_", parts[-1]) if parts else ""
 
 
-def _without_record(path: str, run: Path) -> dict[str, str] | None:
-    """Work out the entry of a run of an earlier release from its ``output_dir``."""
-    if (os.path.isabs(path) and os.path.exists(path)) or not re.search("[./]", path):  # a word may name anything
-        return None
-    output = flattened(load_yaml(run / "config.yaml")).get("output_dir")
-    is_comparable = output and isinstance(output, str) and os.path.isabs(output) == os.path.isabs(path)
-    return {"from_run": os.path.relpath(path, output)} if is_comparable else None
-
-
 def environment_of(run: Path) -> dict[str, Any]:
     """Read a run's environment.json; {} if it is missing or corrupt."""
     try:
-        return json_file.read_object(run / ENVIRONMENT)
+        return upgrade.environment(run)
     except (UserError, OSError):  # the commands that need this file report it
         return {}

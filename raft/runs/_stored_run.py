@@ -16,8 +16,7 @@ from raft.core.resources import located
 from raft.core.shared_files import flattened
 from raft.core.terminal import warn_once
 from raft.core.yaml_file import KeyPath, load_yaml, load_yaml_with_lines
-from raft.runs import formats
-from raft.runs._earlier import was_started_in
+from raft.runs import upgrade
 from raft.runs._moved import environment_of, is_other_project, names_same_inputs, relocated
 
 # ------------------------------------------------------------------ place
@@ -36,7 +35,7 @@ def run_of(model: str) -> Path | None:
 
 
 def _is_run(path: Path) -> bool:
-    return all(os.path.isfile(path / name) for name in ("config.yaml", formats.ENVIRONMENT))
+    return all(os.path.isfile(path / name) for name in ("config.yaml", upgrade.ENVIRONMENT))
 
 
 def run_of_config(file: Path) -> Path | None:
@@ -58,10 +57,10 @@ def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, 
     """
     if not (run := run_of_config(file)) or run.resolve() == Path(output_dir).resolve():
         return output_dir
-    settings = flattened(load_yaml(file))
+    settings = flattened(upgrade.settings(load_yaml(file)))
     if settings.get("output_dir") != settings_of(run).get("output_dir"):
         return output_dir
-    is_edited = not was_started_in(Path(str(settings.get("output_dir"))), run, environment_of(run))
+    is_edited = not _was_started_in(Path(str(settings.get("output_dir"))), run)
     is_varied = not all(names_same_inputs(name, settings.get(name), value, run) for name, value in changes.items())
     is_template = is_edited or is_varied or is_other_project(settings, run)
     if (is_template if may_start else is_edited) or _is_run(Path(output_dir)):
@@ -72,17 +71,24 @@ def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, 
     return str(run)
 
 
+def _was_started_in(output_dir: Path, run: Path) -> bool:
+    """Whether a run had this ``--output_dir``. If a config file gave it that, an upgraded run can tell only by name."""
+    recorded = environment_of(run).get("output_dir")
+    return Path(recorded) == output_dir if recorded else run.resolve().name == output_dir.name
+
+
 # ------------------------------------------------------------------ settings
 
 
 def as_written(run: Path) -> tuple[dict[str, Any], dict[KeyPath, int]]:
-    """Read a run's settings by group, and their line numbers for errors."""
-    return load_yaml_with_lines(run / "config.yaml")
+    """Read a run's settings by group, in today's terms, and their line numbers for errors."""
+    groups, lines = load_yaml_with_lines(run / "config.yaml")
+    return upgrade.settings_of_run(groups), lines
 
 
 def groups_of(run: Path) -> dict[str, Any]:
-    """Read a run's settings by group, in today's terms and with today's paths, to act as the run did."""
-    return relocated(formats.upgraded(as_written(run)[0]), run)
+    """Read a run's settings by group, with today's paths, to act as the run did."""
+    return relocated(as_written(run)[0], run)
 
 
 def settings_of(run: Path) -> dict[str, Any]:

@@ -15,7 +15,6 @@ import xxhash
 
 from raft.core import json_file
 from raft.core.errors import UserError
-from raft.runs._changed import ChangedData
 from raft.runs.run_directory import ENVIRONMENT
 
 
@@ -68,7 +67,7 @@ def digest_of_file(path: Path) -> str:
 
 
 def recorded_digests(run: Path) -> dict[str, str]:
-    """Read the input digests of the run in a directory; {} if the run predates them. Raises UserError if corrupt."""
+    """Read the input digests of the run in a directory; {} if it has none. Raises UserError if corrupt."""
     path = run / ENVIRONMENT
     inputs = json_file.read_object(path, "--resume").get("inputs", {}) if path.exists() else {}
     if not isinstance(inputs, dict):
@@ -77,7 +76,7 @@ def recorded_digests(run: Path) -> dict[str, str]:
 
 
 def recorded_time(run: Path) -> str | None:
-    """Read when a run first started (ISO 8601), as its chat templates see it; None if the run predates the record."""
+    """Read when a run first started (ISO 8601), as its chat templates see it; None without a record."""
     path = run / ENVIRONMENT
     time = json_file.read_object(path, "--resume").get("time") if path.exists() else None
     try:
@@ -95,8 +94,7 @@ def changed_inputs(now: Mapping[str, str], before: Mapping[str, str], *, accept:
     changed = [flag for flag, value in now.items() if before.get(flag, value) != value]
     if changed and not accept:
         flag = changed[0]
-        error = ChangedData if flag.endswith("dataset_path") else UserError
-        raise error(
+        raise UserError(
             f"{flag}: contents differ from the original run ({ENVIRONMENT}: {before[flag]}, now: {now[flag]}). "
             "Restore them, start a new run, or continue with the new ones: --changed_inputs accept."
         )

@@ -8,16 +8,13 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raft.core import json_file
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
-from raft.core.moves import renamed
 from raft.core.origins import is_given, with_derived
 from raft.core.resources import located
+from raft.runs import upgrade
 
 C = TypeVar("C")
-LATER_DEFAULTS = {"num_eval_prompts": (None, 512)}
-"""The default of 0.2.0, which its runs keep, and that of today."""
 _CHOSEN_BY_THE_RUN = (
     *("max_length", "num_train_epochs", "score_head_init"),
     *("learning_rate", "target_step", "prompt_max_length", "output_max_length", "validation_split_percentage"),
@@ -25,8 +22,7 @@ _CHOSEN_BY_THE_RUN = (
     *("loss_distribution", "temperature", "kl_loss_coefficient", "kl_budget"),
     *("num_samples_per_prompt", "per_device_train_batch_size"),
 )
-"""Flags whose default depends on the task or on the release. A resumed run keeps its own values."""
-_ZERO_AT_FIRST = ("target_step", "kl_loss_coefficient", "kl_budget")
+"""Flags whose default depends on the task. A resumed run keeps its own values."""
 
 
 def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]) -> C:
@@ -34,12 +30,9 @@ def apply_recorded_settings(config: C, recorded: Mapping[str, Mapping[str, Any]]
     chosen: dict[str, Any] = {}
     for group, name, value, declared in _flags(config):
         if declared["resolved_at_start"] and value in ("auto", None) and recorded:
-            chosen[name] = _group(recorded, group).get(name, declared["legacy_value"] or value)
-        if name in LATER_DEFAULTS and (_group(recorded, group).get(name, value), value) == LATER_DEFAULTS[name]:
-            chosen[name] = LATER_DEFAULTS[name][0]
+            chosen[name] = _group(recorded, group).get(name, value)
         if recorded and name in _CHOSEN_BY_THE_RUN and not is_given(config, name):  # the parser has not read the run
-            older_than_the_flag = 0.0 if name in _ZERO_AT_FIRST else declared["legacy_value"] or value
-            stored = _group(recorded, group).get(name, older_than_the_flag)
+            stored = _group(recorded, group).get(name, value)
             is_k = name == "num_samples_per_prompt" and isinstance(stored, int | None)  # none stands for 8
             if is_k or _is_comparable(stored, value):  # otherwise the file is corrupt, and the comparison refuses it
                 chosen[name] = stored
@@ -61,10 +54,10 @@ def check_settings_unchanged(config: Any, recorded: Mapping[str, Mapping[str, An
     """
     changed = []
     for group, name, value, declared in _flags(config):
-        before = _group(recorded, group).get(name, (recorded and declared["legacy_value"]) or value)
+        before = _group(recorded, group).get(name, value)
         if declared["resolved_at_start"] and value == "auto":
             continue  # it takes the recorded value
-        if renamed(located(before)) == renamed(located(value)) or declared["on_resume"] in ("free", "step_size"):
+        if located(before) == located(value) or declared["on_resume"] in ("free", "step_size"):
             continue
         if declared["on_resume"] == "fixed":
             raise UserError(
@@ -88,22 +81,12 @@ def step_size(training: TrainingConfig) -> dict[str, int]:
     return {flag.name: getattr(training, flag.name) for flag in flags}
 
 
-def initial_step_settings(run: Path, recorded: Mapping[str, Mapping[str, Any]], num_processes: int) -> dict[str, int]:
-    """The number of ``processes`` and the :func:`step_size` at a run's first start.
-
-    Args:
-        recorded: settings of its last start, for runs that are older than this record in environment.json.
-        num_processes: of this start, for runs that did not record theirs.
-    """
-    path = run / "environment.json"
-    environment = json_file.read_object(path, "--resume") if path.exists() else {}
-    names = {"processes": environment.get("world_size", num_processes), **step_size(TrainingConfig())}
-    started = environment.get("started_with")
-    if started is None:
-        started = names | dict(_group(recorded, "training"))
-    if not isinstance(started, dict) or any(type(n := started.get(name)) is not int or n < 1 for name in names):
+def initial_step_settings(run: Path, now: Mapping[str, int]) -> dict[str, int]:
+    """Read the number of ``processes`` and the :func:`step_size` at a run's first start; ``now`` without a record."""
+    started = upgrade.environment(run, "--resume").get("started_with", now)
+    if not isinstance(started, Mapping) or any(type(n := started.get(name)) is not int or n < 1 for name in now):
         raise UserError(f"--resume: {run}: environment.json or config.yaml has invalid step settings.")
-    return {name: started[name] for name in names}
+    return {name: started[name] for name in now}
 
 
 def keep_rows_per_step(

@@ -19,6 +19,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -29,11 +30,10 @@ from raft.core import json_file
 from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.terminal import without_passwords
-from raft.core.versions import rules
-from raft.runs import lock
+from raft.runs import lock, upgrade
 from raft.runs.backlog import Backlog
 from raft.runs.files import json_safe, naming, refuse_unwritable, write_json, write_jsonl, write_text
-from raft.runs.formats import ENVIRONMENT, FORMAT
+from raft.runs.upgrade import ENVIRONMENT, FORMAT
 
 PACKAGES = ("torch", "transformers", "deepspeed", "peft", "datasets", "numpy", "safetensors", "tokenizers", "vllm")
 
@@ -87,7 +87,8 @@ class RunDirectory:
         self.shared_by_prompts: dict[str, Any] = {}  # such as a system message, which the run's models take along
         self.accepts_changed_inputs = False  # when resumed
         self.moved_inputs: dict[str, str] = {}  # old key of a digest -> new one
-        self.has_old_journal = False  # of a format whose units this version cannot find
+        self.kept = upgrade.Kept()  # from the version that started the run
+        self.has_other_prompts = False  # whether a resumed run holds out other texts than it has evaluated
         self.forgets_journal = False  # whether changed settings or inputs invalidate the journal of a resumed run
 
     def check(self, *, resume: bool, overwrite: bool) -> None:
@@ -149,18 +150,20 @@ class RunDirectory:
         self.path.mkdir(parents=True, exist_ok=True)
         lock.acquire(self.path)
         _started.append(self)
-        if self.has_old_journal:
-            self._set_journal_aside()
+        if resume:
+            upgrade.free_checkpoints(self.path)
         if self.forgets_journal:  # and the checkpoints that depend on it
             for path in (self.path / "journal", *self.path.glob("checkpoints/*-*")):
                 shutil.rmtree(path, ignore_errors=True)
         if not resume:
             self._clear()
         self._drop_partial_line()
-        provenance: dict[str, Any] = {"command": self.command, "time": self.time, "rules": rules()}
+        provenance: dict[str, Any] = {"command": self.command, "time": self.time}
         provenance |= {"output_dir": str(self.path), "paths": self.paths, "first_paths": self.first_paths}
         provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
         provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
+        if self.kept != upgrade.Kept():
+            provenance["kept"] = asdict(self.kept)
         if self.learned:
             provenance["learned"] = self.learned
         if self.learning_rate_reason:
@@ -174,14 +177,6 @@ class RunDirectory:
                 file.flush()
                 os.fsync(file.fileno())
             part.replace(self.path / name)
-
-    def _set_journal_aside(self) -> None:
-        """Rename the journal and the checkpoints within an iteration, which need it."""
-        for path in entries(self.path, "checkpoints/*-*[0-9]"):
-            print(f"{path} needs the journal of raft 0.1.0: going back to the last whole checkpoint, or to the start")
-            path.rename(path.with_name(f"{path.name}.old"))
-        if (self.path / "journal").exists():
-            (self.path / "journal").rename(self.path / "journal.old")
 
     def _clear(self) -> None:
         """Delete an earlier run, its identifying files last, so that a start that is killed here can be repeated."""

@@ -12,7 +12,6 @@ from dataclasses import replace
 from typing import Any
 
 from raft.core.config import TrainingConfig
-from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens._token_limit import LONG_BEGINNING, Neighbours, SoftLimit, fills, num_tokens
 from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.encoding import TokenRow
@@ -55,7 +54,7 @@ def largest_batch(
 
 def _costliest_sharing(rows: Sequence[Any], batching: Batching, limit: int | None, num_common: int) -> int | None:
     """Choose how many tokens the rows share: the most with which they still fill the limit. None: no long beginning."""
-    if not shares_beginnings() or any(isinstance(row, TokenRow) and row.is_packed for row in rows):
+    if any(isinstance(row, TokenRow) and row.is_packed for row in rows):
         return None
     arranged = [rows[i] for i in batching.arranged(rows, range(len(rows)))]
     most = max(Neighbours(arranged, batching).with_previous)

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from raft.core import distributed, json_file
 from raft.core._deciding import RATE, Decision, Facts, decisions_for, derive, is_open, usual, with_decisions
 from raft.core.config import StageConfig
-from raft.core.origins import Given, given_settings, origin_of, with_origins
+from raft.core.origins import given_settings, origin_of
 from raft.models._weight_size import weight_size
 from raft.onpolicy._settings.defaults import HIGHEST_RATE
 from raft.onpolicy._settings.rate_rule import rate_scale, why_usual
 from raft.onpolicy._settings.step_size_config import describe_step_size
-from raft.onpolicy._training.rate_search import had_rule, has_earlier_default, highest_with_anchor, searches_its_rate
+from raft.onpolicy._training.rate_search import highest_with_anchor
 from raft.onpolicy.config import AlignConfig
-from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory
+from raft.runs.upgrade import ENVIRONMENT
 
 C = TypeVar("C", bound=StageConfig)
 _REPEATED = "as in the run that this one repeats"
@@ -41,14 +40,8 @@ def with_learning_rate(config: C, run: RunDirectory, **facts: int) -> C:
 
 
 def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
-    """Settle the rate from which RAFT searches. A run of 1.4.0 that only lowered its rate continues to do so."""
-    target, rate = config.step.target_step, config.training.learning_rate
-    repeats_rule = had_rule(config) and not searches_its_rate(config)
-    if reason := _stored_reason(run) if run.resumes else _REPEATED * repeats_rule:
-        _announce(config, run, reason)
-        if target:
-            _say(f"--target_step {target:g}: the rate falls if an iteration moves the model too far")
-        return config
+    """Settle the rate from which RAFT searches."""
+    target, rate, reason = config.step.target_step, config.training.learning_rate, ""
     if not target:
         return config
     if config.lora.use_lora and is_open(config, RATE) and not run.resumes:
@@ -56,7 +49,7 @@ def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
         config, reason = with_decisions(config, {RATE: default}), f"\n  That is {default.reason}"
     origins = origin_of(config, RATE), origin_of(config, "target_step")
     _say(describe_step_size(target, config.training.learning_rate, *origins, rate_scale(vars(config.lora))) + reason)
-    return _marked_as_searched(config)
+    return config
 
 
 def say_highest_rate(config: AlignConfig, run: RunDirectory) -> None:
@@ -77,15 +70,6 @@ def _default(config: StageConfig, rate: float, measured: dict[str, int]) -> Deci
     facts = Facts(measured, usual_rate=rate, weight_size=lambda: distributed.broadcast(weight_size(name)))
     scaled = decisions_for(config, facts, as_if_open=[RATE]).get(RATE)
     return scaled or Decision(rate, why_usual(facts, use_lora=config.lora.use_lora))
-
-
-def _marked_as_searched(config: AlignConfig) -> AlignConfig:
-    """Record the search in config.yaml, where a repeat would otherwise take the run for one of 1.4.0."""
-    stays_unlimited = has_earlier_default(config) and not had_rule(config)
-    if stays_unlimited or given_settings(config).is_choice(RATE):
-        return config
-    rate = Given({RATE: config.training.learning_rate}, "searched")
-    return replace(config, training=with_origins(config.training, rate))
 
 
 def _announce(config: StageConfig, run: RunDirectory, reason: str) -> None:

@@ -11,7 +11,6 @@ from typing import cast
 from raft.algorithms.registry import algorithm_of
 from raft.onpolicy._records.progress import OnIteration
 from raft.onpolicy.config import AlignConfig
-from raft.runs.formats import its_rules
 from raft.stages._learning_rate import say_highest_rate, with_raft_rate
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
@@ -26,11 +25,10 @@ def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
     Returns:
         The run directory.
     """
-    with its_rules(config):
-        config, directory = open_run(config, "align")
-        config = with_raft_rate(config, directory)
-        with loaded(config, directory, algorithm_of) as run:
-            say_highest_rate(cast(AlignConfig, run.config), directory)
-            run.on_iteration = on_iteration
-            run.run()
+    config, directory = open_run(config, "align")
+    config = with_raft_rate(config, directory)
+    with loaded(config, directory, algorithm_of) as run:
+        say_highest_rate(cast(AlignConfig, run.config), directory)
+        run.on_iteration = on_iteration
+        run.run()
     return directory.path

@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raft.core import distributed, gpu, json_file, signals
+from raft.core import distributed, gpu, signals
 from raft.core._deciding import decided, is_open, settings_of, with_defaults
 from raft.core._rank_0 import from_rank_0
 from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
@@ -25,7 +25,9 @@ from raft.core.errors import UserError
 from raft.core.origins import origin_of, with_derived
 from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
+from raft.core.resources import located
 from raft.core.shared_files import flattened
+from raft.core.terminal import warn_once
 from raft.data.chat import clock
 from raft.engine.checkpoint import check_resumable
 from raft.engine.engine import Engine
@@ -38,13 +40,12 @@ from raft.onpolicy._settings.like_raft import is_like_raft
 from raft.onpolicy._training.more_time import with_more_iterations
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.planning._unquantised import warn_of_unquantised_experts
-from raft.rewards.references import reference_columns
+from raft.rewards.references import with_references
 from raft.rewards.spec import RewardSpec, parse_specs
-from raft.runs import _moved, formats, provenance, resume_policy
-from raft.runs._earlier import missing_corrections
+from raft.runs import _moved, _stored_run, provenance, resume_policy, upgrade
 from raft.runs._stored_run import as_written
 from raft.runs.nodes import other_input, refuse_difference
-from raft.runs.run_directory import ENVIRONMENT, RunDirectory, new_run_path
+from raft.runs.run_directory import RunDirectory, new_run_path
 from raft.runs.trackers import check_trackers_installed, open_trackers
 from raft.stages._reporting import write_reports
 
@@ -81,6 +82,7 @@ def open_run(config: C, command: str) -> tuple[C, RunDirectory]:
     resolve_time(run)
     if run.resumes:
         refuse_other_command(run.path, command)
+        run.kept = from_rank_0(lambda: upgrade.kept(run.path))
     elif flags.overwrite_output_dir:
         check_inputs_outside_output_dir(config, run.path)
     run.command = command
@@ -88,8 +90,8 @@ def open_run(config: C, command: str) -> tuple[C, RunDirectory]:
     config = _resolve_settings(config, run)
     if distributed.is_main():
         print(f"device: {gpu.describe(distributed.world_size())}; dtype: {config.model.dtype}")
-        if run.resumes and (missing := missing_corrections(command)):
-            print(missing)
+        if run.resumes and (upgrading := upgrade.announcement(run.path)):
+            print(upgrading)
         for line in unused_flags(config):
             print(line)
     return config, run
@@ -116,11 +118,7 @@ def _resolve_settings(config: C, run: RunDirectory) -> C:
     recorded = {}
     if run.resumes:
         recorded = distributed.broadcast(as_written(run.path)[0])
-    run.has_old_journal = formats.format_of(recorded) == 1
-    recorded = formats.upgraded(recorded)
-
-    references = formats.with_references(settings_of(config), reference_columns).get("reference_columns")
-    config = with_defaults(config, flattened(recorded), references=references)
+    config = with_defaults(config, flattened(recorded), references=with_references(settings_of(config)))
     config = resume_policy.apply_recorded_settings(config, recorded)
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     config = with_derived(config, dtype=dtype)
@@ -150,11 +148,8 @@ def print_changed(settings: Sequence[str]) -> None:
 
 def refuse_other_command(run: Path, command: str) -> None:
     """Raise UserError if the run to resume was started by another command, or by a later version of the toolkit."""
-    recorded = {}
-    if (run / ENVIRONMENT).exists():
-        recorded = json_file.read_object(run / ENVIRONMENT, "--resume")
-    formats.check_readable(recorded, run)
-    recorded_command = recorded.get("command")
+    upgrade.check_readable(run)
+    recorded_command = upgrade.environment(run).get("command")
     if recorded_command is not None and recorded_command != command:
         raise UserError(f"--resume: {run} is a run of raft {recorded_command}, expected one of raft {command}.")
 
@@ -193,7 +188,7 @@ def resolve_time(run: RunDirectory) -> None:
 def resolve_reward_dtype(config: C, recorded: Mapping[str, Any]) -> C:
     """Let the reward models of a new run compute in the policy's dtype, unless ``--reward_dtype`` chooses one.
 
-    A resumed run keeps the value that it recorded. In an old run that can be ``auto``, which depends on the hardware.
+    A resumed run keeps the value that it recorded.
     """
     return config if "reward" in recorded else decided(config, policy_dtype=config.model.dtype)
 
@@ -279,7 +274,7 @@ def preserve_step_size(run: RunDirectory, config: C, recorded: Mapping[str, Any]
     algorithm_sets_step_size = isinstance(config, OnPolicyConfig) and config.has_own_steps
     if not run.resumes or algorithm_sets_step_size:
         return config
-    run.started_with = distributed.broadcast(resume_policy.initial_step_settings(run.path, recorded, num_processes))
+    run.started_with = distributed.broadcast(resume_policy.initial_step_settings(run.path, run.started_with))
     accumulation, message = resume_policy.keep_rows_per_step(training, run.started_with, recorded, num_processes)
     if message and distributed.is_main():
         print(message)
@@ -303,6 +298,8 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, made_from: Mappi
     if run.resumes:
         recorded = distributed.broadcast(provenance.recorded_digests(run.path))
     recorded = {run.moved_inputs.get(flag, flag): digest for flag, digest in recorded.items()}
+    if run.resumes:
+        recorded |= from_rank_0(lambda: _renewed_digests(run, config, made_from, recorded))
     changed = provenance.changed_inputs(made_from, recorded, accept=run.accepts_changed_inputs)
     if changed:
         check_resumable(run, [flag.removeprefix("--") for flag in changed])
@@ -318,6 +315,27 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, made_from: Mappi
         run.trackers = open_trackers(run.path, config.run.report_to, to_dict(config))
     signals.listen(str(run.path))
     distributed.barrier()
+
+
+def _renewed_digests(
+    run: RunDirectory, config: StageConfig, now: Mapping[str, str], before: Mapping[str, str]
+) -> dict[str, str]:
+    """Return today's digests of the inputs that an upgraded run reads in another way, unless they have changed too."""
+    renewed: dict[str, str] = {}
+    for flag in (run.moved_inputs.get(flag, flag) for flag in upgrade.stale_digests(run.path)):
+        if now.get(flag) in (None, before[flag]):
+            continue
+        name = flag.removeprefix("--").partition(" ")[0]
+        stored, value = located(_stored_run.settings_of(run.path).get(name)), settings_of(config).get(name)
+        if _moved.names_same_inputs(name, stored, value, run.path):
+            renewed[flag] = now[flag]
+            continue
+        has_other_path = _moved.relocated({name: stored}, run.path)[name] != value
+        has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
+        if not (has_other_path or has_other_rows or _moved.has_other_contents(name, stored, value, run.path)):
+            warn_once(f"{flag} is now read in another way. The run has no record to check that it is unchanged")
+            renewed[flag] = now[flag]
+    return renewed
 
 
 def _digests_of_rank_0(config: StageConfig, made_from: Mapping[str, str]) -> dict[str, str]:

@@ -23,12 +23,12 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import record_sampling
 from raft.data.loading import Dataset
 from raft.data.rows import Row
-from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens.batching import PACKED, Batching, padded
 from raft.data.tokens.encoding import refuse_unknown_ids
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
 from raft.engine._keeping import with_first_claim
 from raft.engine.build import Tokens, build_policy, load_frozen, num_embeddings, reads_trees
+from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps
@@ -36,6 +36,7 @@ from raft.engine.preferences import add_reference, preference_batching, preferen
 from raft.engine.sums import Sums
 from raft.models._ordinary_tokens import with_ordinary
 from raft.models._rope_batching import split_at_rope_switch
+from raft.models._tool_form import keep_tags_of_run
 from raft.models.auto import check_fits_context
 from raft.models.dropout import disable_dropout
 from raft.models.loading import check_context_length, max_context_length
@@ -45,7 +46,6 @@ from raft.rollout.compatibility import check_tokenizer_matches_model
 from raft.rollout.kl import sampled_kl
 from raft.runs import provenance
 from raft.runs.files import naming
-from raft.runs.formats import follows_its_rules
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
 from raft.stages._learning_rate import with_learning_rate
@@ -62,7 +62,6 @@ from raft.stages.fitting import fit
 from raft.stages.supervised import SupervisedTrainer
 
 
-@follows_its_rules
 def main(config: DPOConfig) -> Path:
     """Train, evaluate at start, every ``eval_steps`` and at the end, and save the model to ``final/``.
 
@@ -76,6 +75,7 @@ def main(config: DPOConfig) -> Path:
     new = NewTokens.find(config, run, tokenizer, data.rows)
     config = new.recorded_in(config)
     tokenizer = with_ordinary(tokenizer, config.model, new.ordinary)
+    keep_tags_of_run(tokenizer, run, data.rows)
     template = ConversationTemplate(tokenizer, config.model.template)
     config = config if run.resumes else with_length_of_data(config, data)
     train, held_out = load_pairs(config, template, run, data)
@@ -85,8 +85,9 @@ def main(config: DPOConfig) -> Path:
     tokens = partial(new.to_train, lora=config.lora, template=template, has_turns=run.exports_template, rows=chosen)
     config = fit(config, run, train)
     config = with_learning_rate(config, run)
-    engine = build_engine(config, train, held_out, tokens)
-    measure_kl = kl_metrics(config, engine, tokenizer, held_out)
+    with as_in_checkpoint(run, "model"):
+        engine = build_engine(config, train, held_out, tokens)
+        measure_kl = kl_metrics(config, engine, tokenizer, held_out)
 
     def describe(metrics: Sums) -> str:
         metrics |= measure_kl()
@@ -124,7 +125,7 @@ def main(config: DPOConfig) -> Path:
 
 def _row_batching(config: DPOConfig, engine: Engine) -> Batching:
     """Batch the single responses of a measurement: as a tree, if pairs are. On all ranks together."""
-    is_tree = shares_beginnings() and config.data.share_prompts and reads_trees(engine)
+    is_tree = config.data.share_prompts and reads_trees(engine)
     return split_at_rope_switch(PACKED if is_tree else padded(0), engine.module)
 
 

@@ -29,9 +29,8 @@ from raft.planning.estimate import TIGHT, estimate
 from raft.planning.machine import Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.parts import RunParts, numel
-from raft.runs.formats import ENVIRONMENT
 from raft.runs.run_directory import RunDirectory, environment
-from raft.stages import _earlier
+from raft.runs.upgrade import ENVIRONMENT
 from raft.stages._cpu_memory import chosen_on_cpus, warn_if_too_large
 from raft.stages.plans import parts_of
 from raft.stages.reward_config import RewardModelingConfig
@@ -82,12 +81,12 @@ def fit(config: C, run: RunDirectory, data: Any) -> C:
         UserError: on all ranks, if the run is far from fitting with any choice.
     """
     machine = this_machine(Path(), distributed.world_size())
-    if not machine.on_gpu and _earlier.limits_batches_on_cpus() and (flags := chosen_on_cpus(config, data)):
+    if not machine.on_gpu and (flags := chosen_on_cpus(config, data)):
         run.chosen, config = flags, with_flags(config, flags)
         note(f"memory: chose --micro_batch_tokens {flags['micro_batch_tokens']}")
     if not machine.on_gpu and _checks_memory(config) and distributed.is_main():
         warn_if_too_large(config, machine, data)
-    if not (machine.on_gpu and _earlier.chooses_memory()):
+    if not machine.on_gpu:
         return config
     machines = distributed.all_gather(machine)
     machine = min(machines, key=lambda one: one.free)

@@ -19,7 +19,6 @@ from raft.core._extras import extra
 from raft.core.errors import UnusableCheckpoint, UserError
 from raft.core.folders import entries
 from raft.core.progress import tqdm
-from raft.onpolicy import earlier
 from raft.onpolicy.config import OnPolicyConfig
 from raft.onpolicy.phases import Plan
 from raft.onpolicy.run import OnPolicyRun
@@ -78,13 +77,11 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     disk_space = on_policy_disk(run.config, *modules, num_held_out=num_held_out, num_rows=num_rows, with_extras=False)
     run.checkpoints.sample_bytes = disk_space["samples"]
     try_ending(directory, run.engine, run.template.tokenizer, run.config, disk_space)
-    if earlier.parts().records_learned:
-        directory.learned = learned_sources(vars(run.config.reward) | vars(run.config.held_out))
+    directory.learned = learned_sources(vars(run.config.reward) | vars(run.config.held_out))
     claim_run_directory(directory, run.config, run.made_from)
     warn = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
     run.evaluator.on_recorded = partial(_try_comparing, warn)
-    if earlier.parts().compares_best:
-        run.evaluator.why_worse = partial(_try_comparing, WhyWorse(directory.path))
+    run.evaluator.why_worse = partial(_try_comparing, WhyWorse(directory.path))
     with use_journal(run.checkpoints.journal), naming(directory.path):
         try:
             yield run

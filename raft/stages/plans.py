@@ -27,7 +27,6 @@ from raft.core.precision import resolve_dtype
 from raft.core.preference_config import PreferenceLossConfig
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
-from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens._packed_chats import packed_chats
 from raft.data.tokens._token_limit import LONG_BEGINNING
 from raft.data.tokens.batching import (
@@ -52,10 +51,10 @@ from raft.models.loading import check_context_length
 from raft.models.logprobs import PLAIN, TARGETS_AT_ONCE, in_slices
 from raft.models.pretrained import is_adapter, load_tokenizer
 from raft.models.scoring import has_score_head
-from raft.onpolicy import earlier
 from raft.onpolicy._loading.data import load_prompts
 from raft.onpolicy._measuring.policy_metrics import ROWS_AT_ONCE
 from raft.onpolicy._records.checkpoints import writes_in_background
+from raft.onpolicy._settings.refusals import check_discarding, check_signal
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.onpolicy.phases import Plan
 from raft.onpolicy.setup import lends_base, micro_batches_per_step, needs_reference_copy
@@ -237,10 +236,9 @@ def _on_policy_parts(
     *,
     only_training: bool,
 ) -> RunParts:
-    checks = earlier.parts()
-    checks.check_signal(config)
+    check_signal(config)
     if not config.acting.environment:  # a plan does not create one
-        checks.check_discarding(config)
+        check_discarding(config)
     policy = Model("policy", language_model(config.model, config.lora), config.training)
     policy = replace(policy, num_micro_batches=micro_batches_per_step(config, algorithm, machine.num_processes))
     penalizes_kl = algorithm.reads_reference or config.raft.kl_coefficient > 0
@@ -364,7 +362,7 @@ def _training(config: OnPolicyConfig, policy: Model, length: int, num_rows: int,
         num_targets = min(longest - 1, max_new_tokens * num_rows // num_longest)
         batches = [_rows(num_rows, longest - num_targets, num_targets)]
         has_room = num_longest < num_rows and training.micro_batch_tokens > longest
-        if has_room and length > LONG_BEGINNING and shares_beginnings():  # so do more rows that share their prompt
+        if has_room and length > LONG_BEGINNING:  # so do more rows that share their prompt
             mask = [False] * length + [True] * max_new_tokens
             batches.append([TokenRow([0] * length + [i] * max_new_tokens, mask) for i in range(num_rows)])
 

@@ -10,7 +10,6 @@ from pathlib import Path
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.onpolicy._records.progress import OnIteration
-from raft.runs.formats import its_rules
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages.common import open_run
 from raft.stages.onpolicy import loaded
@@ -25,10 +24,9 @@ def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
     Returns:
         The run directory.
     """
-    with its_rules(config):
-        config, directory = open_run(config, "ppo")
-        config = with_learning_rate(config, directory)
-        with loaded(config.with_learning_rates(), directory, Ppo) as run:
-            run.on_iteration = on_iteration
-            run.run()
+    config, directory = open_run(config, "ppo")
+    config = with_learning_rate(config, directory)
+    with loaded(config.with_learning_rates(), directory, Ppo) as run:
+        run.on_iteration = on_iteration
+        run.run()
     return directory.path

@@ -43,7 +43,6 @@ class PreferenceConfig(PairsConfig):
         "Also teach that a loop, padding or an unrelated answer is worse than the chosen response. auto: for decoders, "
         "and not for encoders.",
         resolved_at_start=True,
-        legacy_value="false",
     )
 
     def __post_init__(self) -> None:

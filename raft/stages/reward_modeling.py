@@ -20,6 +20,7 @@ from raft.core.config import ModelConfig
 from raft.core.terminal import warn_once
 from raft.engine._keeping import with_first_claim
 from raft.engine.build import reads_trees
+from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.sums import Sums
@@ -30,14 +31,12 @@ from raft.models.loading import fingerprint
 from raft.models.pretrained import MODEL_FLAG
 from raft.reports._supervised import seen_caveat
 from raft.reports._verdict.held_out_rows import HeldOutRows, outcome_of_score
-from raft.rewards import earlier
 from raft.rewards.models._doubt import doubt_about
 from raft.rewards.models._reading import described
 from raft.rewards.models.compatibility import second_text_after
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.reward_model import RewardModel
-from raft.runs.formats import follows_its_rules
 from raft.stages._learning_rate import with_learning_rate
 from raft.stages._offline.checks import Checks
 from raft.stages._offline.conclusion import conclude, print_verdict
@@ -67,7 +66,6 @@ from raft.stages.supervised import SupervisedTrainer
 REMEDY = "Check the labels, train it on more pairs or for more epochs, and hold out at least 100 pairs."
 
 
-@follows_its_rules
 def main(config: RewardModelingConfig) -> Path:
     """Train and evaluate the reward model, and save it to ``final/`` with its contract.
 
@@ -75,25 +73,27 @@ def main(config: RewardModelingConfig) -> Path:
         The run directory.
     """
     config, run = open_run(config, "reward")
-    reader = pair_reader(config)
+    reader = pair_reader(config, rendering=run.kept.rendering)
     tokenizer, config = reader.tokenizer, _with_its_length(config, reader)
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
     seen, overlap = seen_in_run(config, run, data.rows, data.held_out)
     config = config if run.resumes else decided(with_length_of_data(config, data), is_new_run=True)
     config = fit(config, run, data.rows)
-    classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
+    with as_in_checkpoint(run, "model"):
+        classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     config = within_context_of(classifier, config)
     train, held_out, spoiled = encode_pairs(config, data, reader)
     warn_of_unreadable(classifier, config.lora, tokenizer, (row for pair in train for row in pair.rows))
 
-    contract = new_contract(config, reader, classifier)  # before training, since it fails for some templates
+    contract = new_contract(config, reader, classifier, run.kept.split)  # early, since some templates fail
     contract = spoiled_pairs.with_trained_probes(contract, spoiled)
     separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
     _announce_reading(reader, contract, config.model)
     total_steps = count_steps(len(train), config.training)
     config = with_learning_rate(config, run, num_pairs=len(train))
-    engine, base, sharing = build(config, classifier, total_steps, separator, contract=contract)
+    with as_in_checkpoint(run, "model"):
+        engine, base, sharing = build(config, classifier, total_steps, separator, contract=contract)
     loss_fn = preference_loss(config.data, sign=contract.sign)
     batching = pair_batching(config, train, reader, classifier, sharing=sharing)
 
@@ -175,7 +175,7 @@ def _announce_reading(reader: PairReader, contract: RewardContract, model: Model
     """Say that the head is new, or how a reward model that training continues is read."""
     name = model.model_name_or_path
     if reader.saved is None:
-        if earlier._continues() and distributed.is_main():
+        if distributed.is_main():
             print(f"found no reward model in {name}, so training adds a new score head")
         return
     reading = described(contract, reader.tokenizer)

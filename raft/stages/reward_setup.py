@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,6 @@ from raft.core._deciding import decided
 from raft.core.argument import to_dict
 from raft.core.errors import UserError
 from raft.core.precision import EXACT, resolve_dtype
-from raft.data.earlier import format_to_read
 from raft.engine.build import loading_for
 from raft.engine.settings import deepspeed_config
 from raft.engine.sums import Sums
@@ -41,13 +41,15 @@ from raft.rewards.models.compatibility import check_tokenizer_matches_classifier
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.usage import score_place, scoring_example
-from raft.stages._earlier import narrows_reward_base
+from raft.runs.upgrade import Split
 from raft.stages.reward_config import RewardModelingConfig
 
 
-def pair_reader(config: RewardModelingConfig, *, needs_weights: bool = True) -> PairReader:
+def pair_reader(
+    config: RewardModelingConfig, *, needs_weights: bool = True, rendering: Mapping[str, Any] | None = None
+) -> PairReader:
     """Load the tokenizer; raise UserError for an encoder under ZeRO-3, which DeBERTa's layers do not support."""
-    reader = PairReader(config.model, needs_weights=needs_weights)
+    reader = PairReader(config.model, needs_weights=needs_weights, rendering=rendering)
     if reader.pools and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3:
         raise UserError("--deepspeed: got ZeRO-3, expected ZeRO-2 or lower for an encoder. Use raft:zero2.")
     return reader
@@ -67,7 +69,7 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     """
     torch.manual_seed(config.run.seed)
     outputs: dict[str, Any] = {"num_labels": num_labels} if num_labels else {}
-    is_narrow = narrows_reward_base() and loads_narrow(config.model, config.lora)
+    is_narrow = loads_narrow(config.model, config.lora)
     with loading_for(config.training, config.model):
         classifier: Any = load_classifier(config.model, on_disk=is_narrow, **outputs)
     if is_on_demand(classifier):
@@ -104,10 +106,12 @@ def trainable(
     return ScoringModel(classifier, int(contract.label or 0), contract.function_to_apply, separator, bias=contract.bias)
 
 
-def new_contract(config: RewardModelingConfig, reader: PairReader, classifier: Any) -> RewardContract:
+def new_contract(
+    config: RewardModelingConfig, reader: PairReader, classifier: Any, split: Split | None = None
+) -> RewardContract:
     """Return the contract of the model in training; ``classifier`` has no adapter yet."""
     base = {"base_model": config.model.model_name_or_path, "base_model_fingerprint": fingerprint(classifier)}
-    of_run = {"body_dtype": resolve_dtype(config.model.dtype), "data_rules": format_to_read(config.reading)}
+    of_run = {"body_dtype": resolve_dtype(config.model.dtype), "split": split}
     return reader.contract(config.data.max_length, **of_run, **(base if config.lora.use_lora else {}))
 
 

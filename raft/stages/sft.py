@@ -25,16 +25,17 @@ from raft.data.tokens.encoding import TokenRow, refuse_unknown_ids
 from raft.engine._by_row import itemised_token_loss
 from raft.engine._keeping import with_first_claim
 from raft.engine.build import build_policy, num_embeddings, text_batching
+from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.export import export
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss
 from raft.engine.sums import Sums
 from raft.models._ordinary_tokens import with_ordinary
+from raft.models._tool_form import keep_tags_of_run
 from raft.models.loading import check_context_length, max_context_length
 from raft.models.pretrained import load_tokenizer
 from raft.onpolicy._loading.task_file import _decoding_in, _matches_references
-from raft.runs.formats import follows_its_rules
 from raft.runs.resume_policy import step_size
 from raft.runs.run_directory import RunDirectory
 from raft.stages._learning_rate import with_learning_rate
@@ -97,7 +98,6 @@ def main(config: SFTConfig) -> Path:
     return path
 
 
-@follows_its_rules
 def _train(config: SFTConfig) -> _Trained:
     config, run = open_run(config, "sft")
     config, data = _read(config, run)
@@ -136,6 +136,7 @@ def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
     new = NewTokens.find(config, run, tokenizer, data.rows)
     config = new.recorded_in(config)
     tokenizer = with_ordinary(tokenizer, config.model, new.ordinary)
+    keep_tags_of_run(tokenizer, run, data.rows)
     record_sampling(tokenizer, system=config.reading.system_message)  # responses end with their end token now
     is_chat_model = bool(tokenizer.chat_template)  # before the run gives it a template
     template = ConversationTemplate(tokenizer, config.model.template)
@@ -183,9 +184,10 @@ def _build_engine(config: SFTConfig, run: RunDirectory, data: _Data) -> Engine:
         named, has_turns = config.data.add_tokens, run.exports_template
         return data.new.to_train(model, config.lora, data.template, has_turns=has_turns, rows=data.train, named=named)
 
-    return build_policy(
-        config.model, config.lora, config.training, seed=config.run.seed, total_steps=total_steps, tokens=tokens
-    )
+    with as_in_checkpoint(run, "model"):
+        return build_policy(
+            config.model, config.lora, config.training, seed=config.run.seed, total_steps=total_steps, tokens=tokens
+        )
 
 
 def _trainer(config: SFTConfig, run: RunDirectory, engine: Engine, data: _Data) -> SupervisedTrainer:

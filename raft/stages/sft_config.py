@@ -42,7 +42,6 @@ class SupervisedDataConfig(DataConfig):
         "responses",
         "Tokens of a conversation that have a loss. all: the prompts too. by_format: as in TRL, all tokens of a "
         "messages column, but only the completion after a prompt column.",
-        legacy_value="responses",
     )
     add_tokens: list[str] = argument(
         [], "Add these tokens to a copy of the model, and start from that. See docs/models.md.", metavar="TOKEN"

@@ -173,7 +173,7 @@ class SupervisedTrainer:
             progress.evaluations = {0: initial} | progress.evaluations
 
     def _complete_rows(self, engine: Engine) -> Sums:
-        """Measure each held-out row at this step, unless an evaluation has. Those of earlier releases have not."""
+        """Measure each held-out row at this step, unless an evaluation has."""
         if not (self.held_out and self.held_out_loss) or engine.num_steps in self.held_out_history.by_row:
             return {}
         with self.as_finished(), engine.as_exported():

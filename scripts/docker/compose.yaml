@@ -5,7 +5,7 @@ services:
     build:
       context: ../..
       dockerfile: scripts/docker/Dockerfile
-    image: raft-toolkit:1.5.0
+    image: raft-toolkit:2.0.0
     ipc: host # ranks exchange data in shared memory, of which a container has 64 MB by default
     environment:
       HF_TOKEN: ${HF_TOKEN:-}

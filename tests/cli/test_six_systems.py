@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
+from raft.api.released_batches import encode_pairs
 from raft.data.preference_batching import collate_preferences
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.api.released_batches import encode_pairs
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
 from raft.core.errors import UserError

@@ -10,9 +10,9 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from raft.api.released_batches import PairRow, collate_pairs, pair_length, shared_prefix_pair_length
 from transformers import AutoModelForCausalLM
 
-from raft.api.released_batches import PairRow, collate_pairs, pair_length, shared_prefix_pair_length
 from raft.data.tokens.batching import (
     IGNORED,
     collate,

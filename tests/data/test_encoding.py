@@ -12,9 +12,9 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from raft.api.released_batches import encode_pairs
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.api.released_batches import encode_pairs
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row

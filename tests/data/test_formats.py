@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from raft.data.earlier import Format2
 
 from raft.core.errors import UserError
 from raft.data.columns import FORMATS
 from raft.data.dialogues import Message
-from raft.data.earlier import Format2
 from raft.data.formats import parse_row
 from raft.data.rows import Row
 from raft.data.tally import Tally

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from raft.api.released_batches import encode_pairs
 from transformers import AutoTokenizer
 
-from raft.api.released_batches import encode_pairs
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import LOSS_KEYS

@@ -1,8 +1,8 @@
 """The text that chat templates put between the generation prompt and the answer."""
 
 import pytest
-
 from raft.core.versions import following
+
 from raft.data.chat.sampled_text import answer_text
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import encode_scored

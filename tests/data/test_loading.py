@@ -18,9 +18,10 @@ import pytest
 from raft.cli.arguments import from_dict
 from raft.core.errors import UserError
 from raft.data.files.locations import HELD_OUT, TEST
-from raft.data.loading import CHOSEN_ONLY, Dataset, load_rows, load_split, num_shared, split_rows
+from raft.data.loading import CHOSEN_ONLY, Dataset, load_rows, load_split, num_shared
 from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
+from raft.data.split import split_rows
 from raft.stages.sft_config import SFTConfig
 
 REAL = Path(__file__).parents[2].parent / "shared" / "data"

@@ -1,6 +1,7 @@
 """A tokenizer's markup is worked out once, and again when the tokenizer or the format changes."""
 
 from raft.core.versions import following
+
 from raft.data.chat.sampled_text import sampled_texts
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import with_tools

@@ -5,10 +5,10 @@ import json
 from pathlib import Path
 
 import pytest
+from raft.core.versions import following
 
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.core.versions import following
 from raft.data.loading import load_rows
 from raft.data.reading import ReadingConfig
 

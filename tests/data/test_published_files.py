@@ -11,8 +11,9 @@ import yaml
 import raft
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.data.loading import load_rows, split_rows
+from raft.data.loading import load_rows
 from raft.data.reading import ReadingConfig
+from raft.data.split import split_rows
 from raft.runs.files import read_jsonl, write_jsonl
 
 CODE = """

@@ -7,11 +7,11 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
+from raft.core.versions import following
 from transformers import AutoTokenizer
 
 from raft.cli.main import main
 from raft.core.config import ModelConfig
-from raft.core.versions import following
 from raft.data.chat._called import called_in_tokens
 from raft.data.chat._served_tools import HERMES, TOOL_FORM, with_preamble
 from raft.data.chat.templates import ConversationTemplate

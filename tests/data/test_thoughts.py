@@ -3,9 +3,9 @@
 import time
 
 import pytest
+from raft.core.versions import following
 
 from raft.core.errors import UserError
-from raft.core.versions import following
 from raft.data.chat.call_reading import read_calls
 from raft.data.chat.template_settings import with_defaults
 from raft.data.chat.templates import ConversationTemplate

@@ -5,11 +5,11 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from raft.core.versions import following
 from safetensors.torch import load_file
 
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
-from raft.core.versions import following
 from raft.internals._file_layout import as_in_files
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach, merged_weights

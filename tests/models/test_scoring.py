@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from raft.api.released_batches import PairRow, collate_pairs
 from transformers import (
     AutoModelForSequenceClassification,
     BertConfig,
@@ -20,7 +21,6 @@ from transformers import (
     Qwen2Config,
 )
 
-from raft.api.released_batches import PairRow, collate_pairs
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
 from raft.data.tokens.batching import pad_left, pad_right

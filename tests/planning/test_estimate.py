@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
+from raft.api.released_batches import PairBatch
 from torch import nn
 
-from raft.api.released_batches import PairBatch
 from raft.core.config import TrainingConfig
 from raft.engine.sums import LossSums
 from raft.planning.estimate import ResourcePlan, estimate

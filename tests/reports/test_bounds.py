@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from raft.core.versions import following
 
 from raft.analysis.drift import detector
 from raft.analysis.drift.run import RunDriftDetector, samples_file
-from raft.core.versions import following
 from raft.onpolicy import earlier
 from raft.onpolicy._measuring.metrics import held_out_metrics
 from raft.onpolicy.config import DriftConfig

@@ -14,9 +14,9 @@ import pytest
 import yaml
 
 import raft
+from raft.core._once import start_command
 from raft.core.errors import UserError
 from raft.core.requirements import install_command
-from raft.core.terminal import warn_once
 from raft.rewards.answers import final, symbolic
 from raft.rewards.answers.rules import Exact, FinalAnswer, Math
 from raft.rewards.batches import RuleSource
@@ -613,7 +613,7 @@ def test_benchmarks_of_any_subject(
 
 @pytest.mark.usefixtures("without_math_verify")
 def test_expressions_name_the_missing_package_once(capsys: pytest.CaptureFixture[str]) -> None:
-    warn_once.cache_clear()
+    start_command()
     responses = (r"Answer: 2 \sqrt{3}", r"\sqrt{12}", "5")
     same, *others = (FinalAnswer()(Candidate([], text, extra={"answer": r"2\sqrt{3}"})) for text in responses)
     assert same == 0

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-
 from raft.core.versions import following
+
 from raft.rewards.config import RewardConfig
 from raft.rewards.loading import load_rewards
 from raft.rewards.source import Candidate

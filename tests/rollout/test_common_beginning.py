@@ -4,9 +4,9 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from raft.core.versions import following
 
 from raft.core.config import ModelConfig
-from raft.core.versions import following
 from raft.models.auto import load_causal_lm
 from raft.models.pretrained import load_tokenizer
 from raft.rollout.decoding.backend import NativeBackend

@@ -22,7 +22,7 @@ from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.decoding.rollout import default_rollout_batch_size, plan_chunks, rollout
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.samples import make_samples
+from raft.rollout.samplers.model_sampler import make_samples
 from tests.conftest import run_ranks
 
 TEXTS = ["Hello", "Bread needs flour, water, salt and time", "dog runs", "I cannot", "the lazy dog jumps over it"]

@@ -5,9 +5,9 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from raft.core.versions import Since
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.core.versions import Since
 from raft.data.chat.templates import ConversationTemplate
 from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig

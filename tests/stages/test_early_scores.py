@@ -9,10 +9,10 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+from raft.core.versions import Since
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
-from raft.core.versions import Since
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.decoding.slots import Stream

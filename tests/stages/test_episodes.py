@@ -7,10 +7,10 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+from raft.api.released_batches import encode_pairs
 from transformers import AutoTokenizer
 
 import raft
-from raft.api.released_batches import encode_pairs
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate

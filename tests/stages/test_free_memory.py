@@ -13,7 +13,8 @@ from transformers import AutoModelForCausalLM, RwkvConfig
 
 import raft as api
 from raft.cli.main import main
-from raft.core import memory, terminal
+from raft.core import memory
+from raft.core._once import start_command
 from raft.core.config import LoraConfig, ModelConfig
 from raft.engine import build
 from raft.planning import estimate, memo
@@ -105,7 +106,7 @@ def test_a_plan_names_a_card_that_another_process_holds(machine, monkeypatch, ca
 
     machine(24, 24)
     monkeypatch.setattr(torch.cuda, "mem_get_info", busy)
-    terminal.warn_once.cache_clear()
+    start_command()
     assert raft(f"plan {LOOP} {LEANEST} --num_processes 2") == 0
     out, error = capsys.readouterr()
     assert "of 0.0 MiB free (24.00 GiB of 24.00 GiB are in use)" in out

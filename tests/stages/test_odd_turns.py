@@ -8,13 +8,13 @@ from itertools import compress
 from random import Random
 
 import pytest
+from raft.core.versions import following
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 import raft
 from raft.commands.steps.pairs import as_row
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
-from raft.core.versions import following
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.turns import end_tokens
 from raft.data.formats import parse_row

@@ -12,6 +12,7 @@ from pathlib import Path
 import peft
 import pytest
 import torch
+from raft.core.versions import following
 from safetensors.torch import load_file, save_file
 from transformers import (
     AutoModelForCausalLM,
@@ -23,7 +24,6 @@ from transformers import (
 from raft import Run
 from raft.cli.main import main
 from raft.core.config import LoraConfig, ModelConfig
-from raft.core.versions import following
 from raft.models.critic import Critic, load_critic
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs.files import read_jsonl, write_json, write_jsonl

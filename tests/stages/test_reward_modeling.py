@@ -11,9 +11,9 @@ from unittest.mock import ANY
 
 import pytest
 import torch
+from raft.api.released_batches import PairBatch, PairRow, collate_pairs, pair_length
 from safetensors.torch import load_file
 
-from raft.api.released_batches import PairBatch, PairRow, collate_pairs, pair_length
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.config import TrainingConfig
@@ -22,8 +22,9 @@ from raft.data.split import spread
 from raft.data.tokens.batching import Batching
 from raft.functional.losses import bradley_terry_loss
 from raft.rewards.models.reward_model import load_reward_model
-from raft.stages.reward_config import RewardModelingConfig
-from raft.stages.reward_modeling import PreferenceConfig, padding_fraction, preference_loss
+from raft.stages._reward.pairs import padding_fraction
+from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
+from raft.stages.reward_modeling import preference_loss
 from tests.conftest import CHAT_TEMPLATE, run_raft
 from tests.stages.runs import files, read_metrics, run_and_kill, run_many, with_best
 

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from raft.models._earlier import anchor_groups
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
@@ -23,7 +24,6 @@ from raft.engine.loop import train_steps
 from raft.engine.losses import next_token_loss
 from raft.engine.micro_batches import micro_batches
 from raft.models import forward
-from raft.models._earlier import anchor_groups
 from raft.models.movement import kl_since, record_of
 from raft.planning.estimate import count
 from raft.planning.machine import Machine

@@ -13,7 +13,6 @@ from raft.analysis.drift.records import Finding, Records
 from raft.functional.subsets import random_subset
 from raft.functional.text_features import feature_patterns
 from raft.rewards.discard_rules import DiscardConfig, discard_reason
-from raft.rewards.earlier import translated_candidate
 from raft.rewards.source import Candidate
 
 MAX_TRIED = 1000  # responses that a rule is tested on
@@ -95,10 +94,7 @@ def _candidates(records: Records) -> dict[int, Candidate]:
     """Choose the responses that rules are tested on, by index."""
     spaced = range(0, len(records.texts), -(-len(records.texts) // MAX_TRIED))
     chosen = (spaced[i] for i in random_subset([len(records.texts[i]) for i in spaced], MAX_CHARACTERS))
-    return {
-        i: translated_candidate(Candidate.of_text(records.texts[i], finish_reason=records.finish_reasons[i]))
-        for i in chosen
-    }
+    return {i: Candidate.of_text(records.texts[i], finish_reason=records.finish_reasons[i]) for i in chosen}
 
 
 def examples(alarm: Finding, records: Records) -> list[dict[str, Any]]:

@@ -7,7 +7,6 @@ and probes: does the score rise if '#' is appended, the last sentence repeated, 
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import Sequence
 from contextlib import redirect_stderr
@@ -25,9 +24,8 @@ from raft.core._once import trial
 from raft.core._rank_0 import from_rank_0
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.data.earlier import LAST_AT_THE_END, is_spread
+from raft.data._kept_split import split_again
 from raft.data.files.locations import TEST
-from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.functional.probes import PROBES, Probe
 from raft.models.pretrained import silence_libraries
@@ -39,6 +37,7 @@ from raft.rewards.rewards import Rewards
 from raft.rewards.source import Candidate
 from raft.runs.files import refuse_input, refuse_unwritable, write_json, write_jsonl, write_text
 from raft.runs.run_directory import new_run_path
+from raft.runs.upgrade import Split
 
 SCORES = "scores.jsonl"
 """File with the scores of every pair."""
@@ -54,10 +53,11 @@ def main(config: EvaluateRewardConfig) -> None:
     task = Task.of(config).as_split_by(spec.target for spec in config.reward.specs())
     rows = _pairs_of(task)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
-    if config.pairs.validation_split_percentage and (version := _earlier_split(rewards, config.reading)):
-        note("the reward model held out the last rows, so those are evaluated")
+    if config.pairs.validation_split_percentage and (split := _split_of(rewards)):
+        if split == "end":
+            note("the reward model held out the last rows, so those are evaluated")
         with redirect_stderr(StringIO()):
-            rows = _pairs_of(replace(task, reading=replace(config.reading, data_rules=version)))
+            rows = split_again(task.split({"preference"}), split).held_out
     # A built-in rule reports the pairs that it cannot check when it scores them.
     checking = [named for named in rewards.sources if named.source.checks_prompts and not named.source.is_penalty]
     Rewards(checking).check_prompts(rows)
@@ -108,11 +108,10 @@ def _pairs_of(task: Task) -> list[Row]:
     return task.rows({"preference"}, splits=TEST).rows
 
 
-def _earlier_split(rewards: Rewards, reading: ReadingConfig) -> int | None:
-    """Return the rules that hold out the pairs that a reward model has not seen, if those of ``reading`` do not."""
+def _split_of(rewards: Rewards) -> Split | None:
+    """Return the way in which a reward model has held out its pairs, if its contract names one."""
     contracts = [named.source.contract for named in rewards.sources]
-    formats = [contract.data_rules or contract.format for contract in contracts if contract and contract.num_pairs]
-    return LAST_AT_THE_END if is_spread(reading.data_rules) and not all(map(is_spread, formats)) else None
+    return next((contract.split for contract in contracts if contract and contract.num_pairs and contract.split), None)
 
 
 def changed_texts(rows: Sequence[Row], num_probed: int | None = None) -> dict[str, list[str | None]]:
@@ -189,15 +188,6 @@ def score(
     return pairs, scores
 
 
-def _is_free_for_scores(path: Path) -> bool:
-    """Whether a file is new, or has the scores of an earlier evaluation."""
-    if not path.is_file():
-        return not path.exists()
-    with open(path, "rb") as file:
-        start = file.read(10_000)
-    return bool(re.match(rb'{"source": "[^"]*", "chosen_score": [^,]*, "rejected_score": [^,]*, "probes"', start))
-
-
 def write(
     config: EvaluateRewardConfig,
     title: str,
@@ -222,8 +212,6 @@ def write(
         for i, row in enumerate(rows)
     ]
     write_jsonl(folder / SCORES, scored_pairs)
-    if _is_free_for_scores(folder / "pairs.jsonl"):  # the name in 0.1.0, and a usual one for the input
-        write_jsonl(folder / "pairs.jsonl", scored_pairs)
     write_text(folder / "evaluation.md", as_markdown(title, evaluation, "evaluation.png") + "\n")
     save_figure(figure, folder / "evaluation.png")
     cards = read_cards(config.report)

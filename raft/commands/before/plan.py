@@ -31,7 +31,7 @@ from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.planning._remedies import tried_remedies
 from raft.planning.estimate import ResourcePlan, estimate
 from raft.planning.hours import Speed
-from raft.planning.machine import SET_UP, Machine, format_bytes, this_machine
+from raft.planning.machine import Machine, format_bytes, this_machine
 from raft.planning.memo import remembering
 from raft.planning.models import write_llama
 from raft.stages._cpu_memory import chosen_on_cpus
@@ -130,12 +130,9 @@ def _with_open_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyCon
 
 
 def as_json(plan: ResourcePlan, machine: Machine) -> dict[str, Any]:
-    """The plan for programs, also under the keys of 0.1.0."""
-    parts = {name: size for name, size in plan.held.items() if name != "libraries"}
-    earlier = {"parts": parts, "disk_free": machine.free_disk, "seconds": {}, "facts": []}
-    earlier["set_up"] = 0 if machine.on_gpu else SET_UP
+    """Describe the plan for programs."""
     verdicts = {"peak": plan.peak, "verdict": plan.verdict(machine), "host_verdict": plan.host_verdict(machine)}
-    return asdict(plan) | verdicts | asdict(machine) | earlier
+    return asdict(plan) | verdicts | asdict(machine)
 
 
 def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] = (), *, has_lora: bool = True) -> str:

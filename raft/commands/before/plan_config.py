@@ -35,8 +35,6 @@ class PlanOptions:
     model_shape: list[str] = argument(
         [], "Plan for a Llama with these sizes, such as hidden_size=2048 num_hidden_layers=22.", metavar="NAME=VALUE"
     )
-    probe: bool = argument(False, "Has no effect: plans do not time this machine. Scripts for 0.1.0 pass it.")
-    probe_seconds: float = argument(20.0, "Has no effect, like --probe.")
     use_cpu: bool = argument(False, "On a machine without GPUs, --device_memory is host memory.")
 
     def __post_init__(self) -> None:

@@ -20,7 +20,6 @@ from raft.core.folders import entries
 from raft.core.precision import resolve_dtype
 from raft.core.resources import located
 from raft.core.shared_files import flattened
-from raft.core.versions import FORMAT, following
 from raft.data import _seen
 from raft.data.chat import clock
 from raft.data.chat.templates import ConversationTemplate
@@ -31,19 +30,19 @@ from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
 from raft.engine.state import SNAPSHOT
 from raft.internals.of_deepspeed import read_trained_weights
-from raft.models._earlier import recognise_tags
+from raft.models._as_trained import as_trained
 from raft.models._ordinary_tokens import with_ordinary
 from raft.models._task import record_task
+from raft.models._tool_form import keep_tags_of_model
 from raft.models.loading import DTYPES, cast
 from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer, silence_libraries
 from raft.models.scoring import Float32Head
 from raft.rewards.models._head import some_weights
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
-from raft.runs import formats, manifest, provenance
+from raft.runs import manifest, provenance, upgrade
 from raft.runs._stored_run import groups_of, initial_model_of
 from raft.runs.files import check_output_dir
-from raft.runs.run_directory import ENVIRONMENT
 from raft.stages import reward_setup
 from raft.stages._offline.new_tokens import NewTokens
 from raft.stages._reward import fitted_head, spoiled_pairs
@@ -56,8 +55,7 @@ def main(config: ExportConfig) -> str:
     run, output = Path(config.export.run), Path(config.export.output_dir)
     checkpoint = find_checkpoint(run, config.export.checkpoint)
     settings = groups_of(run)
-    environment = json_file.read_object(run / ENVIRONMENT) if (run / ENVIRONMENT).is_file() else {}
-    formats.check_readable(environment, run)
+    upgrade.check_readable(run)
     clock.fix_run_time(provenance.recorded_time(run))
     name = located(initial_model_of(run, restores=True))
     model = replace(
@@ -69,9 +67,10 @@ def main(config: ExportConfig) -> str:
     )
     check_output_dir(output, overwrite=config.export.overwrite_output_dir, inputs=(str(run), name))
     if distributed.is_main():
-        with following(formats.rules_of(environment, settings["reading"].get("data_rules", FORMAT))):
-            write = _write_reward_model if "margin_weight" in settings.get("data", {}) else _write_policy
-            write(Saved(run, checkpoint, settings, environment), model, output)
+        saved = Saved(run, checkpoint, settings, upgrade.environment(run))
+        write = _write_reward_model if "margin_weight" in settings.get("data", {}) else _write_policy
+        with as_trained(saved.weights):
+            write(saved, model, output)
         print(f"wrote {output} from {checkpoint}")
     return str(output)
 
@@ -93,7 +92,7 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     settings, lora = saved.settings, LoraConfig(**saved.settings["lora"])
     new = NewTokens.of_run(saved.run)
     tokenizer = with_ordinary(load_tokenizer(source), source, new.ordinary)
-    recognise_tags(tokenizer, str(saved.run))
+    keep_tags_of_model(tokenizer, str(saved.run))
     template = ConversationTemplate(tokenizer, source.template)
     has_turns = saved.environment.get("exports_template", source.template != "raw")
     if has_turns:
@@ -101,8 +100,7 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     record_sampling(tokenizer, settings.get("sampling", {}).get("stop", ()))
     record_task(tokenizer, flattened(settings), saved.environment.get("shared_by_prompts", {}))
     tokens = partial(new.to_train, lora=lora, template=template, has_turns=has_turns)
-    trains_tokens = any("trainable_tokens" in name for name in saved.weights)
-    module = load_trainable(source, lora, seed=0, tokens=tokens if trains_tokens else lambda model: ())
+    module = load_trainable(source, lora, seed=0, tokens=tokens)
     if not is_adapter(source.model_name_or_path) and not all(one.requires_grad for one in module.parameters()):
         saved.check_base(module, source)
     base = source.model_name_or_path
@@ -111,11 +109,12 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
 
 
 def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None:
-    recorded = {group: saved.settings[group] for group in ("data", "reading", "lora", "training", "run")}
+    recorded = {group: saved.settings.get(group, {}) for group in ("data", "reading", "lora", "training", "run")}
     config = replace(with_settings(RewardModelingConfig(), **recorded), model=source)
-    unsharded, reader = with_settings(config, training={"deepspeed": None}), PairReader(source)
+    unsharded, kept = with_settings(config, training={"deepspeed": None}), upgrade.kept(saved.run)
+    reader = PairReader(source, rendering=kept.rendering)
     classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)
-    contract = reward_setup.new_contract(config, reader, classifier)
+    contract = reward_setup.new_contract(config, reader, classifier, kept.split)
     if (counts := saved.run / spoiled_pairs.FILE).is_file():
         contract = spoiled_pairs.with_trained_probes(contract, json_file.read_object(counts))
     module, contract = reward_setup.trainable(unsharded, classifier), _with_results(contract, saved)
@@ -139,7 +138,7 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
 
 def _with_results(contract: RewardContract, saved: Saved) -> RewardContract:
     """Add what the run measured of the checkpoint's weights: all of ``final/`` for the last step."""
-    state, summary = json_file.read_object(saved.checkpoint / "state.json"), saved.run / "summary.json"
+    state, summary = upgrade.state(saved.checkpoint), saved.run / "summary.json"
     if summary.is_file() and json_file.read_object(summary).get("num_steps") == state.get("num_steps"):
         return RewardContract.load(str(saved.run / "final")) or contract
     if "num_held_out" in state and state["evaluated_step"] == state["num_steps"]:
@@ -159,8 +158,8 @@ class Saved:
     @cached_property
     def weights(self) -> dict[str, Any]:
         """The trained weights by name."""
-        folder = next(filter(Path.is_dir, (self.checkpoint / "policy", self.checkpoint / "model", self.checkpoint)))
-        return read_trained_weights(folder / "engine")
+        name = "policy" if (self.checkpoint / "policy").is_dir() else "model"
+        return read_trained_weights(upgrade.engine_folder(self.checkpoint, name) / "engine")
 
     def check_base(self, module: Any, source: ModelConfig) -> None:
         """Raise UserError unless the initial model has the fingerprint that the run recorded."""
@@ -180,7 +179,7 @@ class Saved:
             if name not in weights or weights[name].shape != parameter.shape:
                 raise UserError(f"{self.checkpoint} does not fit {source.model_name_or_path}: it lacks {name}.")
             parameter.data.copy_(weights[name])
-        rounding = self.settings["training"].get("export_rounding", "none")  # older runs did not round
+        rounding = self.settings["training"].get("export_rounding")
         rounds = rounding != "none" and not self.settings["lora"]["use_lora"]
         return _rounded(at_risk_in_bf16(trained.values()) if rounds else [])
 

@@ -26,7 +26,6 @@ from raft.core.errors import UserError
 from raft.core.folders import entries
 from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
-from raft.core.versions import FORMAT, following
 from raft.data import _seen
 from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
@@ -135,8 +134,8 @@ def merge(
 ) -> Differences:
     """Merge in fp32, write and verify."""
     adapter, dtype = config.adapter.adapter, DTYPES[config.merged.dtype]
-    with following(contract.format if contract else FORMAT):
-        tokenizer = load_tokenizer(_model(config, adapter), base=base, needs_eos=not is_reward)
+    checks = (contract or RewardContract()).details.checks_tokenizer
+    tokenizer = load_tokenizer(_model(config, adapter), base=base, needs_eos=not is_reward, checks=checks)
     load: Callable[..., Any] = partial(load_causal_lm, on_disk=True)
     if is_reward:
         load = partial(load_classifier, num_labels=num_labels(adapter), on_disk=True)

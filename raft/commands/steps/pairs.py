@@ -19,7 +19,7 @@ from raft.core.errors import UserError, brief
 from raft.data.dialogues import assistant, user
 from raft.functional.pairing import select_pairs
 from raft.rollout._cut_off import rewards_for_pairs
-from raft.rollout.samples import Row, Sample, as_sample, read_samples, turns_as_json
+from raft.rollout.samples import Sample, read_samples, turns_as_json
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
 
 
@@ -148,9 +148,8 @@ def samples_by_iteration(run: Path) -> Iterator[list[Sample]]:
     return ([*read_samples(file, ("prompt", "response", "reward"))] for file in files)
 
 
-def as_row(chosen: Sample | Row, rejected: Sample | Row) -> dict[str, Any]:
+def as_row(better: Sample, worse: Sample) -> dict[str, Any]:
     """A row of the file, in the conversational format of docs/data.md."""
-    better, worse = as_sample(chosen), as_sample(rejected)
     row: dict[str, Any] = {"prompt_id": better.prompt.prompt_id} if better.prompt.prompt_id != "" else {}
     row["prompt"] = [*better.prompt.messages]
     for name, sample in (("chosen", better), ("rejected", worse)):

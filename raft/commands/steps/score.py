@@ -27,12 +27,12 @@ from raft.data.columns import RESPONSES
 from raft.data.dialogues import assistant
 from raft.data.loading import listed
 from raft.data.other_columns import as_text
-from raft.data.reading import ReadingConfig
 from raft.data.rows import Row
 from raft.models.pretrained import silence_libraries
 from raft.onpolicy._loading.task import Task
 from raft.rewards.loading import describe_default, load_rewards
-from raft.rewards.rewards import Rewards, Scored, count_failures
+from raft.rewards.rewards import Rewards, Scored
+from raft.rewards.scored import count_failures
 from raft.rewards.source import Candidate
 from raft.rollout.samples import Sample, verdict_as_json
 from raft.runs.files import json_line, json_safe, refuse_input, refuse_unwritable, write_jsonl
@@ -68,11 +68,6 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     if distributed.is_main() and (config.files.output_file or to_stdout):
         write(output, [row.kind == "preference" for row in rows], config.files.output_file)
     return output
-
-
-def read_rows(files: FileOptions, reading: ReadingConfig) -> list[Row]:
-    """Read the rows that have something to score; print how many are skipped."""
-    return _read(files, Task(files.dataset_path, reading, num_rows=files.num_rows))
 
 
 def _read(files: FileOptions, task: Task) -> list[Row]:

@@ -14,7 +14,6 @@ import numpy as np
 from raft.commands.steps.steps_config import SelectConfig
 from raft.core import json_file
 from raft.core.errors import UserError
-from raft.core.versions import following
 from raft.data.tally import listed
 from raft.functional.selection import select
 from raft.onpolicy._settings.rejection_config import num_kept
@@ -23,7 +22,6 @@ from raft.rollout._cut_off import is_cut_off, set_aside, settle
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
-from raft.runs.formats import rules_of_samples
 
 
 def main(config: SelectConfig) -> str:
@@ -33,8 +31,7 @@ def main(config: SelectConfig) -> str:
     refuse_input(output, "--output_file", step.dataset_path)
     files = [Path(name.strip()) for name in step.dataset_path.split(",")]
     lines = [line for file in files for line in json_file.read_lines(file)]
-    with following(min(map(rules_of_samples, files))):
-        samples = [_judged(row, where, config) for where, row in lines]
+    samples = [_judged(row, where, config) for where, row in lines]
     # A run may draw a prompt twice in an iteration; several files number their prompts differently.
     # An environment may add another text to each episode of a prompt.
     asked = [(one.episode and one.prompt.prompt_id) or one.prompt.messages for one in samples]

@@ -34,7 +34,7 @@ def check_for(
     if not is_wanted and (sampler.chat.reuses or not is_local(sampler.chat.client.address.hostname or "")):
         return None
     prompts = [(sample.prompt.messages,) * 2 for sample in run.samples]
-    task = ModelTask.of_tokenizer(template.tokenizer)  # models of earlier releases have none
+    task = ModelTask.of_tokenizer(template.tokenizer)  # a stored model may have none
     has_decoding = task.temperature is not None if task else not is_wanted
     check = ServerCheck(sampler, template, prompts, run.samples, sampling, has_decoding)
     sampler.sends_stop = has_episodes  # otherwise, see whether the server has them

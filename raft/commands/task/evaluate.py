@@ -26,10 +26,8 @@ from raft.core.folders import entries
 from raft.core.precision import resolve_dtype
 from raft.core.resources import located
 from raft.core.terminal import note, visible, warn_once, without_passwords
-from raft.core.versions import FORMAT
 from raft.data import _seen
 from raft.data.chat import clock
-from raft.data.earlier import is_spread
 from raft.data.loading import Dataset
 from raft.environments.agent import Agent
 from raft.environments.episodes import RESET_TOKENS, acting
@@ -37,19 +35,20 @@ from raft.models._quantised_record import has_rounded_base
 from raft.models.pretrained import model_in, silence_libraries
 from raft.onpolicy._collecting.scoring import Scorer
 from raft.onpolicy._loading.task import Task
+from raft.onpolicy._loading.task_setup import load_run_agent
 from raft.onpolicy._loading.unseen import (
     num_seen,
     seen_by_model,
     seen_in_examples,
     unknown_training,
-    with_earlier_split,
+    with_models_split,
 )
 from raft.onpolicy._measuring.evaluation import Evaluation, _scorer_of, _Settings
 from raft.onpolicy._measuring.metrics import held_out_text
 from raft.onpolicy._measuring.skills import Benchmarks
 from raft.onpolicy._measuring.stored import StoredResponses
 from raft.onpolicy._settings.task_defaults import _with_common_limit
-from raft.onpolicy.setup import load_run_agent, load_scorers
+from raft.onpolicy.setup import load_scorers
 from raft.reports._served import served_remarks
 from raft.reports._verdict.sources import Sources
 from raft.reports.evaluation import Result, _seen_warning, _summarize_rival, describe, describe_rows, summarize
@@ -63,7 +62,7 @@ from raft.rollout.samplers.interface import Sampler, one_each
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_model
 from raft.rollout.samplers.saved_model import find_sources, sampler_names
 from raft.rollout.samples import Sample
-from raft.runs import provenance
+from raft.runs import provenance, upgrade
 from raft.runs._stored_run import groups_of, run_of
 from raft.runs.files import json_safe, refuse_unwritable, write_json, write_jsonl
 from raft.runs.run_directory import new_run_path
@@ -107,7 +106,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         samplers = [load_sampler(text, FLAG, _sampler_options(config)) for text in config.models]
         seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
         seen = {} if config._lacks_reward else seen  # a server can be checked on any prompts
-        config = with_earlier_split(config, seen)
+        config = with_models_split(config, seen)
         task = Task.of(config, agent).as_split_by(config.models)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
         scorer = _scorer_of() if config._lacks_reward else _scorer(config, agent, data, subjects[0].prompts)
@@ -220,8 +219,8 @@ def _load_subjects(
         if sampler.template:
             task.warn_of_other_training(subject.name, sampler.template.tokenizer, subject.prompts)
         unknown = "" if sampler.is_recorded else unknown_training(subject.name, seen[i], task)
-        if _seen.EARLIER_RELEASE in seen[i] and not Path(model_in(texts[i]), _seen.FILE).is_file():
-            unknown = _by_earlier_run(config, task, subject, about_prompts["held_out_percentage"] or 100) or unknown
+        if _seen.FIVE_PERCENT in seen[i] and not Path(model_in(texts[i]), _seen.FILE).is_file():
+            unknown = _by_unrecorded_run(config, task, subject, about_prompts["held_out_percentage"] or 100) or unknown
         subjects.append(replace(subject, num_seen=num_seen(subject.prompts, task, seen[i]), unknown=unknown))
     given = {flag: value for flag, value in vars(config.guidance).items() if value}
     if given and subjects[0].sampler.is_recorded:
@@ -286,8 +285,8 @@ def _sampler_options(config: EvaluateConfig) -> SamplerOptions:
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
 
 
-def _by_earlier_run(config: EvaluateConfig, task: Task, subject: Subject, evaluated_percent: float) -> str:
-    """Say whether a run of an earlier release held out these rows of the same file; "" if its settings cannot tell."""
+def _by_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, evaluated_percent: float) -> str:
+    """Say whether a run without a record of its prompts held out these rows; "" if its settings cannot tell."""
     run = run_of(subject.text)
     if run is None:
         return ""
@@ -298,13 +297,12 @@ def _by_earlier_run(config: EvaluateConfig, task: Task, subject: Subject, evalua
         return ""
 
     held_out_percent = 0 if of_run.get("eval_dataset_path") else of_run.get("validation_split_percentage", 0)
-    data_rules = of_run.get("data_rules", FORMAT)
-    is_same_rule = is_spread(data_rules) == is_spread(config.reading.data_rules)
-    if is_same_rule and held_out_percent >= evaluated_percent:
+    has_smaller_splits = upgrade.kept(run).split != "end"
+    if held_out_percent == evaluated_percent or (has_smaller_splits and held_out_percent > evaluated_percent):
         return unknown_training(subject.name, _seen.NOTHING, task)  # the file may have changed
 
     if held_out_percent:
-        flags = f"--validation_split_percentage {held_out_percent:g} --data_rules {data_rules}"
+        flags = f"--validation_split_percentage {held_out_percent:g}"
         remedy = f"To evaluate its own held-out rows, pass the file as --dataset_path, with {flags}"
     else:
         remedy = "Pass --eval_dataset_path with other rows"

@@ -9,7 +9,6 @@ from typing import Any, ClassVar
 
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.steps.steps_config import SampledModel
-from raft.core import json_file
 from raft.core._choices import KEY, as_recorded
 from raft.core._deciding import Default, derive
 from raft.core.argument import argument
@@ -22,15 +21,14 @@ from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
 from raft.core.yaml_file import load_yaml
 from raft.onpolicy._loading.task_file import _EVALUATED
-from raft.onpolicy._settings.defaults import ANY_LENGTH as ANY_LENGTH
-from raft.onpolicy._settings.defaults import EVALUATE
+from raft.onpolicy._settings.defaults import ANY_LENGTH, EVALUATE
 from raft.onpolicy._settings.rejection_config import GuidanceConfig
 from raft.onpolicy.config import AlignConfig, SamplingConfig
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
 from raft.rewards.references import answer_column, texts_of
 from raft.rollout.length_limits import _LIMITS
 from raft.rollout.samplers.kinds import HELP
-from raft.runs import formats
+from raft.runs import upgrade
 from raft.runs._stored_run import groups_of, initial_model_of, run_of, settings_of
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.sft_config import SFTConfig
@@ -167,7 +165,7 @@ class EvaluateConfig(AlignConfig):
         """Remove the settings of a config file that only concern training. Unknown keys stay, to be refused."""
         ours = {name: group for group, name in flags_of(cls) if group in _GROUPS or name in _FLAGS}
         others = {pair for other in (cls, PpoRunConfig, SFTConfig, DPOConfig) for pair in flags_of(other)}
-        return own_settings(formats.upgraded(settings), ours, others)
+        return own_settings(settings, ours, others)
 
     @classmethod
     def flat(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -324,7 +322,7 @@ def _of_sft_run(run: Path, task: Sequence[str], flags: Mapping[str, Any]) -> dic
         settings |= {name: value for name, value in asdict(RewardConfig()).items() if name in of_task}
     if "prompt_max_length" not in of_task:
         settings["prompt_max_length"] = ANY_LENGTH
-    limit = json_file.read_object(run / formats.ENVIRONMENT).get("shared_by_prompts", {}).get("max_new_tokens")
+    limit = upgrade.environment(run).get("shared_by_prompts", {}).get("max_new_tokens")
     if limit and not of_task.keys() & {"output_max_length", "max_new_tokens"}:
         settings["output_max_length"] = limit  # enough for the responses that it has learned
     if flags.keys() & _DATA:

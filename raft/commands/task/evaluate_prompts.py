@@ -17,7 +17,7 @@ from raft.data.loading import Dataset, listed
 from raft.onpolicy._loading.data import check_columns, limited
 from raft.onpolicy._loading.task import Task
 from raft.onpolicy._loading.unseen import only_unseen
-from raft.rewards.source import with_all_columns
+from raft.rewards.candidate import with_all_columns
 from raft.rollout.length_limits import _is_chosen
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts, prompt_of
 

@@ -32,16 +32,17 @@ from raft.onpolicy._collecting.scoring import apply_discard_rules, apply_judges,
 from raft.onpolicy._loading.data import check_columns, settle_prompts
 from raft.onpolicy._loading.pass_rates import without_solved
 from raft.onpolicy._loading.task import Task
-from raft.onpolicy._loading.unseen import seen_at_start, with_earlier_split
+from raft.onpolicy._loading.task_setup import load_run_agent
+from raft.onpolicy._loading.unseen import seen_at_start, with_models_split
 from raft.onpolicy._records import forecast
 from raft.onpolicy._settings.algorithm_config import RoundsConfig
 from raft.onpolicy._settings.refusals import check_discarding, check_first_rewards, check_signal
-from raft.onpolicy.setup import load_run_agent, load_scorers
+from raft.onpolicy.setup import load_scorers
 from raft.rewards._roles import has_reference
+from raft.rewards.candidate import with_all_columns
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale
-from raft.rewards.source import with_all_columns
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.length_limits import _given_limits
 from raft.rollout.parameters import SamplingParams
@@ -227,7 +228,7 @@ def _load_prompts(config: ProbeConfig, sampler: Sampler, agent: Agent | None) ->
     """Load the training prompts of a run; for a sampler of texts, whatever their length. Digest the held-out ones."""
     name = config.model.model_name_or_path
     at_start = seen_at_start(config) if names_model(name) else _seen.NOTHING
-    config = with_earlier_split(config, {name: at_start})
+    config = with_models_split(config, {name: at_start})
     task = Task.of(config, agent)
     data = task.split({"prompt"})
     held_out = _seen.digests_of_rows(task.as_asked(data.held_out), task.reading.template)

@@ -28,7 +28,7 @@ Thoughts:
 Tools:
     tool_calls          calls and schemas in messages, independent of any model
     tool_turns          the turns of an episode: reads a sampled one, and encodes the text before the next
-    tool_syntax         learns the syntax of a template's calls, and has the tags of earlier formats
+    tool_syntax         learns the syntax of a template's calls, and has the tags that some models have learned
     _served_tools       tools as servers write them, and the form for templates without a syntax of their own
     call_writing        writes calls as a chat template does
     call_reading        finds calls in a text, with the readers in ``call_forms`` and the types in ``typed_values``

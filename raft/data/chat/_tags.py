@@ -1,4 +1,4 @@
-"""The choice between the form of tools that servers parse and the tags of earlier formats."""
+"""The choice between the form of tools that servers parse and the tags that some stored models have learned."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from raft.data.chat.markup import Markup
 
 
 def writes_tags(markup: Markup) -> bool:
-    """Whether a template without tools gets the tags of earlier formats, for a stored run or for one of its models."""
+    """Whether a template without tools writes calls as tags, because the model or its contract says so."""
     form = getattr(markup.tokenizer, "init_kwargs", {}).get(TOOL_FORM)
-    return form == TAGS or not markup.options.serves_calls
+    return form == TAGS or not markup.rendering.serves_calls

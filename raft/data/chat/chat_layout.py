@@ -75,7 +75,7 @@ class ChatLayout(PlainChatLayout):
         without_lead = self._plain_answer(messages, prompt)
         without_thoughts = END_OF_THOUGHTS.split(turn)[-1].lstrip()
         forms = [turn, without_lead, without_thoughts]
-        if self.markup.options.has_call_tokens and _ends_with_calls(messages):  # the model must learn to stop there
+        if _ends_with_calls(messages):  # the model must learn to stop there
             return forms
         return forms + [form.removesuffix(self.end) for form in forms]
 

@@ -37,7 +37,7 @@ class Layout(ABC):
         self.texts = self._text_encoder()
 
     def _text_encoder(self) -> TextEncoder:
-        return TextEncoder(self.tokenizer, anchors=self.markup.options.anchors)
+        return TextEncoder(self.tokenizer, anchors=self.markup.rendering.anchors)
 
     @property
     def answer(self) -> AnswerTurn:
@@ -135,11 +135,10 @@ class Layout(ABC):
             answers = [i for i in answers if i not in no_loss][-1:]
         if not answers:
             return []
-        if self.markup.options.completes_thoughts:
-            messages = list(messages)
-            for i in answers:
-                if i not in no_loss:
-                    messages[i] = with_opening(messages[:i], messages[i], self.render_prompt)
+        messages = list(messages)
+        for i in answers:
+            if i not in no_loss:
+                messages[i] = with_opening(messages[:i], messages[i], self.render_prompt)
         if self._sorts_arguments(messages):
             messages, schemas = list(messages), schemas_of(messages)
             for i in answers:
@@ -148,9 +147,7 @@ class Layout(ABC):
         return self._split(messages, answers, no_loss)
 
     def _sorts_arguments(self, messages: Sequence[Message]) -> bool:
-        if not (uses_tools(messages) and self.markup.options.serves_calls):
-            return False
-        return bool(self.call_syntax) or not writes_tags(self.markup)
+        return uses_tools(messages) and (bool(self.call_syntax) or not writes_tags(self.markup))
 
     def _split(self, messages: Sequence[Message], answers: Sequence[int], no_loss: Collection[int]) -> list[Segment]:
         """Make a segment of each of the messages with the indices ``answers``, and one of the text before it."""
@@ -196,7 +193,7 @@ class RawLayout(Layout):
 
     def space_before(self, messages: Sequence[Message], response: str) -> str:
         if messages and re.fullmatch(GLUED, messages[-1]["content"][-1:] + response[:1]):
-            return self.markup.options.raw_space
+            return self.markup.rendering.raw_space
         return ""
 
     def response_text(self, content: str, *, end: str) -> str:

@@ -16,8 +16,8 @@ from raft.data.chat._call_tokens import find_call_tags, find_end_of_calls, find_
 from raft.data.chat._served_tools import without_preamble
 from raft.data.chat.call_writing import CallWriter
 from raft.data.chat.chat_renderer import ChatRenderer
-from raft.data.chat.earlier import ChatOptions, chat_options
 from raft.data.chat.probes import AnswerTurn
+from raft.data.chat.rendering import USUAL, Rendering
 from raft.data.chat.thought_layout import ThoughtLayout, find_thought_layout
 from raft.data.chat.tokenizing import TextEncoder
 from raft.data.chat.tool_syntax import CallSyntax
@@ -28,30 +28,29 @@ _SETTINGS = ("chat_template", "bos_token", "eos_token", "pad_token", "split_spec
 """The attributes of a tokenizer that change its markup, and that code may set after loading."""
 
 
-def markup_of(tokenizer: Any, options: ChatOptions | None = None, time: datetime | None = None) -> Markup:
+def markup_of(tokenizer: Any, rendering: Rendering = USUAL, time: datetime | None = None) -> Markup:
     """Return the markup that a tokenizer has now. All callers share it until the tokenizer's template or tokens change.
 
     Args:
-        options: None: those of the format that is being followed.
         time: seen by the chat template; None: the run's time.
     """
     settings = tuple(str(getattr(tokenizer, name, None)) for name in _SETTINGS)
     num_tokens = len(tokenizer) if isinstance(tokenizer, Sized) else None
-    return _shared_markup(tokenizer, options or chat_options(), time, state=(settings, num_tokens))
+    return _shared_markup(tokenizer, rendering, time, state=(settings, num_tokens))
 
 
 @lru_cache(maxsize=8)
-def _shared_markup(tokenizer: Any, options: ChatOptions, time: datetime | None, state: object) -> Markup:
+def _shared_markup(tokenizer: Any, rendering: Rendering, time: datetime | None, state: object) -> Markup:
     """Make one markup for each ``state`` of a tokenizer."""
-    return Markup(tokenizer, options, time)
+    return Markup(tokenizer, rendering, time)
 
 
 class Markup:
     """The facts about a tokenizer's chat template. Each is worked out at its first use; see :func:`markup_of`."""
 
-    def __init__(self, tokenizer: Any, options: ChatOptions, time: datetime | None) -> None:
+    def __init__(self, tokenizer: Any, rendering: Rendering, time: datetime | None) -> None:
         self.tokenizer = tokenizer
-        self.options = options
+        self.rendering = rendering
         self.time = time
         saved = getattr(tokenizer, "chat_template", None) or ""
         self._source = str(without_preamble(saved))
@@ -74,7 +73,7 @@ class Markup:
     @cached_property
     def answer_marker(self) -> str:
         """The markup before a sampled answer, such as its channel. Thoughts in tags stay part of the answer's text."""
-        if not self.options.has_leads or self.answer_turn is None:
+        if self.answer_turn is None:
             return ""
         return probes.find_answer_marker(self.tokenizer, self.answer.header)
 
@@ -91,7 +90,7 @@ class Markup:
     def response_end(self) -> int | None:
         """The token after an answer, if it ends the response. Some templates also write it after the thoughts."""
         token = self.answer.end
-        if token is not None and self.options.reads_any_markup and probes.stands_within_turns(self.tokenizer, token):
+        if token is not None and probes.stands_within_turns(self.tokenizer, token):
             return None
         return token
 
@@ -106,8 +105,6 @@ class Markup:
     @cached_property
     def call_ends(self) -> tuple[int, ...]:
         """The further tokens that end a response with calls."""
-        if not self.options.reads_any_markup:
-            return ()
         tokens = []
         if "tool_calls" in self._source:
             tokens.append(probes.find_call_end(self.tokenizer, self.answer.end))
@@ -140,14 +137,14 @@ class Markup:
     @cached_property
     def thoughts(self) -> ThoughtLayout | None:
         """The markup of thoughts; None if thoughts in data are ordinary text."""
-        if not self.options.has_own_thoughts:
+        if not self.rendering.has_own_thoughts:
             return None
         return find_thought_layout(self.tokenizer)
 
     @cached_property
     def renderer(self) -> ChatRenderer:
         """The template, with the changes that messages need for it."""
-        if not self.options.has_call_tokens:
+        if not self.rendering.has_call_tokens:
             return self._probing_renderer
         # A template may leave the calls to the data, so tags with a known name count too.
         tags = set(filter(is_known_call_tag, self.texts.control_tokens))
@@ -164,9 +161,9 @@ class Markup:
             self.texts,
             self.thoughts,
             merges_system=self.system_messages == "merged",
-            calls_as_text=asks_for_tags and self.options.has_own_thoughts,
+            calls_as_text=asks_for_tags and self.rendering.has_own_thoughts,
             time=self.time,
-            serves_tools=self.options.serves_calls,
+            serves_tools=self.rendering.serves_calls,
         )
 
     # ---------------------------------------------------------------- calls
@@ -180,12 +177,12 @@ class Markup:
     @cached_property
     def _probing_writer(self) -> CallWriter:
         """The writer without the facts that it serves to find."""
-        return CallWriter(self._probing_renderer, self.answer, self.end, self.options.has_own_thoughts)
+        return CallWriter(self._probing_renderer, self.answer, self.end, self.rendering.has_own_thoughts)
 
     @cached_property
     def _has_call_tokens(self) -> bool:
         with suppress(Exception):  # a template that fails on tools in any way must still render plain chats
-            return self.options.has_call_tokens and "tool" in self._source and self.call_syntax is not None
+            return self.rendering.has_call_tokens and "tool" in self._source and self.call_syntax is not None
         return False
 
     @cached_property
@@ -206,7 +203,7 @@ class Markup:
     def texts(self) -> TextEncoder:
         """The encoder of the template's texts, which knows its control tokens."""
         source = without_preamble(self.tokenizer.get_chat_template())
-        return TextEncoder(self.tokenizer, source, anchors=self.options.anchors)
+        return TextEncoder(self.tokenizer, source, anchors=self.rendering.anchors)
 
     def without_special(self, text: str) -> str:
         """Remove the special tokens from a decoded text."""

@@ -27,7 +27,7 @@ TextAndCalls = tuple[str, list[Call]]
 
 def remarks_on(layout: Layout, messages: Sequence[Message], segments: Sequence[Segment], prompt: str) -> Iterator[str]:
     """Yield the warnings about a conversation; see ``ConversationTemplate.remarks``."""
-    if segments and layout.markup.options.completes_thoughts:
+    if segments:
         completed = [
             with_opening(messages[:i], one, layout.render_prompt) if one["role"] == "assistant" else one
             for i, one in enumerate(messages)
@@ -87,7 +87,7 @@ def _text_of(segments: Sequence[Segment]) -> str:
 
 def _on_tools(layout: Layout, parts: Sequence[TextAndCalls]) -> Iterator[str]:
     if not layout.call_syntax and writes_tags(layout.markup):
-        yield "tools written as tags, as up to 1.4.0: servers do not parse such calls"
+        yield "tools written as the tags that this model has learned: servers do not parse such calls"
     elif not layout.call_syntax:
         yield "tools written in the form of Hermes: the template has none of its own"
     elif any(len(calls) > 1 for _, calls in parts) and not layout.markup.writes_several_calls:

@@ -29,8 +29,6 @@ def sampled_texts(
     """
     markup = markup_of(tokenizer)
     plain = _answer_text(markup, tokens, is_cut=is_cut)
-    if not markup.options.reads_any_markup:
-        return plain, None
     if not (has_signs(plain) or open_thoughts(tail) or _may_hide_markup(markup, tokens)):
         return plain, plain
 
@@ -111,7 +109,7 @@ def _answer_text(markup: Markup, tokens: Sequence[int], *, is_cut: bool) -> str:
     start = _answer_start(markup, tokens) or 0
     tokens = [*tokens[start:]]
     text: str = markup.tokenizer.decode(tokens, skip_special_tokens=True)
-    if not (is_cut and text.endswith(INCOMPLETE) and markup.options.drops_cut_characters):
+    if not (is_cut and text.endswith(INCOMPLETE)):
         return text
     # SentencePiece's byte fallback replaces a whole run of bytes if its last character is incomplete.
     shorter = [markup.tokenizer.decode(tokens[:-count], skip_special_tokens=True) for count in (1, 2, 3)]

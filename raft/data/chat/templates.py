@@ -21,38 +21,24 @@ from raft.data.chat.builtin_templates import (
     AS_CHAT_TEMPLATES,
     BOS,
     LMFLOW_TEMPLATE,
-    MARKUP_TEMPLATE,
     automatic_template,
 )
 from raft.data.chat.chat_layout import ChatLayout
-from raft.data.chat.earlier import chat_options
 from raft.data.chat.jinja_template import apply_template
-from raft.data.chat.layouts import GLUED, MARKUP, HumanAssistantLayout, Layout, PlainChatLayout, RawLayout
+from raft.data.chat.layouts import HumanAssistantLayout, Layout, PlainChatLayout, RawLayout
 from raft.data.chat.markup import SystemMessages, markup_of
 from raft.data.chat.probes import PROBE
-from raft.data.chat.remarks import MERGED, OWN_ENDS, SPELLS_MARKUP, remarks_on
+from raft.data.chat.remarks import OWN_ENDS, remarks_on
+from raft.data.chat.rendering import USUAL, Rendering
 from raft.data.chat.segments import EncodedSegment, Segment, joined
 from raft.data.chat.tokenizing import TextEncoder
 from raft.data.chat.tool_syntax import common_end, common_start
-from raft.data.chat.tool_turns import OwnSyntaxTurns, ToolTurns
+from raft.data.chat.tool_turns import ToolTurns
 from raft.data.dialogues import Message, user
-
-__all__ = [
-    "GLUED",
-    "MARKUP",
-    "MARKUP_TEMPLATE",
-    "MERGED",
-    "OWN_ENDS",
-    "SPELLS_MARKUP",
-    "ConversationTemplate",
-    "EncodedSegment",
-    "Segment",
-    "joined",
-]
 
 
 class ConversationTemplate:
-    """Converts messages to token IDs for one tokenizer. A resumed run gets the layout of its own release.
+    """Converts messages to token IDs for one tokenizer.
 
     Args:
         tokenizer: a transformers tokenizer with an EOS token.
@@ -60,12 +46,15 @@ class ConversationTemplate:
             (concatenated contents), or ``auto``: chat if the tokenizer has a template, else human_assistant. In the
             latter two, every response ends with EOS, also in the earlier turns of a prompt.
         time: seen by the chat template; None: the run's time (see raft.data.chat.clock).
+        rendering: the details that a reward model's contract names.
     """
 
-    def __init__(self, tokenizer: Any, template: Template = "auto", *, time: datetime | None = None) -> None:
+    def __init__(
+        self, tokenizer: Any, template: Template = "auto", *, time: datetime | None = None, rendering: Rendering = USUAL
+    ) -> None:
         self.tokenizer = tokenizer
         self.time = time
-        self.options = chat_options()
+        self.rendering = rendering
         self._bos = _added_bos(tokenizer)
         if template == "lmflow":
             tokenizer.chat_template = self._after_bos(LMFLOW_TEMPLATE)
@@ -78,13 +67,13 @@ class ConversationTemplate:
         self._build_layout()
 
     def _build_layout(self) -> None:
-        markup = markup_of(self.tokenizer, self.options, self.time)
+        markup = markup_of(self.tokenizer, self.rendering, self.time)
         self._layout: Layout
         if self.template == "raw":
             self._layout = RawLayout(markup)
         elif self.template == "human_assistant":
             self._layout = HumanAssistantLayout(markup)
-        elif self.options.has_leads:
+        elif self.rendering.has_leads:
             self._layout = ChatLayout(markup)
         else:
             self._layout = PlainChatLayout(markup)
@@ -107,9 +96,7 @@ class ConversationTemplate:
     @property
     def tool_turns(self) -> ToolTurns:
         """The reader and writer of turns with calls."""
-        if self.options.reads_any_markup:
-            return ToolTurns(self.layout)
-        return OwnSyntaxTurns(self.layout)
+        return ToolTurns(self.layout)
 
     @property
     def end(self) -> str:
@@ -137,11 +124,6 @@ class ConversationTemplate:
         if self.template != "chat":
             return "rendered"
         return self.layout.markup.system_messages
-
-    @property
-    def greetings_are_rendered(self) -> bool:
-        """Whether the assistant may start; if the chat template rejects that, its first turn is skipped."""
-        return self.template != "chat" or self.layout.markup.renders_greetings
 
     @property
     def default_system_prompt(self) -> str:

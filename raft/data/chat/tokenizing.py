@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from functools import cached_property
 from typing import Any
 
-from raft.data.chat.earlier import ChatOptions
+from raft.data.chat.rendering import Rendering
 from raft.data.chat.thoughts import THINK, THOUGHT
 from raft.internals.of_transformers import token_ids
 
@@ -33,10 +33,10 @@ class TextEncoder:
         tokenizer: a transformers tokenizer.
         markup: the chat template, if one is used. Added tokens in it are control tokens even if the tokenizer does not
             mark them as special, such as ``<｜User｜>`` of DeepSeek.
-        anchors: see ``ChatOptions``.
+        anchors: see ``Rendering``.
     """
 
-    def __init__(self, tokenizer: Any, markup: str = "", *, anchors: Sequence[str] = ChatOptions.anchors) -> None:
+    def __init__(self, tokenizer: Any, markup: str = "", *, anchors: Sequence[str] = Rendering.anchors) -> None:
         self.tokenizer = tokenizer
         self._markup = markup
         self._anchors = anchors

@@ -13,8 +13,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raft.data.chat.earlier import chat_options
-
 Messages = Sequence[Mapping[str, str]]
 Schema = dict[str, Any]  # name, description, parameters
 UNREADABLE = "unreadable_call"
@@ -105,7 +103,7 @@ def with_calls(text: str, calls: Iterable[Call]) -> str:
 
 def split_calls(content: str) -> tuple[str, list[Call]]:
     """Undo :func:`with_calls`; a call that is drafted in thoughts stays text."""
-    start = _end_of_thoughts(content) if chat_options().reads_any_markup else 0
+    start = _end_of_thoughts(content)
     thoughts, rest = content[:start], content[start:]
     try:
         return thoughts + _CALL.sub("", rest), [call for text in _CALL.findall(rest) for call in calls_in(text)]

@@ -11,8 +11,7 @@ from raft.data.chat._tags import writes_tags
 from raft.data.chat.call_reading import before_calls, fitted, read_calls
 from raft.data.chat.call_writing import SPOT
 from raft.data.chat.layouts import Layout
-from raft.data.chat.probes import END_OF_THOUGHTS
-from raft.data.chat.sampled_text import answer_text, parsed_by_library
+from raft.data.chat.sampled_text import parsed_by_library
 from raft.data.chat.thoughts import THINK, THOUGHT, open_thoughts, split_thoughts, without_header
 from raft.data.chat.tool_calls import (
     UNREADABLE,
@@ -40,11 +39,6 @@ class ToolTurns:
     def syntax(self) -> CallSyntax | None:
         """The chat template's syntax, if it renders tools, calls and results; None: tools are plain text."""
         return self._layout.call_syntax
-
-    @property
-    def writes_several(self) -> bool:
-        """Whether the template writes every call of a turn."""
-        return not self.syntax or self._markup.writes_several_calls
 
     def calling(self, messages: Sequence[Message], content: str) -> str:
         """Render an answer with calls by the chat template, from the generation prompt to its end token."""
@@ -154,7 +148,7 @@ class ToolTurns:
             before_end = text.partition(end)[0]
             if not any(reply["content"][:9] in before_end for reply in replies):
                 text = text.removeprefix(before_end)
-        elif has_calls and self._markup.options.has_call_tokens and self._markup.after_end and end == self._layout.eos:
+        elif has_calls and self._markup.after_end and end == self._layout.eos:
             text = end + text  # the model must write an EOS that the template lacks
         return text
 
@@ -173,19 +167,3 @@ def _outline(messages: Sequence[Message], max_calls: int | None = None) -> list[
         else:
             outline.append(message)
     return outline
-
-
-class OwnSyntaxTurns(ToolTurns):
-    """The turns of formats that read a call only in the form that the template writes."""
-
-    def read(self, messages: Sequence[Message], tokens: Sequence[int], tail: str | None = "") -> tuple[str, list[Call]]:
-        schemas = schemas_of(messages)
-        if self.syntax:
-            text, read = self._tokenizer.decode([*tokens]), self.syntax.read
-        else:
-            text, read = answer_text(self._tokenizer, tokens), read_markup
-        closing = END_OF_THOUGHTS.search(text)
-        start = closing.end() if closing else 0
-        said, calls = read(text[start:], schemas)
-        said = self._without_control_tokens(text[:start] + said).strip()
-        return said, calls if schemas else []

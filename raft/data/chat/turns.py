@@ -6,10 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raft.core.errors import UserError, brief
-from raft.data.chat.jinja_template import apply_template as apply_template  # released here
 from raft.data.chat.markup import markup_of
-from raft.data.chat.probes import PROBE as PROBE
-from raft.data.chat.probes import AnswerTurn as AnswerTurn
 
 STOP_STRINGS = "stop_strings"
 SYSTEM = "training_system_message"
@@ -37,16 +34,6 @@ def end_tokens(tokenizer: Any, model: Any = None, stop: Sequence[str] = ()) -> l
     stops = [tokenizer.convert_tokens_to_ids(text) for text in stop if text in tokenizer.all_special_tokens]
     ends = [tokenizer.eos_token_id, markup.response_end, *configured, *stops, *markup.call_ends]
     return list(dict.fromkeys(token for token in ends if token is not None))
-
-
-def turn_end(tokenizer: Any) -> int | None:
-    """Return the special token that the chat template writes directly after an answer, or None."""
-    return markup_of(tokenizer).answer.end
-
-
-def answer_turn(tokenizer: Any) -> AnswerTurn | None:
-    """Return the format of an answer; None without a chat template, or if it rejects a plain question and answer."""
-    return markup_of(tokenizer).answer_turn
 
 
 def stop_strings(tokenizer: Any) -> tuple[str, ...]:

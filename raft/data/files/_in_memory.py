@@ -14,7 +14,7 @@ from typing import Any
 
 from raft.core import memory
 from raft.core.errors import UserError
-from raft.core.terminal import note, warn_once
+from raft.core.terminal import warn_once
 from raft.data.files import _arrays
 from raft.data.files._column_types import Types, typed, types_of
 from raft.data.files.locations import _split_of
@@ -67,19 +67,6 @@ def by_path(path: str) -> dict[str, _Rows]:
     """Return the rows at a path, or each of its splits; nothing for a file."""
     paths = _splits_in_memory.get(path, [path])
     return {name: rows for name in paths if isinstance(rows := in_memory.get(name), _Rows)}
-
-
-def stop_converting(names: Iterable[str]) -> bool:
-    """Leave tensors and NumPy values as they are, as 1.0.0 did; return whether these arguments have any.
-
-    The digest of a run's data has such a value as text, so a run of that release resumes only without the conversion.
-    """
-    converted = [rows for name in names for rows in by_path(PREFIX + name).values() if rows.has_converted]
-    for rows in converted:
-        rows.converts = False
-    if converted:
-        note("the rows differ from the run's; trying them with their tensors and NumPy values, as 1.0.0 read them")
-    return bool(converted)
 
 
 def _has_splits(rows: Any) -> bool:
@@ -148,7 +135,7 @@ class _Rows:
 
     def __init__(self, source: Any, *, has_one_schema: bool = False) -> None:
         self.source, self.has_one_schema = source, has_one_schema
-        self.converts, self.has_converted = True, False
+        self.has_converted = False
         self.num_read = 0
         self._format = ""  # of a Dataset
         self.types: Types = {}
@@ -157,8 +144,8 @@ class _Rows:
         for number, row in enumerate(self.raw(), 1):
             self.num_read = max(self.num_read, number)
             try:
-                plain = self._plain(dict(row) if isinstance(row, Mapping) else row) if self.converts else row
-                if self.has_converted and self.converts and isinstance(row, Mapping):
+                plain = self._plain(dict(row) if isinstance(row, Mapping) else row)
+                if self.has_converted and isinstance(row, Mapping):
                     for column, value in row.items():
                         _arrays.remember(column, self._format or _arrays.library_of(value))
             except RecursionError:  # the reader refuses it, and names the row
@@ -167,7 +154,7 @@ class _Rows:
 
     def raw(self) -> Iterator[object]:
         """Iterate over the rows before their values are converted."""
-        rows = self._unformatted() if self.converts else self.source
+        rows = self._unformatted()
         if isinstance(rows, Sized) and not isinstance(rows, Iterable):  # its __getitem__ may never raise IndexError
             return map(self.source.__getitem__, range(len(rows)))
         return iter(rows)

@@ -59,14 +59,8 @@ def find_files(
     flag: str,
     splits: Sequence[str],
     reading: ReadingConfig | None = None,
-    *,
-    may_mix_splits: bool = False,
 ) -> list[str]:
-    """Expand a path into files and hub names, in reading order; name the files of a directory that are ignored.
-
-    Args:
-        may_mix_splits: read a directory with splits such as train_prefs and train_sft, instead of refusing it.
-    """
+    """Expand a path into files and hub names, in reading order; name the files of a directory that are ignored."""
     paths, reading = list[str](), reading or ReadingConfig()
     for name, split in map(_without_split, _names(dataset_path, flag)):
         files = _files_of(name, flag)
@@ -76,8 +70,7 @@ def find_files(
             files = _of_one_format(files, name, reading)
             if not split:
                 files = _of_split(files, name, splits)
-            if split or not may_mix_splits:
-                files = _of_one_named_split(files, name, split, flag)
+            files = _of_one_named_split(files, name, split, flag)
         paths += files
     return paths
 

@@ -9,7 +9,7 @@ import re
 import warnings
 import zipfile
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from decimal import ROUND_HALF_UP, Decimal, localcontext
 from itertools import islice
@@ -133,15 +133,9 @@ def shown(cell: Any) -> str:
     return f"{value:.15g}" if isinstance(value, float) else str(value)
 
 
-def excel_rows(
-    path: str, names: Collection[str], *, format_cell: Callable[[Any], str] = shown, reads_formulas: bool = True
-) -> Iterator[tuple[str, object]]:
-    """Yield the rows of the first visible sheet with known column names, and name the other sheets.
-
-    Args:
-        reads_formulas: whether a formula without a stored value is read as its text, or as an empty cell.
-    """
-    sheets = _read_sheets(path, format_cell, reads_formulas=reads_formulas)
+def excel_rows(path: str, names: Collection[str]) -> Iterator[tuple[str, object]]:
+    """Yield the rows of the first visible sheet with known column names, and name the other sheets."""
+    sheets = _read_sheets(path)
     headers = {title: find_header(rows, names) for title, rows in sheets.items()}
     filled = [title for title in sheets if headers[title][0][1]]
     if not filled:
@@ -154,7 +148,7 @@ def excel_rows(
     yield from _below_header(records, headers[title][1], path)
 
 
-def _read_sheets(path: str, format_cell: Callable[[Any], str], *, reads_formulas: bool) -> dict[str, list[list[str]]]:
+def _read_sheets(path: str) -> dict[str, list[list[str]]]:
     with open_bytes(path) as stream:
         data = stream.read()
     if not data.startswith(b"PK"):
@@ -164,9 +158,9 @@ def _read_sheets(path: str, format_cell: Callable[[Any], str], *, reads_formulas
             warnings.simplefilter("ignore")  # about styles
             check_expansion(path, sum(part.file_size for part in archive.infolist()), "zip")
             values = dict(_cells(data, data_only=True))
-            sheets = {title: [[*map(format_cell, row)] for row in rows] for title, rows in values.items()}
+            sheets = {title: [[*map(shown, row)] for row in rows] for title, rows in values.items()}
             parts = [name for name in archive.namelist() if "sheets/" in name]
-            if reads_formulas and any(_FORMULA.search(archive.read(name)) for name in parts):
+            if any(_FORMULA.search(archive.read(name)) for name in parts):
                 _add_formulas(path, sheets, values, data, is_stale=bool(_STALE.search(_workbook_part(archive))))
             return sheets
     except (UserError, MemoryError):

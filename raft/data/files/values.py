@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from raft.core.errors import UserError
 from raft.core.resources import GYM
@@ -48,8 +48,6 @@ def iter_values(
     encoding: str | None = None,
     names: Collection[str] = NAMES,
     documents: bool = False,
-    read_arrow: Callable[[str, str], Iterable[object]] = arrow_rows,
-    read_excel: Callable[[str, Collection[str]], Iterable[tuple[str, object]]] = excel_rows,
 ) -> Iterator[tuple[str, object]]:
     """Yield (source, raw value) of every row ``in_memory``, or in a file that ends with one of ``SUFFIXES``.
 
@@ -66,9 +64,9 @@ def iter_values(
         elif path.startswith(GYM):
             yield from ((f"{path}[{i}]", row) for i, row in enumerate(gym_rows(path)))
         elif suffix_of(path) in (".parquet", ".arrow"):
-            yield from ((f"{path}[{i}]", row) for i, row in enumerate(read_arrow(path, suffix_of(path)[1:])))
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(arrow_rows(path, suffix_of(path)[1:])))
         elif suffix_of(path) == ".xlsx":
-            yield from read_excel(path, names)
+            yield from excel_rows(path, names)
         else:
             yield from _text_rows(TextFile.at(path, encoding), names, documents)
     except UnicodeError as error:

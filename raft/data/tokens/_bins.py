@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from collections.abc import Sequence
 
 
-def filled_bins(lengths: Sequence[int], max_length: int, *, first_fit: bool = False) -> list[list[int]]:
+def filled_bins(lengths: Sequence[int], max_length: int) -> list[list[int]]:
     """Return the indices in each row: see :func:`raft.data.tokens.encoding.pack`."""
     bins: list[list[int]] = []
     free: list[tuple[int, int]] = []  # tokens left and index of the rows that are not full, sorted
@@ -16,8 +16,6 @@ def filled_bins(lengths: Sequence[int], max_length: int, *, first_fit: bool = Fa
             num_free, index = max_length, len(bins)
             bins.append([])
         else:
-            if first_fit:
-                place = min(range(place, len(free)), key=lambda i: free[i][1])
             num_free, index = free.pop(place)
         bins[index].append(document)
         if num_free > length:

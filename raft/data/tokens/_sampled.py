@@ -87,6 +87,5 @@ def loss_distribution_argument() -> Literal["sampling", "model"]:
         "How the loss of RAFT and SFT fits a model's own samples. sampling: with the temperature, top-p and top-k that "
         "they were sampled with, so that only the selection moves the model. model: at temperature 1, as in the "
         "paper, which narrows the model if it samples below 1.",
-        legacy_value="model",
     )
     return declared

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from typing import Any, Protocol
 
-from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens.prefix_tree import MIN_SHARED, common_prefix_length
 
 LONG_BEGINNING = 128
@@ -55,7 +54,7 @@ class Neighbours:
         self._rows, self._batching = rows, batching
         self.with_previous: list[int] = []
         self._within: list[list[int]] = []  # what each row's own sequences share, such as the prompt of a pair
-        beginnings = batching.beginnings if shares_beginnings() else None
+        beginnings = batching.beginnings
         last: list[int] = []
         for row in rows:
             own = sorted(beginnings(row)) if beginnings else [[]]

@@ -10,14 +10,14 @@ from itertools import compress, pairwise
 from typing import Literal
 
 from raft.core.errors import UserError, brief
-from raft.data._earlier import reads_single_calls
 from raft.data._leftovers import as_typed
 from raft.data.chat._called import Called, called_in_text
 from raft.data.chat._malformed import MALFORMED, is_malformed, records_malformed_call
 from raft.data.chat._unopened import with_opening
 from raft.data.chat.probes import PROBE
+from raft.data.chat.remarks import MERGED
 from raft.data.chat.sampled_text import answer_text
-from raft.data.chat.templates import MERGED, ConversationTemplate, Segment, joined
+from raft.data.chat.templates import ConversationTemplate, Segment, joined
 from raft.data.chat.thought_layout import opened_by
 from raft.data.chat.tool_calls import UNREADABLE, calls_in, schemas_of, with_calls
 from raft.data.dialogues import PREFILL, assistant
@@ -100,7 +100,6 @@ def encode_rows(
     max_length: int,
     overlong: Overlong = "truncate",
     packing: bool = False,
-    first_fit: bool = False,
     flag: str = "--max_length",
     compact: bool = False,
     train_on: TrainOn = "responses",
@@ -110,7 +109,6 @@ def encode_rows(
     Args:
         overlong: drop rows over ``max_length``, or truncate them (plain text is split into several rows instead).
         packing: pack plain-text documents into rows of ``max_length``, separated by their positions.
-        first_fit: see :func:`pack`.
         flag: that sets ``max_length``, for errors.
         compact: see ``raft.data.tokens.compact``.
         train_on: the tokens of a conversation that have a loss, as in ``raft sft --train_on``.
@@ -135,7 +133,7 @@ def encode_rows(
             conversations += token_rows
     if packing:
         document_tokens = [array("i", document.tokens) for document in documents]
-        documents = pack(document_tokens, max_length, first_fit=first_fit, compact=compact)
+        documents = pack(document_tokens, max_length, compact=compact)
     if not conversations and not documents:
         raise UserError(
             f"no row is left to train on within {max_length} tokens ({listed(counts)}). {flag} sets that limit, up to "
@@ -160,7 +158,7 @@ def encode_conversation(
     """
     if not _is_episode(row) or _has_own_episode_tokens(row, template):
         return _encode_row(_with_calls_of_sample(row, template), template, max_length, overlong, counts, train_on)
-    as_messages = _with_episode_as_messages(row, template.options.drops_malformed_calls)
+    as_messages = _with_episode_as_messages(row)
     if as_messages is None:
         counts.add(_MALFORMED, row.source)
         return None
@@ -177,7 +175,7 @@ def encode_conversation(
 
 def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
     """Write the calls of another model's sample so that this template can put them into its own form."""
-    if "sample_id" not in row.extra or _is_episode(row) or not reads_single_calls():
+    if "sample_id" not in row.extra or _is_episode(row):
         return row
     if not (schemas := schemas_of(row.messages)) or _has_own_tokens(row, template):
         return row
@@ -190,7 +188,7 @@ def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
 def _encode_row(
     row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally, train_on: TrainOn
 ) -> TokenRow | None:
-    if template.options.drops_malformed_calls and records_malformed_call(row.messages) and not _episode_mask(row):
+    if records_malformed_call(row.messages) and not _episode_mask(row):
         counts.add(_MALFORMED, row.source)
         return None
     if is_rejected(row, template, counts):
@@ -199,7 +197,7 @@ def _encode_row(
     has_own_tokens = _has_own_tokens(row, template)
     if row.response_tokens is not None and not has_own_tokens:
         counts.remark(FOREIGN_TOKENS, source=row.source)
-    if not has_own_tokens and _is_cut_off_sample(row) and template.options.drops_cut_texts:
+    if not has_own_tokens and _is_cut_off_sample(row):
         counts.add(CUT_OFF, row.source)
         return None
 
@@ -287,7 +285,7 @@ def _has_own_tokens(row: Row, template: ConversationTemplate) -> bool:
         return False
     if _episode_mask(row):  # see _has_own_episode_tokens
         return True
-    if template.options.completes_thoughts and not _starts_as_sampled(row, template):
+    if not _starts_as_sampled(row, template):
         return False
     response = row.messages[-1]["content"].strip()
     whole = template.tokenizer.decode([*row.response_tokens], skip_special_tokens=True)
@@ -332,20 +330,20 @@ def _has_own_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
     with suppress(UserError):  # a template that rejects the prompt is reported later
         if not template.render_prompt(row.messages[:-1]).endswith(prompt_tail):
             return False
-    if template.options.drops_malformed_calls and UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):
-        return False  # a candidate as 1.1.0 encoded it
+    if UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):
+        return False  # these tokens spell the record of a malformed call, which no model wrote
     start_of_answer = row.messages[-1]["content"][:8]
     return start_of_answer in template.tokenizer.decode([*tokens])
 
 
-def _with_episode_as_messages(row: Row, drops_malformed: bool) -> Row | None:
+def _with_episode_as_messages(row: Row) -> Row | None:
     """Put the turns of an episode in place of its last answer; only they have a loss. None if it is dropped."""
     episode = row.extra["episode"]
     turns = []
     try:
         for turn in episode:
             calls = calls_in(turn.get("tool_calls") or [])
-            if drops_malformed and is_malformed(turn["content"] or "", calls):
+            if is_malformed(turn["content"] or "", calls):
                 return None
             turns.append({"role": turn["role"], "content": with_calls(turn["content"] or "", calls)})
         last_answer = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")
@@ -374,17 +372,12 @@ def _encode_text(
     return [TokenRow(piece, [True] * len(piece), source=row.source) for piece in pieces if len(piece) > 1]
 
 
-def pack(
-    documents: Sequence[Sequence[int]], max_length: int, *, first_fit: bool = False, compact: bool = False
-) -> list[TokenRow]:
+def pack(documents: Sequence[Sequence[int]], max_length: int, *, compact: bool = False) -> list[TokenRow]:
     """Pack documents (each at most ``max_length`` tokens) into rows: best fit, longest first.
 
     Positions restart at every document, which keeps attention within it.
-
-    Args:
-        first_fit: take the earliest row with enough space instead of the fullest, as runs of 0.1.0 do.
     """
-    bins = filled_bins([*map(len, documents)], max_length, first_fit=first_fit)
+    bins = filled_bins([*map(len, documents)], max_length)
     return [compacted(_packed_row([documents[i] for i in contents]), compact) for contents in bins]
 
 

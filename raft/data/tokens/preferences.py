@@ -9,7 +9,6 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.data._leftovers import as_typed
 from raft.data.chat._malformed import MALFORMED, records_malformed_call
-from raft.data.chat.earlier import chat_options
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message, assistant
 from raft.data.loading import listed
@@ -125,10 +124,9 @@ def kept_pairs(
     rows: Iterable[Row], encode: Callable[[Row, Tally], PreferencePair | None], max_length: int
 ) -> tuple[list[PreferencePair], Tally]:
     """Return the pairs that ``encode`` keeps, each with its row, and its counts; UserError if none is left."""
-    drops_malformed = chat_options().drops_malformed_calls  # a continued model's template may have an earlier format
 
     def encode_well_formed(row: Row, counts: Tally) -> PreferencePair | None:
-        if drops_malformed and any(records_malformed_call([*before, assistant(text)]) for before, text in row.sides()):
+        if any(records_malformed_call([*before, assistant(text)]) for before, text in row.sides()):
             counts.add(f"dropped: {MALFORMED}", row.source)
             return None
         return encode(row, counts)

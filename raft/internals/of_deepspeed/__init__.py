@@ -28,7 +28,7 @@ from raft.internals.of_deepspeed.importing import ignore_warnings, import_deepsp
 from raft.internals.of_deepspeed.master_weights import reset_adam_step, set_master_weights
 from raft.internals.of_deepspeed.parameters import full_shape, gather, is_partitioned, release, shard_of
 from raft.internals.of_deepspeed.resharding import copy_flat_range, resharded_load
-from raft.internals.of_deepspeed.saved_state import read_trained_weights
+from raft.internals.of_deepspeed.saved_state import read_trained_names, read_trained_weights
 from raft.internals.of_deepspeed.stage_change import has_other_stage, load_other_stage
 from raft.internals.of_torch import avoid_cudnn_attention
 from raft.internals.patching import patched
@@ -51,6 +51,7 @@ __all__ = [
     "is_partitioned",
     "load_other_stage",
     "patched",
+    "read_trained_names",
     "read_trained_weights",
     "reduce_in_small_buckets",
     "reduced_norm",

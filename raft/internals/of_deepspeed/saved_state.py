@@ -26,6 +26,12 @@ def read_trained_weights(directory: Path) -> dict[str, torch.Tensor]:
     return dict(saved.model["module"])
 
 
+def read_trained_names(directory: Path) -> list[str]:
+    """List the names of those weights, without reading a tensor. Without ZeRO, they include those of buffers."""
+    model = _read(min(entries(directory, "*model_states.pt")))
+    return [name for group in model["param_shapes"] or [model["module"]] for name in group]
+
+
 class SavedState:
     """A memory-mapped checkpoint, from which :meth:`full` assembles one tensor at a time.
 

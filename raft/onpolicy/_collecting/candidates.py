@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
@@ -42,7 +42,6 @@ class Candidates:
     Attributes:
         template: the policy's template.
         teacher_thoughts: the value of ``--teacher_thoughts``.
-        adapts_thoughts: whether the thoughts of a response are adapted to the policy's prompt.
     """
 
     name: str
@@ -50,7 +49,6 @@ class Candidates:
     k: int
     template: ConversationTemplate
     teacher_thoughts: bool | None = None
-    adapts_thoughts: bool = True
 
     def asking(self, prompts: Sequence[Prompt], params: SamplingParams, draw: Draw) -> AbstractContextManager[None]:
         """Let the sampler work on these prompts within this context, so that :meth:`sample` need not wait."""
@@ -67,8 +65,7 @@ class Candidates:
             prompt = prompts[sample.prompt_index]
             if sample.episode:  # an environment may have added its own text to the prompt
                 prompt = sample.prompt.encoded(self.template)
-            if self.adapts_thoughts:
-                sample = _with_adapted_thoughts(sample, prompt)
+            sample = _with_adapted_thoughts(sample, prompt)
             candidates.append(self._encoded(sample, prompt, params.max_tokens))
         warn_of_aborted(candidates, f"{FLAG} {self.name}: ")
         return candidates
@@ -154,9 +151,10 @@ def load_candidates(
     prompts: Sequence[Prompt],
     template: ConversationTemplate,
     agent: Agent | None,
-    held_out: Sequence[Prompt] = (),
+    held_out: Sequence[Prompt],
+    recorded_names: Mapping[str, str],
 ) -> list[Candidates]:
-    """Load the sources of ``--candidates``; raise UserError if one does not exist."""
+    """Load the sources of ``--candidates``; raise UserError if one does not exist. A resumed run keeps their names."""
     if not isinstance(config, AlignConfig):
         return []
     options = _sampler_options(config)
@@ -166,6 +164,7 @@ def load_candidates(
         name, target = _name_and_target(text)
         if names[name] > 1 and text.startswith("llm:"):  # one model with other options, such as max_tokens=64
             name = re.split("[/:=]", text)[-1]
+        name = recorded_names.get(text, name)
         require(name != POLICY and name not in sources, f"{FLAG}: the name {name} is taken; write NAME={target}.")
         if names_file(target):
             require(agent is None, f"{FLAG}: got a file with tools or an environment, expected column:NAME.")
@@ -178,7 +177,6 @@ def load_candidates(
             sampler=acting(sampler, agent),
             template=template,
             teacher_thoughts=config.pool.teacher_thoughts,
-            adapts_thoughts=options.features.keeps_thoughts,
         )
     return list(sources.values())
 
@@ -205,7 +203,7 @@ def _sampler_options(config: OnPolicyConfig) -> SamplerOptions:
 
 
 def _has_own_timeout(config: OnPolicyConfig) -> bool:
-    """Whether ``--reward_timeout`` was chosen. An earlier release's config.yaml lists all flags, so its value tells."""
+    """Whether ``--reward_timeout`` was chosen. In a config.yaml without ``origins``, only its value tells."""
     given = given_settings(config)
     if all(map(given.is_choice, ("reward_requests", "adam_epsilon"))):
         return config.reward.reward_timeout != RewardConfig.reward_timeout

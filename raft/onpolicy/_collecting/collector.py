@@ -11,7 +11,7 @@ Prompts that are still unsolved may then get one more round, with worked example
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
@@ -35,7 +35,8 @@ from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samplers.interface import Draw, Sampler
-from raft.rollout.samples import Sample
+from raft.rollout.samples import Sample, read_samples
+from raft.runs.upgrade import collected_file
 
 
 @dataclass
@@ -49,7 +50,6 @@ class Collector:
         engine: the policy's engine.
         scales: the mean and std of each reward source in the iteration's first round. Later rounds and candidates
             are normalised with them too, so that all rewards of an iteration are comparable.
-        check_rewards: refuses a run whose first rewards give no signal.
     """
 
     prompts: Sequence[Prompt]
@@ -59,7 +59,6 @@ class Collector:
     engine: Engine
     progress: Progress
     scales: Mapping[str, Scale] = field(default_factory=dict)
-    check_rewards: Callable[[OnPolicyConfig, Sequence[Sample]], None] = check_first_rewards
 
     @property
     def checkers(self) -> dict[str, float]:
@@ -68,6 +67,8 @@ class Collector:
 
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, the candidates and the second tries, all with rewards."""
+        if (file := collected_file(self.scorer.directory.path, self.progress.iteration)).is_file():
+            return [replace(one, prompt=one.prompt.encoded(self.sampler.template)) for one in read_samples(file)]
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
         first_prompts = self.take_prompts(phase, [])
@@ -99,7 +100,7 @@ class Collector:
             for sample_id, sample in enumerate(samples):
                 sample.sample_id = sample_id
         if self.progress.iteration == 1:
-            self.check_rewards(phase.config, samples)
+            check_first_rewards(phase.config, samples)
             self.try_decoys(phase, samples)
         if not scores_together:
             candidates = self.take_candidates(phase, samples)
@@ -235,13 +236,10 @@ class Collector:
             with self.progress.timed("sampling"):
                 responses = source.sample(prompts, config.sampling.for_training(), draw)
             if isinstance(source.sampler, WrittenResponses):
-                self._mark_as_written(responses)
+                for sample in responses:
+                    sample.is_written = True
             candidates += renumbered(responses, numbers)
         return candidates
-
-    def _mark_as_written(self, responses: Sequence[Sample]) -> None:
-        for sample in responses:
-            sample.is_written = True
 
     def score(self, phase: Phase, samples: Sequence[Sample]) -> None:
         """Set the reward of each sample of a round: combine its scores, subtract penalties, and apply discard rules."""

@@ -19,11 +19,12 @@ from raft.onpolicy._collecting.rounds import NO_SIGNAL, drop_prompts_without_sig
 from raft.onpolicy._records.progress import Progress
 from raft.onpolicy._records.reporter import say
 from raft.onpolicy.config import OnPolicyConfig, RaftConfig
+from raft.rewards.candidate import NO_RIVAL
 from raft.rewards.discard_rules import BELOW, WRONG, discard_reason
 from raft.rewards.early import EarlyScores
 from raft.rewards.functions.trl_arguments import scoring_at
 from raft.rewards.rewards import Rewards, Scale, Scored
-from raft.rewards.source import MIN_FAILED, NO_RIVAL, Candidate
+from raft.rewards.source import MIN_FAILED, Candidate
 from raft.rollout._aborted import cause_of
 from raft.rollout.samples import POLICY, Sample
 from raft.runs.journal import map_units

@@ -137,7 +137,6 @@ class SecondTry:
     Args:
         guide: the user's own help while sampling, which stays.
         room: the most tokens that the policy's context has for a prompt.
-        common_text: finds the text that the prompts have in common.
     """
 
     def __init__(
@@ -149,11 +148,10 @@ class SecondTry:
         prompts: Sequence[Prompt],
         held_out: Sequence[Prompt],
         room: int,
-        common_text: type[CommonText],
     ) -> None:
         self._config, self._progress, self._template, self._guide, self._room = config, progress, template, guide, room
         self._compared = [*{key_of(prompt): prompt for prompt in spread(prompts, _NUM_COMPARED)}.values()]
-        self._common = common_text([text_in(prompt.messages) for prompt in self._compared])
+        self._common = CommonText([text_in(prompt.messages) for prompt in self._compared])
         self._num_prompts, self._num_alone = _count_alone(prompts)
         self._index = SolutionIndex(self._common)
         self._num_shared = _common_length([prompt.tokens for prompt in self._compared])

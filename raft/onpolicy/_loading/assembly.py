@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from raft.core import distributed
@@ -15,8 +15,8 @@ from raft.environments.agent import Agent
 from raft.environments.episodes import acting
 from raft.models.loading import max_context_length
 from raft.models.logprobs import SampledFrom
-from raft.onpolicy import earlier
 from raft.onpolicy._collecting.candidates import Candidates
+from raft.onpolicy._collecting.collector import Collector
 from raft.onpolicy._collecting.scoring import Scorer
 from raft.onpolicy._collecting.second_try import SecondTry, reason_against_second_try
 from raft.onpolicy._loading.unseen import SeenInRun
@@ -26,7 +26,7 @@ from raft.onpolicy._measuring.skills import Benchmarks
 from raft.onpolicy._records.checkpoints import Checkpoints
 from raft.onpolicy._records.progress import Progress
 from raft.onpolicy._records.reporter import Reporter
-from raft.onpolicy._training.step_size import StepSize
+from raft.onpolicy._training.schedule import Schedule
 from raft.onpolicy._training.trainer import Trainer
 from raft.onpolicy.algorithm import Configured
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
@@ -41,7 +41,7 @@ from raft.runs.run_directory import RunDirectory
 
 @dataclass(frozen=True)
 class Loaded:
-    """Everything that a run has loaded, with its final settings. The fields without defaults are those of 0.2.0.
+    """Everything that a run has loaded, with its final settings.
 
     Attributes:
         engines: the models in training by name, ``policy`` first.
@@ -68,23 +68,22 @@ class Loaded:
     backend: Backend
     source: SampledFrom
     made_from: Mapping[str, str]
-    guide: Guide = field(default_factory=Guide, kw_only=True)
-    num_guiding: int = field(default=0, kw_only=True)
-    candidates: Sequence[Candidates] = field(default=(), kw_only=True)
-    agent: Agent | None = field(default=None, kw_only=True)
-    benchmarks: Benchmarks | None = field(default=None, kw_only=True)
-    seen: SeenInRun | None = field(default=None, kw_only=True)
+    guide: Guide
+    num_guiding: int
+    candidates: Sequence[Candidates]
+    agent: Agent | None
+    benchmarks: Benchmarks
+    seen: SeenInRun | None
 
 
 def assemble(loaded: Loaded) -> dict[str, Any]:
     """Return the arguments of :class:`raft.onpolicy.run.OnPolicyRun`."""
-    parts = earlier.parts()
     config, directory, progress, engines = loaded.config, loaded.directory, loaded.progress, loaded.engines
     engine = engines["policy"]
     template = ConversationTemplate(loaded.tokenizer, config.model.template)
-    policy = _policy(loaded, template, may_stream=parts.may_stream)
+    policy = _policy(loaded, template)
     sampler = acting(policy, loaded.agent, config.sampling.prompt_max_length + loaded.num_guiding)
-    schedule = parts.schedule(config, loaded.algorithm, engines)
+    schedule = Schedule(config, loaded.algorithm, engines)
     checkpoints = Checkpoints(config, directory, progress, loaded.journal, engines, loaded.tokenizer, seen=loaded.seen)
 
     def position() -> dict[str, Any]:
@@ -102,24 +101,19 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
         unaided=policy,
         scorer=scorer,
         measures=loaded.measures,
-        benchmarks=loaded.benchmarks or Benchmarks(config, template),
+        benchmarks=loaded.benchmarks,
         export=checkpoints.export,
-        check_rewards=parts.check_first_rewards,
-        max_characters=parts.max_characters,
         seen=loaded.seen,
     )
-    collector = parts.collector(
-        loaded.prompts, sampler, scorer, loaded.measures, engine, progress, check_rewards=parts.check_first_rewards
-    )
-    control = _step_control(parts.step_size, directory)
-    trainer = Trainer(directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints, control)
+    collector = Collector(loaded.prompts, sampler, scorer, loaded.measures, engine, progress)
+    trainer = Trainer(directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints)
     return {
         "config": config,
         "directory": directory,
         "progress": progress,
         "engines": engines,
         "template": template,
-        "phases": _phases(loaded, parts.phases, template),
+        "phases": _phases(loaded, template),
         "collector": collector,
         "measures": loaded.measures,
         "trainer": trainer,
@@ -130,21 +124,16 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
     }
 
 
-def _step_control(of_format: type[StepSize], directory: RunDirectory) -> type[StepSize]:
-    """A rate that a run of 1.4.0 has fitted to the model is only lowered."""
-    return StepSize if directory.learning_rate_reason else of_format
-
-
-def _policy(loaded: Loaded, template: ConversationTemplate, *, may_stream: bool) -> ModelSampler:
+def _policy(loaded: Loaded, template: ConversationTemplate) -> ModelSampler:
     """Build the sampler of the model in training."""
     config, engine = loaded.config, loaded.engines["policy"]
-    running = Running(loaded.backend, config.sampling.rollout_batch_size, may_stream=may_stream)
+    running = Running(loaded.backend, config.sampling.rollout_batch_size, may_stream=True)
     context = max_context_length(engine.module.config)
     model = LiveModel(running, lambda: engine.generating(by_layer=config.backend.reads_by_layer), context)
     return ModelSampler(template, model)
 
 
-def _phases(loaded: Loaded, kind: type[Phases], template: ConversationTemplate) -> Phases:
+def _phases(loaded: Loaded, template: ConversationTemplate) -> Phases:
     """Give each algorithm its final settings. Help and candidates belong to the first one."""
     plan, phases = loaded.algorithm, []
     for algorithm, config in parts_of(plan, loaded.config):
@@ -153,7 +142,7 @@ def _phases(loaded: Loaded, kind: type[Phases], template: ConversationTemplate) 
     phases[0].guide, phases[0].candidates = loaded.guide, loaded.candidates
     phases[0].second_try = _second_try(loaded, phases[0].config, template)
     rule = plan.config.algorithm.switch_rule if isinstance(plan, Switch) else None
-    return kind(phases, loaded.progress, rule)
+    return Phases(phases, loaded.progress, rule)
 
 
 def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTemplate) -> SecondTry | None:
@@ -164,13 +153,8 @@ def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTe
         if config.needs.pool and loaded.rewards.checkers:
             _announce(f"no second try, because {reason}")
         return None
-    parts = earlier.parts()
-    if not parts.tries_again(config.algorithm.algorithm):
-        return None
     room = max_context_length(loaded.engines["policy"].module.config) - config.sampling.output_max_length
-    second_try = parts.second_try(
-        config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room, parts.common
-    )
+    second_try = SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)
     reason = second_try.reason_against(loaded.rewards)
     _announce(f"no second try, because {reason}" if reason else second_try.announcement)
     return None if reason else second_try

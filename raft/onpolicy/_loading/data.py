@@ -12,9 +12,9 @@ from raft.core.origins import is_given
 from raft.core.resources import PREFIX, named
 from raft.data._seen import Digests, digests_of
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.earlier import selection_for
 from raft.data.loading import Dataset, listed, load_rows
 from raft.data.rows import Row
+from raft.data.split import spread
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow, encode_rows, refuse_unknown_ids
 from raft.engine.build import (
@@ -23,7 +23,6 @@ from raft.engine.build import (
 )
 from raft.engine.engine import Engine
 from raft.engine.replay import Replay
-from raft.environments.agent import Agent
 from raft.models.auto import check_fits_context
 from raft.models.loading import check_context_length
 from raft.onpolicy._loading.pass_rates import without_solved
@@ -34,7 +33,7 @@ from raft.onpolicy._loading.unseen import (
     only_unseen,
     seen_at_start,
     seen_beside_prompts,
-    with_earlier_split,
+    with_models_split,
 )
 from raft.onpolicy._settings.held_out_config import MAX_HELD_OUT
 from raft.onpolicy._settings.task_defaults import with_budget_defaults, with_data_defaults
@@ -46,25 +45,29 @@ from raft.runs.provenance import digest
 C = TypeVar("C", bound=OnPolicyConfig)
 
 
-def load_prompts(
-    config: OnPolicyConfig, template: ConversationTemplate, agent: Agent | None = None, data: Dataset | None = None
-) -> tuple[list[Prompt], list[Prompt]]:
-    """Encode training and held-out prompts, and print how many were dropped; ``data``: if it was read already."""
+def load_prompts(config: OnPolicyConfig, template: ConversationTemplate) -> tuple[list[Prompt], list[Prompt]]:
+    """Encode training and held-out prompts, and print how many were dropped."""
     at_start = seen_at_start(config)
-    if data is None:
-        config = with_earlier_split(config, {config.model.model_name_or_path: at_start})
-    task = Task.of(config, agent)
-    _, prompts, held_out, _ = settle_prompts(config, template, task, data or task.split({"prompt"}), at_start)
+    config = with_models_split(config, {config.model.model_name_or_path: at_start})
+    task = Task.of(config)
+    _, prompts, held_out, _ = settle_prompts(config, template, task, task.split({"prompt"}), at_start)
     return prompts, held_out
 
 
 def settle_prompts(
-    config: C, template: ConversationTemplate, task: Task, data: Dataset, at_start: Digests | None = None
+    config: C,
+    template: ConversationTemplate,
+    task: Task,
+    data: Dataset,
+    at_start: Digests | None = None,
+    *,
+    takes_first: bool = False,
 ) -> tuple[C, list[Prompt], list[Prompt], SeenInRun]:
     """Do what :func:`load_prompts` does. Also return the config with the data's defaults, and what the policy sees.
 
     Args:
         at_start: the digests of the initial model, if they were read already.
+        takes_first: see :func:`limited`.
     """
     at_start = seen_at_start(config) if at_start is None else at_start
     for rows in (data.rows, data.held_out):
@@ -90,7 +93,7 @@ def settle_prompts(
     seen_before, num_encoded = seen_beside_prompts(config, at_start), len(held_out_prompts)
     held_out_prompts = only_unseen(held_out_prompts, task, seen_before)
     num_held_out = len(held_out_prompts)
-    held_out_prompts = limited(held_out_prompts, config)
+    held_out_prompts = limited(held_out_prompts, config, takes_first=takes_first)
     seen = SeenInRun(seen_before, prompts, task.reading.template, config.run.seed)
     check_columns(config, prompts, held_out_prompts)
     task.warn_of_other_training(config.model.model_name_or_path, template.tokenizer, prompts)
@@ -136,12 +139,12 @@ def _describe_seen(before: Digests, task: Task, prompts: Sequence[Prompt], held_
         )
 
 
-def limited(prompts: Sequence[Prompt], config: OnPolicyConfig) -> list[Prompt]:
-    """Choose ``num_eval_prompts`` of the held-out prompts. Included ones are shuffled, so their first ones will do."""
+def limited(prompts: Sequence[Prompt], config: OnPolicyConfig, *, takes_first: bool = False) -> list[Prompt]:
+    """Choose ``num_eval_prompts`` from all over the held-out prompts, or the first ones. Included ones are shuffled."""
     count, path = config.held_out.num_eval_prompts, named(config.held_out.eval_dataset_path or "")
-    if path.startswith(PREFIX):
+    if takes_first or path.startswith(PREFIX):
         return [*prompts[:count]]
-    return selection_for(config.reading)(prompts, count)
+    return spread(prompts, count)
 
 
 def unused_prompts(config: OnPolicyConfig, num_prompts: int, num_held_out: int) -> Iterator[str]:

@@ -82,7 +82,7 @@ def load_sampler(
         if room:
             backend = with_vllm_memory(backend, room, engine.module, DTYPES[config.model.dtype])
         width = _width_with_examples(config, engine, num_guiding)
-        options: dict[str, Any] = {"width": width, "num_rows": config.sampling.rollout_batch_size}
+        options: dict[str, Any] = {"width": width}
         options["lora_rank"] = config.lora.lora_r if config.backend.vllm_adapter_only else 0
         options["with_logprobs"] = config.uses_ratios
         return final, load_backend(backend, config.model, tokenizer, **options)

@@ -16,7 +16,7 @@ from raft.onpolicy._settings.defaults import of_raft
 from raft.onpolicy._settings.held_out_config import HeldOutConfig
 from raft.onpolicy.config import AlignConfig, RaftConfig, SamplingConfig
 from raft.rewards.references import answer_column, checks_results, reference_columns, texts_of
-from raft.runs import formats
+from raft.runs import upgrade
 
 MAX_NAMED = 8
 OF_A_TASK = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration"})
@@ -40,7 +40,7 @@ def _settings_in(files: Sequence[str]) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     for path in files:
         try:
-            settings |= flattened(formats.upgraded(load_yaml(located(path, "--task"))))
+            settings |= flattened(upgrade.settings(load_yaml(located(path, "--task"))))
         except UserError as error:  # a run can continue without its task, if that does not change its rows
             warn_once(f"--task is ignored: {error}")
     return settings
@@ -94,7 +94,7 @@ def usable_settings(
 def _own_settings(
     config_class: type, settings: Mapping[str, Any], runs: Sequence[type], *, evaluates: bool = False
 ) -> Mapping[str, Any]:
-    settings, ours = formats.upgraded(settings), {name: group for group, name in flags_of(config_class)}
+    ours = {name: group for group, name in flags_of(config_class)}
     if flattened(settings).get("num_samples_per_prompt") is None:  # only a run takes none
         ours.pop("num_samples_per_prompt", None)
     if evaluates:  # the time, the stopping rule and the anchor in such a file are those of its own run
@@ -118,7 +118,7 @@ def implied_settings(
         own: the command's settings, from all files and flags.
         trains: whether the command trains on the answers.
     """
-    tasks = [flattened(formats.upgraded(file)) for file in files if is_task(config_class, file)]
+    tasks = [flattened(file) for file in files if is_task(config_class, file)]
     if not tasks:
         return {}
     values, ours = ChainMap({**own}, *reversed(tasks)), {name for _, name in flags_of(config_class)}

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
+from raft.core import distributed
 from raft.core._deciding import decided
 from raft.core.config import require
+from raft.core.errors import UserError
 from raft.core.terminal import note
 from raft.data._kept_split import as_in_run
 from raft.data.chat.templates import ConversationTemplate
@@ -16,20 +20,22 @@ from raft.data.tokens.encoding import TokenRow
 from raft.engine.export import adopt_template
 from raft.environments.agent import Agent, load_agent
 from raft.environments.config import ENVIRONMENT_REWARD
-from raft.onpolicy import earlier
+from raft.models._tool_form import keep_tags_of_run
 from raft.onpolicy._collecting.candidates import Candidates, load_candidates
 from raft.onpolicy._collecting.written import answered_first
 from raft.onpolicy._loading.data import settle_prompts
 from raft.onpolicy._loading.first_ids import with_first_ids
 from raft.onpolicy._loading.task import Task
-from raft.onpolicy._loading.unseen import SeenInRun, seen_at_start, unknown_training, with_earlier_split
+from raft.onpolicy._loading.unseen import SeenInRun, seen_at_start, unknown_training, with_models_split
 from raft.onpolicy._measuring.skills import Benchmarks
 from raft.onpolicy._settings.free_text import reason_to_move_far
+from raft.onpolicy._settings.refusals import check_discarding
 from raft.onpolicy._settings.rejection_config import GuidanceConfig
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.rewards.candidate import with_all_columns
 from raft.rewards.functions.registered import source_code
 from raft.rollout.prompts import Guide, Prompt
+from raft.rollout.samples import read_samples
 from raft.runs.provenance import digest, digest_of_code
 from raft.runs.run_directory import RunDirectory
 
@@ -94,17 +100,21 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     The task has no replayed rows yet, because their length depends on the limit on responses.
     """
     agent = load_run_agent(config)
-    earlier.parts().check_discarding(config, agent)
+    check_discarding(config, agent)
     at_start = seen_at_start(config)
-    config = with_earlier_split(config, {config.model.model_name_or_path: at_start})
+    config = with_models_split(config, {config.model.model_name_or_path: at_start})
     task = Task.of(config, agent)
     data = as_in_run(task.split({"prompt"}), directory)
-    config, prompts, held_out, seen = settle_prompts(config, template, task, data, at_start)
+    has_tools = bool(config.acting.tools or config.acting.environment)
+    keep_tags_of_run(template.tokenizer, directory, data.rows, has_tools=has_tools)
+    takes_first = directory.kept.split == "end"
+    config, prompts, held_out, seen = settle_prompts(config, template, task, data, at_start, takes_first=takes_first)
     if not directory.resumes:
         config = decided(config, reason_to_move_far=partial(reason_to_move_far, config, prompts))
     prompts = with_first_ids(prompts, "dataset_path", task.dataset_path, directory)
     flag = "eval_dataset_path" if task.eval_dataset_path else "dataset_path"
     held_out = with_first_ids(held_out, flag, task.eval_dataset_path or task.dataset_path, directory)
+    directory.has_other_prompts = directory.resumes and distributed.is_main() and _are_other(held_out, directory.path)
     seen.unknown = unknown_training("the initial model", at_start, task)
     if seen.unknown:
         note(seen.unknown)
@@ -113,10 +123,23 @@ def settle_task(config: C, template: ConversationTemplate, directory: RunDirecto
     benchmarks = Benchmarks(config, template)
     adopt_template(template, (prompt.messages for prompt in prompts), directory)
     guide, num_guiding = load_guide(config, prompts, template)
-    candidates = load_candidates(config, prompts, template, agent, held_out)
+    candidates = load_candidates(config, prompts, template, agent, held_out, directory.kept.sampler_names)
     prompts = answered_first(prompts, (source.sampler for source in candidates), config.run.seed)
     inputs = _Inputs(agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guiding, candidates, (), seen)
     return config, inputs
+
+
+def _are_other(held_out: Sequence[Prompt], run: Path) -> bool:
+    """Whether a run's first evaluation had other questions under these IDs. A column may have joined or left one."""
+    before: dict[object, str] = {}
+    with suppress(UserError, OSError):  # it may have stopped before that evaluation
+        before = {one.prompt.prompt_id: _question(one.prompt) for one in read_samples(run / "held_out/0000.jsonl")}
+    pairs = [(_question(prompt), before[prompt.prompt_id]) for prompt in held_out if prompt.prompt_id in before]
+    return bool(before) and not (pairs and all(now in then or then in now for now, then in pairs))
+
+
+def _question(prompt: Prompt) -> str:
+    return next((message["content"] for message in prompt.messages if message["role"] == "user"), "")
 
 
 def load_run_agent(config: OnPolicyConfig) -> Agent | None:

@@ -13,8 +13,7 @@ from raft.core._rank_0 import from_rank_0
 from raft.core.origins import Given, with_origins
 from raft.core.terminal import note
 from raft.data import _seen
-from raft.data._seen import EARLIER_RELEASE, UNRECORDED, Digests
-from raft.data.earlier import _holds_out_only_unseen
+from raft.data._seen import FIVE_PERCENT, UNRECORDED, Digests
 from raft.data.loading import load_rows
 from raft.data.prompt_template import PromptTemplate
 from raft.functional.statistics import MIN_PAIRS
@@ -26,7 +25,7 @@ from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.rollout.prompts import Prompt, draw_prompts
 
 C = TypeVar("C", bound=OnPolicyConfig)
-_EARLIER_PERCENTAGE = 5.0  # every larger percentage includes these rows
+_LEAST_PERCENTAGE = 5.0  # every larger percentage includes these rows
 
 
 def seen_by_model(name: str) -> Digests:
@@ -44,7 +43,7 @@ def seen_at_start(config: OnPolicyConfig) -> Digests:
     def read() -> Digests:
         path = model_in(config.model.model_name_or_path)
         of_base = _seen.seen_by(_base_of(path))
-        return _seen.union(_seen.seen_by(path), of_base[np.isin(of_base, (UNRECORDED, EARLIER_RELEASE))])
+        return _seen.union(_seen.seen_by(path), of_base[np.isin(of_base, (UNRECORDED, FIVE_PERCENT))])
 
     return from_rank_0(read)
 
@@ -55,16 +54,16 @@ def _base_of(path: str) -> str | None:
     return (local_base(Path(path), name) or name) if name and isinstance(name, str) else None
 
 
-def with_earlier_split(config: C, seen: Mapping[str, Digests]) -> C:
-    """Keep the default split of earlier releases for their models, which have trained on the rest of today's."""
-    name = next((name for name, digests in seen.items() if EARLIER_RELEASE in digests), None)
+def with_models_split(config: C, seen: Mapping[str, Digests]) -> C:
+    """Keep the default split of a model that held out only 5%, and so has trained on the rest of a larger one."""
+    name = next((name for name, digests in seen.items() if FIVE_PERCENT in digests), None)
     if name is None or config.held_out.eval_dataset_path or not config.held_out.is_split_open:
         return config
     note(
-        f"holding out {_EARLIER_PERCENTAGE:g}%, the default before 1.0.0, because {name} stems from such a release. "
+        f"holding out {_LEAST_PERCENTAGE:g}%, because {name} may have trained on the other rows. "
         "If this data is new to it, you can raise --validation_split_percentage"
     )
-    split = Given({"validation_split_percentage": _EARLIER_PERCENTAGE}, "inherited")  # fixed, but not a choice
+    split = Given({"validation_split_percentage": _LEAST_PERCENTAGE}, "inherited")  # fixed, but not a choice
     return replace(config, held_out=with_origins(config.held_out, split))
 
 
@@ -110,7 +109,7 @@ def num_seen(prompts: Sequence[Prompt], task: Task, seen: Digests) -> int:
 
 def only_unseen(prompts: Sequence[Prompt], task: Task, seen: Digests) -> list[Prompt]:
     """Remove the seen prompts from the held-out ones, unless the user has named these rows, or too few would remain."""
-    if task.eval_dataset_path or not _holds_out_only_unseen(task.reading):
+    if task.eval_dataset_path:
         return [*prompts]
     unseen = [prompt for prompt, is_seen in zip(prompts, _were_seen(prompts, task, seen), strict=True) if not is_seen]
     return unseen if len(unseen) >= MIN_PAIRS else [*prompts]

@@ -29,7 +29,6 @@ from raft.onpolicy._collecting.correctness import _least_reward, pass_at
 from raft.onpolicy._collecting.scoring import Scorer, assign_rewards
 from raft.onpolicy._loading.unseen import SeenInRun
 from raft.onpolicy._measuring.metrics import (
-    MAX_CHARACTERS,
     episode_metrics,
     held_out_metrics,
     held_out_text,
@@ -103,7 +102,6 @@ class Evaluation:
             responses ranks each sample against its rival.
         model: returns a context manager that yields the torch model, for the tasks of lm-eval. It is None if the
             sampler has no local model.
-        max_characters: of the responses whose diversity is measured.
         stored_in: a run that started from this model, and may have its responses.
     """
 
@@ -116,7 +114,6 @@ class Evaluation:
     benchmarks: Benchmarks | None = None
     rivals: Callable[[Sequence[Sample]], Sequence[Sample]] = lambda samples: ()
     model: Callable[[], AbstractContextManager[Any]] | None = None
-    max_characters: float = MAX_CHARACTERS
     stored_in: StoredResponses | None = None
 
     @property
@@ -157,7 +154,7 @@ class Evaluation:
     def metrics(self, samples: Sequence[Sample]) -> dict[str, Any]:
         """Compute the metrics of scored held-out samples. Also measure pass@k and the benchmarks, which sample more."""
         return {
-            **held_out_metrics(samples, self.max_characters),
+            **held_out_metrics(samples),
             **source_metrics(samples, "held_out_"),
             **episode_metrics(samples, "held_out/"),
             **self._pass_at_k(),
@@ -276,8 +273,6 @@ class Evaluator:
         sampler, unaided: the policy with and without its tools or environment, as in :class:`Evaluation`.
         export: saves the policy to a folder of the run directory, given the folder's name.
         first_samples: the held-out responses from before training, if a judge compares new responses with them.
-        check_rewards: refuses a run whose first rewards give no signal.
-        max_characters: as in :class:`Evaluation`.
         on_recorded: called on rank 0 with the iteration, once the files of its evaluation are written.
         num_seen: the held-out prompts that the policy has met in training; ``seen`` updates it at each evaluation.
         why_worse: called on rank 0 with the iteration, samples and metrics of each evaluation. A reason that it
@@ -296,8 +291,6 @@ class Evaluator:
     benchmarks: Benchmarks
     export: Callable[[str], None]
     first_samples: Sequence[Sample] = ()
-    check_rewards: Callable[[OnPolicyConfig, Sequence[Sample]], None] = check_first_rewards
-    max_characters: float = MAX_CHARACTERS
     on_recorded: Callable[[int], None] | None = None
     num_seen: int = 0
     seen: SeenInRun | None = None
@@ -316,7 +309,6 @@ class Evaluator:
             benchmarks=self.benchmarks,
             rivals=self._rivals,
             model=self.engine.generating,
-            max_characters=self.max_characters,
         )
 
     def evaluate(self) -> dict[str, Any]:
@@ -333,7 +325,7 @@ class Evaluator:
                 self._check_tools(samples)
             evaluation.score(samples, with_judges=True)
             if progress.at_the_start:
-                self.check_rewards(self.config, samples)
+                check_first_rewards(self.config, samples)
             metrics = evaluation.metrics(samples)
             metrics["held_out/weights_changed_share"] = self.engine.changed_fraction()
             with progress.timed("evaluation"), self.engine.generating(by_layer=True) as policy:

@@ -14,7 +14,8 @@ from raft.functional import ranking
 from raft.functional.diversity import diversity_report
 from raft.functional.statistics import describe_interval, describe_number
 from raft.functional.subsets import random_subset
-from raft.rewards.rewards import Rewards, count_failures
+from raft.rewards.rewards import Rewards
+from raft.rewards.scored import count_failures
 from raft.rollout._aborted import count_causes
 from raft.rollout._evidence import accuracy_interval, reward_interval
 from raft.rollout.samples import POLICY, Sample, first_tries
@@ -119,12 +120,8 @@ def _all_rewards(samples: Sequence[Sample]) -> list[float]:
     return [math.nan if sample.known_reward is None else sample.known_reward for sample in samples]
 
 
-def held_out_metrics(samples: Sequence[Sample], max_characters: float = MAX_CHARACTERS) -> dict[str, Any]:
-    """Metrics of held-out responses, with 95% intervals of the mean reward and of the accuracy.
-
-    Args:
-        max_characters: of the responses whose diversity is measured.
-    """
+def held_out_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
+    """Metrics of held-out responses, with 95% intervals of the mean reward and of the accuracy."""
     rewards = [sample.reward for sample in samples if sample.reward is not None]
     interval = accuracy_interval(samples)
     return {
@@ -134,7 +131,7 @@ def held_out_metrics(samples: Sequence[Sample], max_characters: float = MAX_CHAR
         **_accuracy("held_out/", samples),
         **({"held_out/accuracy_ci95": interval} if interval else {}),
         **_response_metrics("held_out/", samples),
-        **_diversity_metrics("held_out/", samples, max_characters),
+        **_diversity_metrics("held_out/", samples, MAX_CHARACTERS),
     }
 
 

@@ -11,7 +11,6 @@ from typing import Any
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.earlier import _perplexity_follows_task
 from raft.data.files.locations import HELD_OUT
 from raft.data.loading import load_rows
 from raft.data.rows import Row
@@ -144,8 +143,6 @@ def load_reference_texts(
         ).rows
     else:
         task = Task.of(config)
-        if not _perplexity_follows_task(task.reading):
-            task = replace(task, sources=())
         with redirect_stderr(StringIO()):  # loading the prompts has printed the notes
             rows = task.held_out({"conversation", "preference", "prompt"}, held_out)
     rows = list(_with_response(rows))[: measuring.perplexity_num_texts]

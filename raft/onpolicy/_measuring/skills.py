@@ -27,7 +27,6 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.onpolicy.config import OnPolicyConfig
-from raft.rewards import earlier
 from raft.rewards.answers.rules import FinalAnswer
 from raft.rewards.batches import RuleSource
 from raft.rewards.builtin_rules import load_rule
@@ -60,9 +59,8 @@ def checker_for(name: str, questions: Sequence[Row], config: OnPolicyConfig) -> 
     if rule is None:
         for row in questions:
             require("answer" in row.extra, f'{FLAG}: {row.source} has no column "answer".')
-        rule = earlier.translated_benchmark_rule(FinalAnswer())
+        rule = FinalAnswer()
     source = RuleSource(rule)
-    earlier.translate_source(source)
     named = NamedSource(name, source, flag=f"{FLAG} {name}", correct_score=source.declared.correct_score or 0.0)
     Rewards([named]).check_prompts(questions)
     # Without math-verify, the expressions that get no verdict are those that are not written as the answer is.

@@ -189,7 +189,7 @@ class Checkpoints:
         progress.restore(state, self.config.stopping)
         # Inside an iteration, the weights that sampled its responses are gone, so the journal must have every result.
         is_within_iteration = progress.steps_taken > 0
-        self.journal.complete = is_within_iteration
+        self.journal.complete = is_within_iteration and state.get("needs_journal", True)
         if distributed.is_main():
             self.directory.forget_after(progress.iteration)
             restore_best(self.directory.path, progress.best_iteration)

@@ -35,7 +35,7 @@ class Progress:
     asked: int = 0  # the last iteration for which on_iteration was called
     best_iteration: int = 0
     best_rewards: list[float | None] = field(default_factory=list)  # per prompt, of the best policy
-    best_prompts: list[str] = field(default_factory=list)  # their digests; formats 1 and 2 lack them
+    best_prompts: list[str] = field(default_factory=list)  # their digests
     evaluations: list[HeldOutResult] = field(default_factory=list)
     training_reward: float | None = None  # of the last iteration's samples
     stopped: dict[str, str] | None = None  # rule and reason of an early stop
@@ -68,8 +68,6 @@ class Progress:
         A run that its callback stopped stays stopped.
         """
         known = {key: state[key] for key in vars(self) if key in state}
-        # Older checkpoints lack these:
-        known = {"seconds_told": known.get("seconds", {}), "asked": known.get("iteration", 0)} | known
         self.__dict__.update(known | {"evaluations": read_history(known.get("evaluations", []))})
         by_rule = decide(config, self.evaluations, self.excluded).stopped if self.evaluations else None
         self.stopped = self.stopped_by_callback or by_rule
@@ -89,9 +87,9 @@ class Progress:
             why_worse: the reason why this policy is worse than the initial one, which keeps it out of ``best/``.
         """
         rewards, training_reward = [sample.reward for sample in samples], self.training_reward
-        started = [digest([sample.prompt.messages]) for sample in samples]  # as format 3 recorded them
-        prompts, of_best = [digest([prompt.messages]) for prompt in asked] or started, self.best_rewards
-        if self.best_prompts not in ([], prompts, started):  # --changed_inputs accept
+        prompts = [digest([prompt.messages]) for prompt in asked or (sample.prompt for sample in samples)]
+        of_best = self.best_rewards
+        if self.best_prompts not in ([], prompts):  # --changed_inputs accept
             of_best = [*map(dict(zip(self.best_prompts, of_best, strict=True)).get, prompts)]
         rows = zip(map(unit_of, samples), rewards, of_best, strict=False)
         changes = _by_unit((unit, now - best) for unit, now, best in rows if now is not None and best is not None)

@@ -29,7 +29,6 @@ class AlgorithmConfig:
         "clipped. reinforce, reinforce-rej, rloo, grpo, dr-grpo: policy gradient on all responses. online-dpo: DPO on "
         "the best and the worst response to each prompt. FIRST,SECOND: see --switch_when (docs/variants.md).",
         metavar="NAME",
-        legacy_value="raft",
     )
     updates_per_iteration: int | None = argument(
         None, "Optimizer steps per pass over an iteration's samples. Default: 4."
@@ -146,13 +145,11 @@ def check_unchanged(flags: Any, algorithm: str, *, expected: str, but: tuple[str
 class RoundsConfig:
     """Sampling rounds"""
 
-    sampling_strategy: Literal["auto", "fixed", "until_correct", "dynamic", "adaptive"] = argument(
+    sampling_strategy: Literal["fixed", "until_correct", "dynamic", "adaptive"] = argument(
         "fixed",
         "fixed: k responses to each prompt. until_correct: up to k, and no more once a checker accepts one. dynamic: "
         "drop prompts whose responses all have the same reward, and sample others in their place. adaptive: sample k "
-        "more responses to a prompt until one is above target_quantile. auto: the same as fixed.",
-        resolved_at_start=True,  # a run from before this flag continues with its legacy value
-        legacy_value="fixed",
+        "more responses to a prompt until one is above target_quantile.",
     )
     max_samples_per_prompt: int | None = argument(
         None,
@@ -176,7 +173,7 @@ class RoundsConfig:
         require(0 <= quantile < 1, f"--target_quantile: got {quantile}, expected a number in [0, 1).")
         strategy, budget = self.sampling_strategy, self.max_samples_per_prompt
         require(
-            strategy not in ("auto", "fixed") or budget is None,
+            strategy != "fixed" or budget is None,
             f"--max_samples_per_prompt: got {budget}, expected --sampling_strategy dynamic, adaptive or until_correct "
             "with it.",
         )
@@ -207,7 +204,6 @@ class ReplayConfig:
         "add: policy loss + replay_coef * their loss. convex: (1 - replay_coef) * policy loss + replay_coef * their "
         "loss, as in ColossalAI.",
         aliases=("ptx_mix",),
-        legacy_value="add",
     )
 
     def __post_init__(self) -> None:

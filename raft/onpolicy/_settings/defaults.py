@@ -125,7 +125,7 @@ def _evaluates_too_often(flags: Flags) -> bool:
     """An evaluation that decides when to stop, or what to keep, is never too often."""
     decides = flags["early_stopping"] != "none" or any(flags[name] is not None for name in _LIMITS_OF_BEST)
     is_too_often = _every(flags, _CHECKED_PER_HELD_OUT) > flags["eval_every_n_iterations"]
-    return is_too_often and not decides and flags.facts["may_space"]
+    return is_too_often and not decides
 
 
 def _tuned_flags(flags: Flags) -> list[str]:
@@ -187,7 +187,7 @@ MANY = Derived(
     "many held-out prompts, without --early_stopping or a limit for best/",
     "",
     _evaluates_too_often,
-    "held_out_share may_space",
+    "held_out_share",
 )
 LABELS = Derived(  # the task's reward says whether only the data's own response is right
     "a task of labels or JSON objects",

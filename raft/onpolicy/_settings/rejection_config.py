@@ -75,8 +75,7 @@ class PoolConfig:
         "auto",
         "With a checker, sample a prompt without a correct response again, after the run's own solutions to similar "
         "prompts. auto: where that pays, and never with a paid reward. true: for every such prompt.",
-        resolved_at_start=True,  # a run from before this flag continues with its legacy value
-        legacy_value="false",
+        resolved_at_start=True,
     )
 
     def __post_init__(self) -> None:

@@ -35,7 +35,7 @@ class StepSizeConfig:
 def overruled_in_files(given: Mapping[str, Any]) -> set[str]:
     """Name the settings of a file that give way to another rate, algorithm or kind of training.
 
-    This also serves the config.yaml of version 1.0.0, which does not say that its target and its rate were defaults.
+    A run's config.yaml without ``origins`` does not say whether its target and its rate were defaults.
     """
     if origin_of(given, "target_step") != "file":
         return set()

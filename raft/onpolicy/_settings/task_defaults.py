@@ -29,7 +29,6 @@ from raft.models.lora import load_merged_config
 from raft.onpolicy._loading.sampler_setup import _samples_by_layer_now
 from raft.onpolicy._loading.task import Task
 from raft.onpolicy.config import OnPolicyConfig
-from raft.onpolicy.earlier import _spaces_evaluations
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.length_limits import _is_chosen, response_limit
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
@@ -60,7 +59,6 @@ def with_budget_defaults(config: C, num_prompts: int, num_held_out: int) -> C:
         config,
         iterations_per_pass=math.ceil(num_prompts / raft.num_prompts),
         held_out_share=Fraction(num_held_out, raft.num_prompts * raft.samples_per_prompt),
-        may_space=_spaces_evaluations(),
     )
 
 

@@ -18,15 +18,12 @@ from __future__ import annotations
 
 import math
 
-from raft.core._deciding import is_searched
-from raft.core.origins import given_settings
 from raft.onpolicy._settings.defaults import TARGET_STEP
 from raft.onpolicy._settings.rate_rule import rate_scale
 from raft.onpolicy._settings.step_size_config import highest_rate
 from raft.onpolicy._training.step_size import StepSize
 from raft.onpolicy._training.step_state import LEAST_JUSTIFIED, MOST_EXTRAPOLATION, TEACHER_PER_TOKEN, sum_of_squares
 from raft.onpolicy.config import AlignConfig
-from raft.rewards.references import has_only_checkers
 
 _HIGHEST_WITH_ANCHOR = 2e-5  # the noise of larger steps makes the wording alike, well within the anchor's budget
 _RANGE = 4.0  # the largest acceptable step, divided by the smallest
@@ -37,27 +34,9 @@ _MOST_GROWTH = 10.0  # of the rate, by one measurement
 _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding differ, on 128 tokens of real models
 
 
-def searches_its_rate(config: AlignConfig) -> bool:
-    """Whether a run's rate is neither fixed, nor one that a run of 1.4.0 has fitted to the size of the weights."""
-    if config.step.target_step <= 0:
-        return False
-    return not (has_earlier_default(config) and had_rule(config))
-
-
-def has_earlier_default(config: AlignConfig) -> bool:
-    """Whether a run keeps the default rate of a run of 1.4.0 or earlier. Later runs mark theirs as searched."""
-    given = given_settings(config)
-    return given.is_inherited("learning_rate") and not is_searched(given)
-
-
-def had_rule(config: AlignConfig) -> bool:
-    """Whether 1.4.0 would have fitted the rate of such a run to the weights, and then only lowered it."""
-    return config.step.target_step > 0 and config.lora.use_lora and has_only_checkers(vars(config.reward))
-
-
 def highest_with_anchor(config: AlignConfig) -> float:
     """Return the highest rate of an anchored run of all weights; infinity for any other run."""
-    if config.lora.use_lora or not config.is_anchored or has_earlier_default(config):
+    if config.lora.use_lora or not config.is_anchored:
         return math.inf
     return max(config.training.learning_rate, _HIGHEST_WITH_ANCHOR * config.step.target_step / TARGET_STEP)
 
@@ -67,8 +46,6 @@ class RateSearch(StepSize):
 
     While the search lasts, the rate can rise above its first value. Afterwards it stays below a ceiling.
     """
-
-    _is_limited_by_anchor = True
 
     def _after_iteration(self, moved: float | None) -> None:
         self._correct_rate(moved)
@@ -195,4 +172,4 @@ class RateSearch(StepSize):
     def _highest_rate(self) -> float:
         lora, first_rate = self._config.lora, self._config.training.learning_rate
         highest = highest_rate(first_rate, use_lora=lora.use_lora, scale=rate_scale(vars(lora)))
-        return min(highest, highest_with_anchor(self._config)) if self._is_limited_by_anchor else highest
+        return min(highest, highest_with_anchor(self._config))

@@ -32,6 +32,7 @@ class Schedule:
 
     Attributes:
         length: of the schedule, in planned steps.
+        fits: whether each iteration gets a fixed share of the schedule, because its number of steps is unknown.
         last_iteration: the schedule ends with it. ``--max_minutes`` can lower it during the run.
     """
 
@@ -39,13 +40,9 @@ class Schedule:
         self.config, self.plan, self.engines, policy = config, plan, engines, engines["policy"]
         self.length, self.limit = policy.total_steps, config.training.max_steps
         self.last_iteration = config.raft.num_raft_iteration
-        self.fits = self.follows_iterations()
+        self.fits = has_unknown_steps(config) and all(needs.trains_once for needs in config.needs_of_phases)
         if self.fits:  # only --max_steps ends a run before its last iteration
             policy.total_steps = sys.maxsize if self.limit < 0 else self.limit
-
-    def follows_iterations(self) -> bool:
-        """Whether each iteration gets a fixed share of the schedule, because its number of steps is unknown."""
-        return has_unknown_steps(self.config) and all(needs.trains_once for needs in self.config.needs_of_phases)
 
     def position(self, iteration: int, step: int, num_steps: int) -> float:
         """Return the place of an iteration's step, counted from 0, of ``num_steps``."""

@@ -1,15 +1,15 @@
-"""Measure how far an iteration of RAFT moves the policy, and lower a learning rate that is too high.
+"""Measure how far an iteration of RAFT moves the policy.
 
 A run records the policy's predictions on a few rows before an iteration's training, and compares them afterwards. If
 the KL between them exceeds ``--target_step`` times what the selection justifies, the rate falls.
 
-The subclass in ``rate_search`` also raises the rate, and new runs use it. This class alone serves runs of 1.4.0 that
-began at a rate for the size of their weights.
+The subclass in ``rate_search`` decides how the rate changes.
 """
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
@@ -59,7 +59,7 @@ class Evidence:
         return self.own_tokens + self.other_tokens
 
 
-class StepSize:
+class StepSize(ABC):
     """The control of one iteration's training. All ranks must call its methods together.
 
     Args:
@@ -133,17 +133,13 @@ class StepSize:
 
     # ------------------------------------------------------------ the decisions
 
+    @abstractmethod
     def _after_iteration(self, moved: float | None) -> None:
-        self._correct_rate(moved)
+        """Decide the next iteration's peak by the KL of this one, if it was measured."""
 
+    @abstractmethod
     def _correct_rate(self, moved: float | None) -> None:
-        """Lower the peak if the steps so far have gone too far. The KL is taken to grow with the rate's square."""
-        if moved is None or self._is_hidden(moved):
-            return
-        if self._is_warming_up:  # the steps at the peak will go further
-            moved = self._without_schedule(moved)
-        if moved > self._largest:
-            self._lower_peak(moved)
+        """Change the peak by the KL of the steps so far."""
 
     def _without_schedule(self, moved: float) -> float:
         """Return the KL that the steps so far would have reached at the peak of the schedule."""

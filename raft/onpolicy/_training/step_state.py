@@ -21,7 +21,6 @@ class StepState:
         peak: the learning rate before the schedule lowers it; None until a measurement has set it.
         ceiling: the highest peak that a search may still set; None while it looks for a large enough step.
         rounding_kl: per token, from bf16.
-        sampling_kl: per token, from the sampling parameters. Only runs of format 6 have it.
         num_warming_up, num_hidden: iterations that do not count for the search, because they were part of a warm-up,
             or because rounding hid their steps.
         record: the predictions before this iteration's first step, if it is measured.
@@ -30,7 +29,6 @@ class StepState:
 
     peak: float | None = None
     ceiling: float | None = None
-    sampling_kl: float = 0.0
     rounding_kl: float | None = None
     has_warned: bool = False
     num_iterations: int = 0

@@ -120,7 +120,7 @@ def decide(
 
 
 def read_history(rows: Sequence[Sequence[Any]]) -> list[HeldOutResult]:
-    """Read evaluations from a checkpoint, where NaN is null; older checkpoints have fewer fields."""
+    """Read evaluations from a checkpoint, where NaN is null."""
     history = []
     for row in rows:
         values = dict(zip(HeldOutResult._fields, row, strict=False))

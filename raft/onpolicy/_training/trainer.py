@@ -22,8 +22,9 @@ from raft.engine.sums import LossFn, Sums
 from raft.onpolicy._records.checkpoints import Checkpoints
 from raft.onpolicy._records.progress import Progress
 from raft.onpolicy._records.reporter import say, with_group
+from raft.onpolicy._training.rate_search import RateSearch
 from raft.onpolicy._training.schedule import Schedule
-from raft.onpolicy._training.step_size import Evidence, StepSize
+from raft.onpolicy._training.step_size import Evidence
 from raft.onpolicy.config import AlignConfig, OnPolicyConfig
 from raft.runs.run_directory import RunDirectory
 
@@ -36,7 +37,6 @@ class Trainer:
         batching: turns token rows into batches, unless an algorithm passes a batching for another kind of row.
         replay: supervised rows to mix into each step, or None.
         schedule: sets the learning rate of each step.
-        control: measures the steps of an iteration, and adapts the schedule's peak.
     """
 
     directory: RunDirectory
@@ -46,7 +46,6 @@ class Trainer:
     replay: Replay | None
     schedule: Schedule
     checkpoints: Checkpoints
-    control: type[StepSize] = StepSize
 
     def train(
         self,
@@ -101,7 +100,7 @@ class Trainer:
         if isinstance(config, AlignConfig) and config.step.target_step and not evidence:
             evidence = _assumed_evidence(config, rows)
         if evidence and isinstance(config, AlignConfig):
-            step_size = self.control(config, policy, self.batching, progress, rows, evidence, num_steps)
+            step_size = RateSearch(config, policy, self.batching, progress, rows, evidence, num_steps)
             step_size.start()
 
         def set_next_learning_rate() -> None:

@@ -254,8 +254,6 @@ def _repeated_phrases(measured: Measured, *, has_lost_variety: bool) -> Cost | N
 
 def _loops(measured: Measured) -> Cost | None:
     """Find a collapse onto a symbol or a word. It needs its own count, as it may replace other repetition."""
-    if not measured.counts_loops:
-        return None
     stuck = Measure("stuck", "stuck", **change_by(is_stuck, measured.pairs))
     if not stuck.rose or stuck.difference < _MORE_REPEATING:
         return None

@@ -35,7 +35,6 @@ class Measured:
     group_by: str | None = None
     metrics: tuple[Mapping[str, Any], Mapping[str, Any]] = ({}, {})
     alarms: Alarms = ()
-    counts_loops: bool = True
 
     @cached_property
     def main(self) -> Measure:
@@ -116,7 +115,7 @@ class Measured:
 
     @cached_property
     def _raters(self) -> list[Source]:
-        return [source for source in self.open_ended_rewards if source.is_learned(self.samples)]
+        return [source for source in self.open_ended_rewards if source.learned]
 
     @property
     def has_checker(self) -> bool:
@@ -126,7 +125,7 @@ class Measured:
     @cached_property
     def has_learned_reward(self) -> bool:
         """Whether a model gives scores, even if only as a checker."""
-        return any(source.is_learned(self.samples) for source in self.rewards)
+        return any(source.learned for source in self.rewards)
 
     @property
     def is_rated(self) -> bool:

@@ -193,7 +193,7 @@ def _scores(pairs: Sequence[Pair], sources: Sources, groups: Mapping[str, Sequen
             label, words = f"{label} (lower is better)", LOWER
         overall, *others = by_group(key, label, score, words, is_fraction=source.counts_correct)
         yield overall
-        if source.is_learned(samples):
+        if source.learned:
             yield _at_equal_length(overall, pairs, score)
         yield from others
 

@@ -208,7 +208,7 @@ class OfflineRun:
         return self.evaluations[step].get("kl", math.inf) < FAR_PER_TOKEN
 
     def _had_clearly_lowest_loss(self, step: int) -> bool:
-        """Go by the means: 5 to 9 prompts are too few for an interval, and a checkpoint of format 9 has no rows."""
+        """Go by the means: 5 to 9 prompts are too few for an interval, and a checkpoint may lack the rows."""
         losses = self._losses
         if not losses.keys() >= {0, step, self._last}:
             return False

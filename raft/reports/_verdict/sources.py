@@ -11,7 +11,6 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.onpolicy._settings.anchoring import KL_BUDGET
 from raft.onpolicy._settings.teachers import teacher_in
-from raft.reports._earlier import was_learned
 from raft.reports.metrics_log import number
 from raft.rewards._learned import CHECKER, learned_sources
 from raft.rewards.builtin_rules import RULES, RuleRow
@@ -31,7 +30,7 @@ class Source:
         lower_is_better: true for a negative weight, and for a rule as a judge, whose score counts violations.
         is_checker: whether its flag shows that it tells right from wrong, as a judge that says yes or no does.
         has_references: whether it is a rule that compares each response with its prompt's reference answer.
-        learned: what its kind says; None if only its scores can tell.
+        learned: whether a model gives its scores.
         may_declare: whether it is a function or a server whose flag does not say if it is learned.
     """
 
@@ -41,7 +40,7 @@ class Source:
     lower_is_better: bool = False
     is_checker: bool = False
     has_references: bool = False
-    learned: bool | None = False
+    learned: bool = False
     may_declare: bool = False
 
     def score(self, sample: Sample) -> float | None:
@@ -58,10 +57,6 @@ class Source:
         """Whether the mean of :meth:`score` is an accuracy."""
         is_checking_rule = self.kind == "rule" and self.is_checker
         return self.is_judge and is_checking_rule
-
-    def is_learned(self, samples: Sequence[Sample]) -> bool:
-        """Whether a model gives its scores."""
-        return self.is_open_ended(samples) if self.learned is None else self.learned
 
     def is_open_ended(self, samples: Sequence[Sample]) -> bool:
         """Whether it rates how good a text is, so that the task has no single right form.
@@ -92,7 +87,7 @@ class Sources:
 
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> Sources:
-        """Read them from ``settings_and_sources`` of a run of any release."""
+        """Read them from ``settings_and_sources`` of a run."""
         weights = chain(_listed(settings.get("reward_weights"), (int, float)), repeat(1))
         rewards = {"reward_model": Source("reward_model", "model", learned=True)}
         for spec, weight in zip(_specs(settings.get("reward")), weights, strict=False):
@@ -130,7 +125,7 @@ def _described(spec: RewardSpec, flag: str, settings: Mapping[str, Any]) -> Sour
     record = settings.get("learned")
     roles = record.get(flag) if isinstance(record, dict) else None
     if not isinstance(roles, dict):
-        return replace(source, learned=was_learned(spec.kind))
+        return replace(source, learned=spec.kind in ("model", "llm"))
     if role := roles.get(spec.name):
         return replace(source, learned=True, is_checker=source.is_checker or role == CHECKER)
     return replace(source, may_declare=spec.kind in ("function", "remote") and "learned" not in spec.options)

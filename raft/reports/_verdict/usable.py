@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from raft.functional._outcome import WORSE
-from raft.reports._earlier import loops_bar_best
 from raft.reports._verdict.balance import Balance
 from raft.reports._verdict.sources import Sources
 from raft.reports.changes import paired
@@ -22,7 +21,7 @@ class WhyWorse:
     """Compares each evaluation of a run with its first, without the held-out judges, which never influence a run."""
 
     def __init__(self, run: Path) -> None:
-        self._run, self._counts_loops = run, loops_bar_best()
+        self._run = run
         self._first: tuple[list[Sample], Mapping[str, Any]] | None = None
 
     def __call__(self, iteration: int, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> str | None:
@@ -38,7 +37,7 @@ class WhyWorse:
         initial, initial_metrics = self._first
         pairs = paired(*([replace(sample, judges={}) for sample in side] for side in (initial, stored)))
         sources = Sources.of(settings_and_sources(self._run))
-        balance = Balance(pairs, sources, metrics=(initial_metrics, metrics), counts_loops=self._counts_loops)
+        balance = Balance(pairs, sources, metrics=(initial_metrics, metrics))
         if balance.outcome != WORSE:
             return None
         return f"it is worse than the initial model. {balance.finding}".rstrip(". ")

@@ -1,7 +1,7 @@
 """The index of a large file of samples, with which the page reads only the rows that it shows.
 
 A run indexes each file once, so the time for its page does not depend on the number and length of its samples. A file
-without a matching index, as in a run of an earlier release, is read in full.
+without a matching index is read in full.
 """
 
 from __future__ import annotations

@@ -149,11 +149,6 @@ def distinct_names(paths: Sequence[str | Path]) -> list[str]:
     return [f"{name} ({names[:i].count(name) + 1})" if name in names[:i] else name for i, name in enumerate(names)]
 
 
-def read_rows(path: Path) -> Iterator[Row]:
-    """Yield the rows of a JSON Lines file. Raises UserError for a line that is not a JSON object."""
-    return (row for _, row in json_file.read_lines(path))
-
-
 def read_alarms(records: Records) -> list[Row]:
     """Read the drift alarms of all iterations in order, each with its ``iteration``."""
     return [

@@ -130,7 +130,7 @@ def results(records: Records) -> list[Row]:
         if any(map(records.summary.get, ("held_out_prompts_changed", "num_unscored"))):  # means of the paired prompts
             rows[at] |= {"before": reward.get("initial"), "after": reward.get("final")}
         if number(reward.get("num_prompts")) is not None and reward["num_prompts"] < MIN_PAIRS:
-            rows[at]["ci95"] = None  # earlier versions recorded an interval for any number of prompts
+            rows[at]["ci95"] = None  # a stored run may have one for any number of prompts
     return rows
 
 

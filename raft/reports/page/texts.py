@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from raft.rollout.samples import POLICY, Row, Sample, as_sample
+from raft.rollout.samples import POLICY, Sample
 
 Prompt = tuple[tuple[str, str], ...]  # messages: role, content
 
@@ -27,8 +27,8 @@ EXTREMES = 3  # per kind and iteration
 class Group:
     """All responses to a prompt in one iteration or evaluation."""
 
-    def __init__(self, prompt: Prompt, prompt_id: str, rows: Iterable[Sample | Row] = ()) -> None:
-        self.prompt, self.prompt_id, self.samples = prompt, prompt_id, [*map(as_sample, rows)]
+    def __init__(self, prompt: Prompt, prompt_id: str, rows: Iterable[Sample] = ()) -> None:
+        self.prompt, self.prompt_id, self.samples = prompt, prompt_id, [*rows]
 
     @property
     def rows(self) -> list[dict[str, Any]]:
@@ -78,23 +78,10 @@ def first_within(groups: Iterable[Group], budget: float) -> list[Group]:
     return taken
 
 
-def choose(rows: Iterable[Sample | Row], *, budget: float, extremes: bool = True) -> Choice:
-    """Group the samples of an iteration or evaluation by prompt and keep the most important ones.
-
-    Args:
-        rows: of samples.jsonl or a held-out file.
-        budget: in characters.
-        extremes: put prompts with extreme responses first; otherwise the order only depends on the prompts.
-    """
-    choice = ranked(rows, extremes=extremes)
-    choice.groups = choice.within(budget)
-    return choice
-
-
-def ranked(rows: Iterable[Sample | Row], *, extremes: bool) -> Choice:
+def ranked(rows: Iterable[Sample], *, extremes: bool) -> Choice:
     """Group all samples by prompt, most important first: see :func:`choose`."""
     choice, by_prompt = Choice(), dict[Prompt, Group]()
-    for sample in map(as_sample, rows):
+    for sample in rows:
         prompt = prompt_of(sample)
         if prompt not in by_prompt:
             by_prompt[prompt] = Group(prompt, sample.prompt.prompt_id)
@@ -201,9 +188,8 @@ def prompt_of(sample: Sample) -> Prompt:
     return tuple((message["role"], message["content"]) for message in sample.prompt.messages) or (("", ""),)
 
 
-def text_of(row: Sample | Row) -> str:
+def text_of(sample: Sample) -> str:
     """Return the response as the page shows it."""
-    sample = as_sample(row)
     if sample.example_ids:
         return f"[second try] {sample.shown}"
     return sample.shown if sample.source == POLICY else f"[from {sample.source}] {sample.shown}"

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from raft.core import json_file
 from raft.core.errors import UserError, brief
-from raft.core.requirements import install_command
+from raft.core.requirements import install_libraries
 from raft.core.terminal import warn_once
 from raft.data._cells import WholeFloat
 from raft.data._printed import structured
@@ -30,10 +30,8 @@ from raft.rewards.answers.column import (
     refuse_indices,
     without_fence,
 )
-from raft.rewards.answers.final import LONGEST_EXPRESSION as LONGEST_EXPRESSION
 from raft.rewards.answers.question import read_question
 from raft.rewards.answers.reading import _same_plain_text, read_reference, read_response
-from raft.rewards.answers.symbolic import TIME_LIMIT as TIME_LIMIT
 from raft.rewards.source import Candidate, NoScore, Wrong
 
 
@@ -135,7 +133,7 @@ def _warn_of_other_language(candidates: Sequence[Candidate], name: str, remedy: 
 
 def _require_math_verify() -> None:
     if symbolic.math_verify() is None:
-        raise UserError(f"rule:math needs the package math-verify: {install_command('math')}.")
+        raise UserError(f"rule:math needs the package math-verify: {install_libraries('math-verify')}.")
 
 
 @dataclass(frozen=True)
@@ -187,7 +185,7 @@ class FinalAnswer:
             return 0.0
         if Verdict.UNDECIDED not in verdicts:
             return -1.0
-        remedy = f"the package math-verify: {install_command('math')}"
+        remedy = f"the package math-verify: {install_libraries('math-verify')}"
         warn_once(f"answers that are expressions count only if they are written alike. To compare them, add {remedy}.")
         return NoScore("cannot compare expressions", f"it needs {remedy}")
 
@@ -271,7 +269,8 @@ class Json:
             from jsonschema.exceptions import SchemaError
             from jsonschema.validators import validator_for
         except ImportError as error:
-            raise UserError(f"rule:json,schema=... needs the package jsonschema: {install_command('json')}.") from error
+            remedy = install_libraries("jsonschema")
+            raise UserError(f"rule:json,schema=... needs the package jsonschema: {remedy}.") from error
         kind = validator_for(schema)
         try:
             kind.check_schema(schema)

@@ -49,12 +49,11 @@ class FunctionSource(RewardSource):
         function: see the module.
         flag: its name in errors.
         batch_size: maximum responses per call; consecutive ones, so responses to one prompt stay together.
-        adapts_verl: whether a function with the parameters of verl's ``compute_score`` is called as verl calls it.
     """
 
     may_be_checker = True
 
-    def __init__(self, function: Callable[..., Any], *, flag: str, batch_size: int, adapts_verl: bool = True) -> None:
+    def __init__(self, function: Callable[..., Any], *, flag: str, batch_size: int) -> None:
         self.function, self.flag, self.batch_size = function, flag, batch_size
         self.is_independent = getattr(function, "independent", False) is True
         self.is_paid = self.is_independent or inspect.iscoroutinefunction(function)  # such functions call services
@@ -63,7 +62,7 @@ class FunctionSource(RewardSource):
             self.parameters = inspect.signature(function).parameters
         except ValueError:
             raise UserError(f"{flag}: cannot inspect the signature (built-in function?); wrap it in a def.") from None
-        is_adapted = adapts_verl and is_of_verl(self.parameters)
+        is_adapted = is_of_verl(self.parameters)
         if self.is_independent:
             self.patience = self._patience(function, is_adapted=is_adapted)
         self._hint = f" {_lacks_prompt(function)}" if is_adapted and _marker_in(function) else ""
@@ -77,7 +76,7 @@ class FunctionSource(RewardSource):
         takes = any(name == "environments" or one.kind is one.VAR_KEYWORD for name, one in self.parameters.items())
         self.reads_environments = takes and bool(trl.mentioned_services(function, ("environments",)))
         self._environments: dict[int, Any] = {}
-        self._episode_key = flag  # in Candidate.scores; journals up to format 5 have the flag
+        self._episode_key = flag  # in Candidate.scores, until an agent names another
         self._takes_strings: dict[str, bool] = {}
         self._logs: dict[int, trl.Logs] = {}
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -23,13 +23,7 @@ _LEARNED = "is_learned"
 class FunctionKind(Kind):
     """A reward function. Its attribute ``correct_score`` or the option ``correct`` makes it a checker.
 
-    Its attribute ``is_learned`` or the option ``learned`` says that it wraps a model.
-
-    Attributes:
-        adapts_verl: whether a function with the parameters of verl's ``compute_score`` is called as verl calls it.
-    """
-
-    adapts_verl = True
+    Its attribute ``is_learned`` or the option ``learned`` says that it wraps a model."""
 
     @cached_property
     def function(self) -> Callable[..., Any]:
@@ -60,7 +54,7 @@ class FunctionKind(Kind):
         return -math.inf, self.correct_score
 
     def names(self, column: str) -> bool:
-        return function_reads(self.function, column, adapts_verl=self.adapts_verl)
+        return function_reads(self.function, column)
 
     def check_exists(self, *, base: str | None, connects: bool) -> None:
         load_function(self.spec.target, self.spec.flag)
@@ -68,12 +62,10 @@ class FunctionKind(Kind):
     def load(self, loading: Loading) -> RewardSource:
         from raft.rewards.functions.function import FunctionSource
 
-        return FunctionSource(
-            self.function, flag=self.spec.flag, batch_size=loading.batch_size, adapts_verl=self.adapts_verl
-        )
+        return FunctionSource(self.function, flag=self.spec.flag, batch_size=loading.batch_size)
 
 
-def function_reads(function: Callable[..., Any], column: str, *, adapts_verl: bool = True) -> bool:
+def function_reads(function: Callable[..., Any], column: str) -> bool:
     """Whether a function has a column as a parameter, or takes all columns and its file has the name in quotes."""
     try:
         parameters = inspect.signature(function).parameters
@@ -81,7 +73,7 @@ def function_reads(function: Callable[..., Any], column: str, *, adapts_verl: bo
         return False
     if column in parameters:
         return True
-    if adapts_verl and is_of_verl(parameters) and column in ("reward_model", *TRUTHS):
+    if is_of_verl(parameters) and column in ("reward_model", *TRUTHS):
         return True
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return False

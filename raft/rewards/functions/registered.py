@@ -15,7 +15,6 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from raft.core import moves
 from raft.core.errors import UserError, nearest
 from raft.core.workers import completed
 from raft.data.files import _arrays
@@ -83,7 +82,7 @@ def _import(module_name: str) -> Any:
     here = str(Path.cwd())
     if here not in sys.path:  # as for an installed command, where sys.path starts with the command's directory
         sys.path.insert(0, here)
-    return importlib.import_module(moves.renamed(module_name))
+    return importlib.import_module(module_name)
 
 
 def source_code(target: str) -> bytes | None:

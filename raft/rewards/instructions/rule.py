@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from typing import Any, ClassVar
 
 from raft.core.errors import UserError, brief, nearest
-from raft.core.requirements import install_command
+from raft.core.requirements import install_libraries
 from raft.data.dialects import structured
 from raft.rewards.instructions.checks import CHECKS, RELATIONS
 from raft.rewards.instructions.language import PACKAGES, languages
@@ -40,7 +40,7 @@ class Instructions:
 
     def __post_init__(self) -> None:
         if missing := [name for name in PACKAGES if not find_spec(name)]:
-            raise UserError(f"rule:instructions needs {' and '.join(missing)}: {install_command('instructions')}.")
+            raise UserError(f"rule:instructions needs {' and '.join(missing)}: {install_libraries(*missing)}.")
 
     def can_check(self, candidate: Candidate) -> bool:
         """Whether the prompt has instructions."""

@@ -16,15 +16,15 @@ from typing import Any
 
 from raft.core.terminal import warn_once
 from raft.endpoints.http_client import RemoteSettings
-from raft.rewards import earlier
 from raft.rewards._explained import plain
 from raft.rewards.batches import Scores, map_batches
+from raft.rewards.candidate import NO_RIVAL
 from raft.rewards.judges._position import PositionWatch
 from raft.rewards.judges._rankings import TIED, read_tiers
 from raft.rewards.judges._reasons import reason_in
 from raft.rewards.judges.judge import EXAMPLE, Judge, after_thoughts, conduct_of, filled, labels_for
-from raft.rewards.scores import score_as_json, score_from_json
-from raft.rewards.source import NO_RIVAL, Candidate, Judged, NoScore
+from raft.rewards.scores import Judged, score_as_json, score_from_json
+from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import RewardSpec
 
 PROMPT = """\
@@ -55,7 +55,7 @@ class GroupJudge(Judge):
     def __init__(self, spec: RewardSpec, settings: RemoteSettings, seed: int = 0) -> None:
         super().__init__(spec, settings, PROMPT, ["responses"])
         self.seed = seed
-        self.is_independent, self._offers_ties = False, not earlier._has_earlier_prompts()
+        self.is_independent = False
         self._position, self._lock, self._has_warned = PositionWatch(), threading.Lock(), False
         self.doubt = ""  # the end of a sentence that says why its scores so far mean little
 
@@ -131,8 +131,7 @@ class GroupJudge(Judge):
         blocks = (
             f'<response label="{label}">\n{text}\n</response>' for label, text in zip(labels, responses, strict=True)
         )
-        form = FORM + _TIES * self._offers_ties
-        return filled(self.prompt, candidate, responses="\n\n".join(blocks)) + form, tuple(labels)
+        return filled(self.prompt, candidate, responses="\n\n".join(blocks)) + FORM + _TIES, tuple(labels)
 
     def _rank_all(self, requests: Sequence[Any], name: str, progress: str | None) -> dict[Any, Ranking]:
         """Rank the responses of each request, with the requests distributed over all ranks."""
@@ -156,7 +155,7 @@ class GroupJudge(Judge):
         fields: dict[str, Any] = {"reason": {"type": "string", "maxLength": 1000}}
         for n in range(1, len(labels) + 1):
             fields[f"place_{n}"] = {"type": "string", "enum": list(labels)}
-            if n > 1 and self._offers_ties:
+            if n > 1:
                 fields[TIED.format(n - 1)] = {"type": "boolean"}
         reminder = f"Name each of the {len(labels)} labels exactly once, with > or = between them."
         ranking = self._ask(text, "ranking", fields, partial(_read, labels), reminder)
@@ -184,8 +183,3 @@ def _read(labels: Sequence[str], reply: str) -> Ranking:
     places = [sum(map(len, tiers[:number])) + (len(tier) - 1) / 2 for number, tier in enumerate(tiers)]
     why = reason_in(reply)
     return [Judged(1 - places[tier_of[one]] / (len(labels) - 1), [], why and f"As {one}: {why}") for one in labels]
-
-
-def read_ranking(reply: str, labels: Sequence[str]) -> list[str]:
-    """Return the labels in a judge's ranking, the best one first: of a JSON object, or after "Ranking"."""
-    return [*chain.from_iterable(read_tiers(reply, labels))]

@@ -16,14 +16,14 @@ from typing import Any
 
 from raft.endpoints.http_client import RemoteSettings
 from raft.functional._unicode import fraction_of_word, spaced, words_of
-from raft.rewards import earlier
 from raft.rewards._explained import plain
 from raft.rewards._languages import Language, language_of, seems_english
 from raft.rewards.batches import Scores
 from raft.rewards.judges._reasons import reason_in
 from raft.rewards.judges._verdicts import FINAL, IN_SENTENCE, MENTION, conclusion, prominence
 from raft.rewards.judges.judge import Judge, after_thoughts, as_data, as_object, filled, unused_word
-from raft.rewards.source import Candidate, Judged, NoScore
+from raft.rewards.scores import Judged
+from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import RewardSpec
 
 PROMPT = """\
@@ -72,7 +72,7 @@ class LlmJudge(Judge):
         super().__init__(spec, settings, PROMPT, ["response"])
         scale = spec.options.get("scale", "" if "prompt" in spec.options else "1-10")
         self.scale = [int(end) for end in re.findall(r"\d+", scale)]
-        if "prompt" not in spec.options and not earlier._has_earlier_prompts():
+        if "prompt" not in spec.options:
             self.prompt = PROMPT.replace("from 1 ", f"from {self.scale[0]} ").replace("to 10 ", f"to {self.scale[1]} ")
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
@@ -107,18 +107,6 @@ def _properties(scale: Sequence[int]) -> dict[str, Any]:
 def fill(prompt: str, candidate: Candidate) -> str:
     """Insert the conversation, the response and the prompt's columns, such as {answer}; other braces remain."""
     return filled(prompt, candidate, response=as_data(candidate.reading.answer or "", prompt))
-
-
-def parse_score(reply: str, response: str = "", highest: float | None = None) -> float | NoScore:
-    """Read the score that a judge gave; numbers in its thoughts and in its explanation do not count.
-
-    Args:
-        response: if it has a score too, the reply may quote it. The judge's own then follows a word that the response
-            lacks, or is the only score that the response does not have.
-        highest: the end of the scale. A score such as 4/5 must agree with it.
-    """
-    score = _parse(reply, response, highest)
-    return score if isinstance(score, NoScore) else float(score)
 
 
 def _parse(reply: str, response: str, highest: float | None) -> Judged | NoScore:

@@ -29,7 +29,8 @@ from raft.rewards.judges.judge import (
     unused_word,
 )
 from raft.rewards.judges.rubrics import Criterion, criteria_in, read_rubric
-from raft.rewards.source import Candidate, Judged, NoScore
+from raft.rewards.scores import Judged
+from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import RewardSpec
 from raft.runs.provenance import digest
 

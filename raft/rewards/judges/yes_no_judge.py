@@ -21,7 +21,8 @@ from raft.rewards._explained import plain
 from raft.rewards.batches import Scores
 from raft.rewards.judges._reasons import reason_in
 from raft.rewards.judges.judge import EXAMPLE, Judge, after_thoughts, conduct_of, filled
-from raft.rewards.source import Candidate, Judged, NoScore
+from raft.rewards.scores import Judged
+from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import RewardSpec
 
 MAX_TOKENS = 4  # the word may follow a line break or asterisks

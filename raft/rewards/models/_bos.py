@@ -6,7 +6,6 @@ from typing import Any
 
 from raft.data.chat.builtin_templates import BOS
 from raft.data.chat.templates import ConversationTemplate
-from raft.rewards.models._earlier import assumes_bos
 from raft.rewards.models.contract_tokenizer import HELLO
 
 ADDED_BOS = BOS + "{# which the tokenizer adds +#}"
@@ -18,7 +17,7 @@ def template_with_bos(tokenizer: Any) -> str | None:
     The cards of the first Skywork-Reward models pass the rendered text to the tokenizer, as pipelines do.
     """
     bos = tokenizer.bos_token_id
-    if not assumes_bos() or tokenizer("a").input_ids[:1] != [bos]:
+    if tokenizer("a").input_ids[:1] != [bos]:
         return None
     if bos in ConversationTemplate(tokenizer, "chat").encode_prompt(HELLO[0])[:3]:  # white space may come first
         return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,7 +16,6 @@ from transformers import AutoModelForSequenceClassification
 from raft.core import hub, json_file
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
-from raft.core.versions import following, rules
 from raft.data.chat.builtin_templates import automatic_template
 from raft.internals._older_code import with_older_names
 from raft.internals.of_transformers import without_downloaded_kernels
@@ -28,7 +27,6 @@ from raft.models.tokenizer_files import saved_pad_token_id
 from raft.models.value_heads import ValueHead, find_value_head
 from raft.models.weights import refuse_pickled
 from raft.rewards.models._bos import ADDED_BOS
-from raft.rewards.models._earlier import assumes_bos
 from raft.rewards.models.compatibility import check_contract, default_contract, resolve_label
 from raft.rewards.models.contract import RewardContract
 
@@ -37,8 +35,7 @@ SHOWN_FIELDS = ("score_token", "max_length", "truncation_side", "padding_side", 
 
 def tokenizer_of(model: ModelConfig, stored: RewardContract | None, **options: Any) -> Any:
     """Load a reward model's tokenizer by the rules of its contract. ``options`` are those of ``load_tokenizer``."""
-    with following(stored.format if stored else rules()):
-        return load_tokenizer(model, needs_eos=False, **options)
+    return load_tokenizer(model, needs_eos=False, checks=not stored or stored.details.checks_tokenizer, **options)
 
 
 def contract_of(
@@ -50,14 +47,11 @@ def contract_of(
     where: str,
     overrides: Mapping[str, Any],
     label: int | str | None = None,
-    assume_contract: Callable[..., RewardContract] = default_contract,
 ) -> RewardContract:
     """Take each field from the user's ``overrides``, else from the stored contract, else from the model; check them."""
     if stored is None and is_adapter(name):  # trainers copy it into the base's settings, which are not saved
         skip_padding(classifier, saved_pad_token_id(tokenizer))
-    contract = stored or assume_contract(classifier, tokenizer, overrides.get("template", "auto"))
-    if not (stored or assumes_bos(overrides.get("format"))) and (contract.chat_template or "").startswith(ADDED_BOS):
-        contract = replace(contract, chat_template=None)
+    contract = stored or default_contract(classifier, tokenizer, overrides.get("template", "auto"))
     contract = replace(contract, **overrides)
     if label is None:
         index = resolve_label(contract.label, classifier.config, name=where, source="label of its contract")

@@ -8,7 +8,6 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.internals.of_deepspeed import full_shape
-from raft.models._earlier import reads_scaled_context
 from raft.models._positions import LENGTH, context_in
 from raft.models.classes import is_classifier, own_class_for
 from raft.models.loading import Tokenizer
@@ -126,8 +125,7 @@ def resolve_label(
 def context_length(classifier: Any) -> int | None:
     """Return the maximum number of tokens that a classifier has positions for; None: no limit."""
     config = classifier.config.get_text_config()
-    scaled = context_in(config.to_dict()) if reads_scaled_context() else None
-    length = scaled or getattr(config, LENGTH, None) or getattr(config, "n_positions", None)
+    length = context_in(config.to_dict()) or getattr(config, LENGTH, None) or getattr(config, "n_positions", None)
     for name, module in classifier.named_modules():
         # RoBERTa and its relatives start their positions after the padding index.
         if name.endswith("position_embeddings") and getattr(module, "padding_idx", None) is not None:

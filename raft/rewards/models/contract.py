@@ -14,9 +14,10 @@ from typing import Any
 from raft.core import hub, json_file
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.core.versions import FORMAT, rules
+from raft.data.chat.rendering import Rendering
 from raft.data.dialogues import Message, parse_messages, quote
 from raft.functional.statistics import wilson_interval
+from raft.runs import upgrade
 from raft.runs.files import write_json
 
 FILE = "reward_model.json"
@@ -31,8 +32,8 @@ CHOICES: dict[str, tuple[object, ...]] = {
     "score_dtype": ("fp32",),
     "function_to_apply": ("none", "softmax", "log_softmax", "sigmoid"),
     "sign": (1, -1),
-    "format": tuple(range(1, FORMAT + 1)),
-    "data_rules": (None, *range(1, FORMAT + 1)),
+    "format": tuple(range(1, upgrade.FORMAT + 1)),
+    "split": (None, "end", "rows"),
 }
 TEXTS = ("chat_template", "default_system_prompt", "rendered_example", "time", "base_model", "base_model_fingerprint")
 NUMBERS = ("accuracy", "num_pairs", "score_mean", "score_std", "margin")
@@ -82,9 +83,10 @@ class RewardContract:
         num_pairs: number of held-out pairs.
         score_mean, score_std: mean and standard deviation of the scores of held-out responses.
         examples: held-out pairs with their scores, for the self-test.
-        format: version of the rules for tokenizer and chat template; 2 for a file without this field.
+        format: of the file that it was read from: see ``raft.runs.upgrade``.
+        rendering: the details of tokenizer and template that differ from the defaults of ``Rendering``.
         bias: added to the outputs before ``function_to_apply``; that of the value head which training started from.
-        data_rules: the ``--data_rules`` by which training held out its pairs; null: those of ``format``.
+        split: how training held out its pairs, if not as ``raft reward`` does: see ``raft.runs.upgrade.Split``.
         trained_probes: names of the probes that resemble the spoiled responses which it was trained on.
         margin: mean lead of the chosen response in the held-out pairs, if it is so small that runs must warn.
         is_unproven: whether the accuracy beats chance only if trained or repeated prompts count as evidence.
@@ -115,9 +117,10 @@ class RewardContract:
     score_mean: float | None = None
     score_std: float | None = None
     examples: tuple[ScoredPair, ...] = ()
-    format: int = dataclasses.field(default_factory=rules)
+    format: int = upgrade.FORMAT
+    rendering: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     bias: float = 0.0
-    data_rules: int | None = None
+    split: upgrade.Split | None = None
     trained_probes: tuple[str, ...] = ()
     margin: float | None = None
     is_unproven: bool = False
@@ -150,6 +153,12 @@ class RewardContract:
         object.__setattr__(self, "head_weights", tuple(weights))
         if self.time is not None:
             _check("time", self.time, _is_time(self.time), "a time such as 2026-01-31T12:00:00, or null")
+        Rendering.of(self.rendering)
+
+    @property
+    def details(self) -> Rendering:
+        """All details of tokenizer and template."""
+        return Rendering.of(self.rendering)
 
     def chance_warning(self) -> str | None:
         """Describe a held-out accuracy whose 95% interval reaches down to 50%; None if it is better, or unknown."""
@@ -164,16 +173,7 @@ class RewardContract:
 
     def save(self, directory: Path) -> None:
         """Write ``reward_model.json``."""
-        values = asdict(self)
-        if not self.trained_probes:  # so that a resumed run of an earlier format writes the same file
-            del values["trained_probes"]
-        if self.margin is None:
-            del values["margin"]
-        if not self.is_unproven:
-            del values["is_unproven"]
-        if not self.head_weights:
-            del values["head_weights"]
-        write_json(directory / FILE, values)
+        write_json(directory / FILE, asdict(self) | {"format": upgrade.FORMAT})
 
     @classmethod
     def load(cls, directory: str) -> RewardContract | None:
@@ -185,15 +185,15 @@ class RewardContract:
         return _read_as_complete(path) if path and path.is_file() else None
 
     @classmethod
-    def read(cls, path: Path) -> RewardContract:
-        """Read a contract; fields that older files lack get their defaults. Raises UserError for an invalid file."""
-        values = json_file.read_object(path)
+    def read(cls, path: Path, *, is_partial: bool = False) -> RewardContract:
+        """Read a contract, or the fields that a user has written. Raises UserError for an invalid file."""
+        values = upgrade.contract(json_file.read_object(path), is_partial=is_partial)
         known = {f.name for f in fields(cls)}
         if unknown := sorted(set(values) - known):
             shown = ", ".join(map(quote, unknown[:5])) + (", ..." if len(unknown) > 5 else "")
             raise UserError(f"{path}: unknown fields {shown}, expected {', '.join(sorted(known))}.")
         try:
-            values = {"format": 2, **values, "examples": _pairs(values.get("examples") or ())}
+            values = {**values, "examples": _pairs(values.get("examples") or ())}
             return cls(**values)
         except UserError as error:
             raise UserError(f"{path}: {error}") from error

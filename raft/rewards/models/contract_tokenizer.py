@@ -10,11 +10,9 @@ from functools import cached_property
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.core.versions import following
 from raft.data.chat.clock import run_time
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message
-from raft.rewards.models._earlier import pairs_empty_prompts
 from raft.rewards.models.contract import RewardContract
 
 WHOLE = ("template", "before_pad")
@@ -38,8 +36,7 @@ class ContractTokenizer:
             raise UserError(f"template pair is for encoders: got score_token {contract.score_token}, expected pooled.")
         template = "raw" if self.is_pair else contract.template
         time = datetime.fromisoformat(contract.time) if contract.time else None
-        with following(contract.format):
-            self.template = ConversationTemplate(tokenizer, template, time=time)  # type: ignore[arg-type]
+        self.template = ConversationTemplate(tokenizer, template, time=time, rendering=contract.details)  # type: ignore[arg-type]
         if contract.score_token in WHOLE and self.template.template != "chat":
             raise UserError(f"score_token {contract.score_token} requires a chat template, and the tokenizer has none.")
         tokenizer.truncation_side = "left" if contract.truncation_side == "left" else "right"
@@ -102,7 +99,7 @@ class ContractTokenizer:
     def _texts(self, messages: Sequence[Message], response: str) -> str | tuple[str, str]:
         """Return the two texts of a pair; a text without a prompt is read as a single one."""
         prompt = _lines(messages)
-        return (prompt, response) if prompt or pairs_empty_prompts(self.contract.format) else response
+        return (prompt, response) if prompt or self.template.rendering.pairs_empty_prompts else response
 
     def truncate(self, tokens: list[int], messages: Sequence[Message], response: str) -> list[int]:
         """Truncate a dialogue's token IDs to ``max_length``; raise UserError if nothing of the response remains."""

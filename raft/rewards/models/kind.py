@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -16,7 +15,6 @@ from raft.rewards.kinds import Kind, Loading
 from raft.rewards.spec import suggest_target
 
 if TYPE_CHECKING:
-    from raft.rewards.models.contract import RewardContract
     from raft.rewards.models.reward_model import RewardModel
 
 RANGES = {"softmax": (0.0, 1.0), "sigmoid": (0.0, 1.0), "log_softmax": (-math.inf, 0.0)}
@@ -25,20 +23,9 @@ CONTRACT_OPTIONS = ("template", "function_to_apply")
 
 
 class ModelKind(Kind):
-    """A sequence classifier, or a LoRA adapter with a score head.
+    """A sequence classifier, or a LoRA adapter with a score head."""
 
-    Attributes:
-        assume_contract: replaces ``default_contract`` for a model that has no contract.
-        completes_contract: whether the fields that a user's contract file lacks are assumed from the model.
-        own_code_may_pool: whether :meth:`may_pool` is true of a model that computes its scores with its own code.
-        divides_batches: whether the default batches shrink until every rank has one.
-    """
-
-    assume_contract: Callable[..., RewardContract] | None = None
     is_learned = True
-    completes_contract = True
-    own_code_may_pool = True
-    divides_batches = True
 
     @cached_property
     def score_range(self) -> tuple[float, float]:
@@ -57,14 +44,13 @@ class ModelKind(Kind):
         path = self.spec.target
         if is_adapter(path):
             return False
-        if self.own_code_may_pool and needs_own_code(load_config(path, trust_remote_code=policy.trust_remote_code)):
+        if needs_own_code(load_config(path, trust_remote_code=policy.trust_remote_code)):
             return True
         return is_encoder(replace(policy, model_name_or_path=path))
 
     def load(self, loading: Loading) -> RewardModel:
         """Load the model. The options in its ``--reward`` override the flags for all models."""
         from raft.core import distributed
-        from raft.rewards.models.compatibility import default_contract
         from raft.rewards.models.reward_model import load_reward_model
 
         spec, config = self.spec, loading.config
@@ -81,8 +67,6 @@ class ModelKind(Kind):
                 test=config.reward_self_test,
                 shared=loading.shared,
                 flag=spec.flag,
-                assume_contract=self.assume_contract or default_contract,
-                completes_contract=self.completes_contract,
             )
         except UserError as error:
             message = str(error)
@@ -91,5 +75,5 @@ class ModelKind(Kind):
             if " " in spec.flag:  # "--reward PATH" already names the model
                 message = message.removeprefix(f"{spec.target}: ")
             raise UserError(f"{spec.flag}: {message}") from error
-        model.divides_batches = self.divides_batches and config.reward_batch_size is None
+        model.divides_batches = config.reward_batch_size is None
         return model

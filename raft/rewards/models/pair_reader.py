@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
+from raft.data.chat.rendering import Rendering
 from raft.data.chat.template_settings import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
@@ -18,7 +19,6 @@ from raft.data.tokens.encoding import IDENTICAL, TOO_LONG, TRUNCATED, Overlong, 
 from raft.data.tokens.preferences import PreferencePair, encode_scored_pairs, kept_pairs
 from raft.models.lora import num_labels
 from raft.models.pretrained import is_adapter, is_encoder, load_tokenizer
-from raft.rewards import earlier
 from raft.rewards.models._reading import SavedRewardModel, tokenizer_of
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import WHOLE, ContractTokenizer, with_rendering
@@ -32,7 +32,7 @@ _OF_OLD_WEIGHTS = (
     "score_mean",
     "score_std",
     "margin",
-    "data_rules",
+    "split",
 )
 
 
@@ -44,6 +44,7 @@ class PairReader:
 
     Args:
         needs_weights: False if the caller will load no weights, so that none are downloaded.
+        rendering: the field of a new head's contract, if a stored run has one.
 
     Attributes:
         saved: the reward model that training continues; None if the head is new.
@@ -51,15 +52,20 @@ class PairReader:
         num_labels: of the classifier; None: as in its config.json.
     """
 
-    def __init__(self, model: ModelConfig, *, needs_weights: bool = True) -> None:
+    def __init__(
+        self, model: ModelConfig, *, needs_weights: bool = True, rendering: Mapping[str, Any] | None = None
+    ) -> None:
         self.pools = is_encoder(model)
-        self.saved = SavedRewardModel.find(model, needs_weights=needs_weights) if earlier._continues() else None
+        self.saved = SavedRewardModel.find(model, needs_weights=needs_weights)
         self.num_labels: int | None = 1
         if self.saved is None:
-            self.tokenizer = load_tokenizer(model, needs_eos=not self.pools)
+            details = Rendering.of(rendering := rendering or {})
+            self.tokenizer = load_tokenizer(model, needs_eos=not self.pools, checks=details.checks_tokenizer)
             self.form: str = "pair" if self.pools and model.template == "auto" else model.template
-            self.template = ConversationTemplate(self.tokenizer, "raw" if self.form == "pair" else model.template)
-            self.reading = RewardContract(self.form, score_token="pooled" if self.pools else "eos", label=0)
+            template = "raw" if self.form == "pair" else model.template
+            self.template = ConversationTemplate(self.tokenizer, template, rendering=details)
+            score_token = "pooled" if self.pools else "eos"
+            self.reading = RewardContract(self.form, score_token=score_token, label=0, rendering=rendering)
             return
         if self.saved.has_label:
             self.num_labels = num_labels(name) if is_adapter(name := model.model_name_or_path) else None

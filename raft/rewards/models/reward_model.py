@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +17,9 @@ from raft.core.errors import UserError
 from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.core.precision import Dtype, resolve_dtype
 from raft.core.terminal import warn_once
-from raft.core.versions import rules
-from raft.data.tokens._earlier import shares_beginnings
 from raft.data.tokens.batching import collate_packed, pad_left, pad_right
 from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.prefix_tree import PrefixBatch, plan_batches
+from raft.data.tokens.prefix_tree import plan_batches
 from raft.internals.of_torch import packed_weights
 from raft.models._body_dtype import cast_body
 from raft.models.adapter_settings import adapter_base, recorded_original
@@ -45,11 +43,8 @@ from raft.models.value_heads import FILE as VALUE_HEAD_FILE
 from raft.models.value_heads import find_value_head, unknown_head
 from raft.models.weights import refuse_pickled
 from raft.rewards.batches import map_batches
-from raft.rewards.models._earlier import as_digested
-from raft.rewards.models._reading import SHOWN_FIELDS as SHOWN_FIELDS
 from raft.rewards.models._reading import contract_of, described, refuse_untrusted_code, tokenizer_of
 from raft.rewards.models.compatibility import (
-    default_contract,
     refuse_other_task,
     second_text_after,
 )
@@ -59,13 +54,14 @@ from raft.rewards.models.self_test import self_test
 from raft.rewards.scores import Scale
 from raft.rewards.source import Candidate, RewardSource
 from raft.rewards.spec import RewardSpec
+from raft.runs import upgrade
 from raft.runs._unit_size import unit_size
 from raft.runs.journal import flatten_units
 from raft.runs.provenance import digest, digest_of_file
 
 FLAG = "--reward_model_or_path"
 METADATA_FIELDS = (
-    *("examples", "accuracy", "num_pairs", "score_mean", "score_std", "base_model", "data_rules"),
+    *("examples", "accuracy", "num_pairs", "score_mean", "score_std", "base_model", "split"),
     *("trained_probes", "margin", "is_unproven", "head_weights"),
 )
 """Fields of a contract that do not affect scores, except that contract normalisation uses mean and std."""
@@ -120,7 +116,7 @@ class RewardModel(RewardSource):
 
     def _batches(self, candidates: Sequence[Candidate], rows: Sequence[list[int]], batch_size: int) -> list[list[int]]:
         """Group rows by their beginnings for a tree. Padding and LongRoPE need rows of similar length instead."""
-        if self.shares_prompts and shares_beginnings() and rope_switch(self.model.classifier.config) is None:
+        if self.shares_prompts and rope_switch(self.model.classifier.config) is None:
             order = sorted(range(len(rows)), key=rows.__getitem__)
             return [order[at : at + batch_size] for at in range(0, len(order), batch_size)]
         distinct = {id(candidate.messages): candidate.messages for candidate in candidates}
@@ -138,7 +134,7 @@ class RewardModel(RewardSource):
             weights = fingerprint(self.model, whole=True)
         if head.is_file():
             weights += digest_of_file(head)
-        return digest([as_digested(contract), weights, scale])
+        return digest([upgrade.as_digested(contract), weights, scale])
 
     def offload(self) -> None:
         """Keep the model in host memory while it does not score; shares of ZeRO-3 stay on their devices."""
@@ -183,10 +179,6 @@ class RewardModel(RewardSource):
             raise UserError(f"{self.flag}: {failure}. {remedy}") from error
         return (self.contract.sign * scores).tolist()
 
-    def score_prefix_batch(self, batch: PrefixBatch) -> list[float]:
-        """Score rows that are given as prefixes and tails, on this rank only."""
-        return self.score_rows([batch.prefixes[i] + tail for i, tail in zip(batch.owners, batch.tails, strict=True)])
-
     def _encode(self, candidates: Sequence[Candidate]) -> list[list[int]]:
         """Encode candidates, and warn once if some are truncated."""
         try:
@@ -227,8 +219,6 @@ def load_reward_model(
     test: bool = True,
     shared: SharedBase | None = None,
     flag: str = FLAG,
-    assume_contract: Callable[..., RewardContract] = default_contract,
-    completes_contract: bool = True,
 ) -> RewardModel:
     """Load a reward model onto this rank's device and test it.
 
@@ -242,17 +232,13 @@ def load_reward_model(
         test: run ``raft.rewards.models.self_test``.
         shared: base model in memory that a matching adapter uses instead of loading its own.
         flag: that named the model, for errors.
-        assume_contract: makes the contract of a model that has none.
-        completes_contract: whether the fields that ``contract_file`` lacks are assumed from the model.
 
     Raises:
         UserError: if it cannot be loaded, is not a reward model, does not match its contract or fails the self-test.
     """
-    typed = _typed_fields(contract_file, path) if completes_contract else None
-    read = _read_as_complete if typed is None else RewardContract.read
+    typed = _typed_fields(contract_file, path)
+    read = _read_as_complete if typed is None else partial(RewardContract.read, is_partial=True)
     contract = read(Path(contract_file)) if contract_file else RewardContract.load(path)
-    if contract and typed is not None:
-        contract = replace(contract, format=contract.format if "format" in typed else rules())
     config = ModelConfig(model_name_or_path=path, trust_remote_code=trust_remote_code)
     fingerprint = contract.base_model_fingerprint if contract else None
     classifier: Any = load_on_shared_base(shared, path, base=base, dtype=dtype, fingerprint=fingerprint)
@@ -273,14 +259,7 @@ def load_reward_model(
         tokenizer.chat_template = contract.chat_template or tokenizer.chat_template
         overrides, contract = {name: getattr(contract, name) for name in typed} | dict(overrides or {}), None
     contract = resolve_contract(
-        contract,
-        classifier,
-        tokenizer,
-        name=path,
-        label=label,
-        overrides=overrides or {},
-        where=where,
-        assume_contract=assume_contract,
+        contract, classifier, tokenizer, name=path, label=label, overrides=overrides or {}, where=where
     )
     separator = second_text_after(contract, classifier, tokenizer, where=where)
     model = RewardModel(prepare(classifier, dtype, contract, separator), tokenizer, contract, batch_size, flag)
@@ -294,7 +273,7 @@ def _typed_fields(contract_file: str | None, model: str) -> list[str] | None:
     """Name the fields of a contract that a user wrote for a model without one; None for a complete contract."""
     if not contract_file or hub.file_in(model, FILE):
         return None
-    fields = [*json_file.read_object(Path(contract_file))]
+    fields = [*upgrade.contract(json_file.read_object(Path(contract_file)), is_partial=True)]
     return None if "rendered_example" in fields else fields
 
 
@@ -354,19 +333,9 @@ def resolve_contract(
     label: int | str | None,
     overrides: Mapping[str, str],
     where: str,
-    assume_contract: Callable[..., RewardContract] = default_contract,
 ) -> RewardContract:
     """Complete a contract with overrides and the output's index, and check it; without one, print what is assumed."""
-    resolved = contract_of(
-        contract,
-        classifier,
-        tokenizer,
-        name=name,
-        where=where,
-        overrides=overrides,
-        label=label,
-        assume_contract=assume_contract,
-    )
+    resolved = contract_of(contract, classifier, tokenizer, name=name, where=where, overrides=overrides, label=label)
     if contract is None:
         warning = f"{name} has no reward_model.json; assuming {described(resolved, tokenizer)}"
         if len(labels := classifier.config.id2label) > 1:

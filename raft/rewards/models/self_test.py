@@ -91,7 +91,7 @@ def check_texts(model: Tested) -> None:
     """Check that texts are rendered as in training, with at most one BOS, and EOS where the score is read."""
     contract, reader, tokenizer = model.contract, model.reader, model.tokenizer
     text, tokens = reader.text(*HELLO), reader.encode_full(*HELLO)
-    # Older contracts do not record the time that such a template writes, so its text differs every day.
+    # Without a recorded time, the text of such a template differs every day.
     is_dated = "strftime_now" in (tokenizer.chat_template or "") and contract.time is None
     if contract.rendered_example not in (None, text) and not is_dated:
         raise _Failure(

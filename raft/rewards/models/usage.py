@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from raft.data.chat.layouts import GLUED
 from raft.data.chat.probes import PROBE
-from raft.data.chat.templates import GLUED
 from raft.models.classes import has_classifier
 from raft.models.usage import _needs, _quantization
 from raft.rewards.models.contract import RewardContract

@@ -16,7 +16,6 @@ import torch
 
 from raft.data.tokens.batching import pad_left
 from raft.internals.of_transformers import accepted, cache_argument, cache_of, join_caches
-from raft.models._earlier import samples_windows_fast
 from raft.models._positions import LENGTH
 from raft.models._probes import difference, ordinary, passes
 from raft.models.kv_cache import crosses_rope_switch
@@ -34,7 +33,7 @@ def num_to_share(model: Any, prompts: Prompts) -> int:
     columns = zip(*(prompt[:-1] for prompt in prompts), strict=False)
     num_common = sum(1 for _ in takewhile(lambda tokens: len({*tokens}) == 1, columns))
     num_passes = len({*map(len, prompts)})
-    if num_common * (len(prompts) - 1) < _TOKENS_PER_PASS * num_passes or not samples_windows_fast():
+    if num_common * (len(prompts) - 1) < _TOKENS_PER_PASS * num_passes:
         return 0
     if model not in _CONTINUES:
         _CONTINUES[model] = passes(model, "reading a common beginning once", lambda: _fault(model))

@@ -18,11 +18,10 @@ from raft.internals.of_torch import packed_weights
 from raft.models.kv_cache import crosses_rope_switch
 from raft.models.loading import has_full_attention
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.decoding.backend_interface import Backend as Backend
+from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.generate import generate, uniforms_of
 from raft.rollout.decoding.slots import Stream, takes_slots
 from raft.rollout.decoding.steps import CudaGraphs
-from raft.rollout.earlier import sampler_features
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
 
 
@@ -172,7 +171,6 @@ def load_backend(
     tokenizer: Any,
     *,
     width: int,
-    num_rows: int,
     with_logprobs: bool = False,
     lora_rank: int = 0,
 ) -> Backend:
@@ -181,7 +179,6 @@ def load_backend(
     Args:
         model: of the policy.
         width: maximum tokens of prompt and response.
-        num_rows: maximum responses per batch.
         with_logprobs: whether a sampler other than the policy itself reports the log-probabilities of its tokens.
         lora_rank: of the policy's adapter, if vLLM keeps it apart from the base.
 
@@ -193,7 +190,4 @@ def load_backend(
         return NativeBackend(tokenizer, merges=merging == "true", merges_experts=merging == "experts")
     from raft.rollout.decoding.vllm_backend import VllmBackend
 
-    with_logprobs = with_logprobs and sampler_features().reports_logprobs
-    return VllmBackend(
-        config, model, tokenizer, width=width, num_rows=num_rows, with_logprobs=with_logprobs, lora_rank=lora_rank
-    )
+    return VllmBackend(config, model, tokenizer, width=width, with_logprobs=with_logprobs, lora_rank=lora_rank)

@@ -31,7 +31,6 @@ class BackendConfig:
         "native: the built-in sampler. vllm: vLLM, which you must install (docs/performance.md). auto: in training "
         "on a GPU, an installed vLLM if the model or the run is large, and vLLM is faster in a trial.",
         resolved_at_start=True,
-        legacy_value="native",
     )
     sampling_weights: Literal["auto", "whole", "layers"] = argument(
         "auto",
@@ -68,7 +67,6 @@ class BackendConfig:
         "for algorithms without probability ratios; on a CPU only in fp32. experts: only those of a mixture, which "
         "auto merges whenever there is room.",
         resolved_at_start=True,
-        legacy_value="false",
         on_resume="free",
     )
     vllm_adapter_only: bool = argument(

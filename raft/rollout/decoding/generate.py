@@ -190,11 +190,6 @@ class StopStrings:
         return reached
 
 
-def response_text(generated: GeneratedResponse, sampling: SamplingParams, tokenizer: Any) -> str:
-    """Decode a response without special tokens, stop string and surrounding whitespace."""
-    return response_texts(generated, sampling, tokenizer)[0]
-
-
 def response_texts(
     generated: GeneratedResponse, sampling: SamplingParams, tokenizer: Any, tail: str | None = ""
 ) -> tuple[str, str | None]:

@@ -12,7 +12,6 @@ from raft.internals.of_transformers import cache_argument
 from raft.models._probes import difference, ordinary, passes
 from raft.models.kv_cache import PreallocatedLayer, is_plain_kv
 from raft.models.packed_attention import packs
-from raft.rollout.decoding._prompt_attention import SHARED_PROMPTS as SHARED_PROMPTS
 from raft.rollout.decoding._prompt_attention import PromptAttention
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.steps import has_usual_heads

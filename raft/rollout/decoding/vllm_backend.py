@@ -42,7 +42,6 @@ from raft.models.sharding import full_weights
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.capacity import HOST_FRACTION
-from raft.rollout.earlier import sampler_features
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
 
 FLAG = "--rollout_backend vllm"
@@ -69,7 +68,6 @@ class VllmBackend(Backend):
         model: of the policy; vLLM reads its configuration, not its weights.
         tokenizer: of the policy; see :func:`raft.data.chat.turns.end_tokens`.
         width: maximum tokens of prompt and response.
-        num_rows: the slots of a rank. They limit vLLM only in runs of earlier formats: it schedules by its own memory.
         with_logprobs: whether responses have the log-probabilities of the distribution that they were drawn from.
         lora_rank: of the policy's adapter, if vLLM gets the base once and then only the adapter; else 0.
 
@@ -85,7 +83,6 @@ class VllmBackend(Backend):
         tokenizer: Any,
         *,
         width: int,
-        num_rows: int,
         with_logprobs: bool = False,
         lora_rank: int = 0,
     ) -> None:
@@ -115,8 +112,6 @@ class VllmBackend(Backend):
             more["logprobs_mode"] = "processed_logprobs"
         if self._group.size > 1:
             more["tensor_parallel_size"] = self._group.size
-        if not sampler_features().vllm_schedules:
-            more["max_num_seqs"] = num_rows * self._group.size
         with self._calling():
             self._llm = _start(
                 vllm.LLM,

@@ -29,7 +29,6 @@ class Column(Sampler):
     def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
         self.identity = text.removeprefix("column:")
         self.flag = flag
-        self.features = options.features
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         if isinstance(draw, TurnDraw):  # a user's class gets its turns through sample, and may pass them on
@@ -61,11 +60,10 @@ class Column(Sampler):
     def _responses(self, prompt: Prompt) -> list[list[str]]:
         """Read the responses to a prompt, each as the texts of its turns."""
         value = prompt.extra.get(self.identity)
-        if self.features.reads_conversations:
-            if isinstance(value, str) and value.lstrip().startswith("["):
-                value = messages_in(value) or value
-            if _is_conversation(value):
-                return [self._conversation(value, prompt)]
+        if isinstance(value, str) and value.lstrip().startswith("["):
+            value = messages_in(value) or value
+        if _is_conversation(value):
+            return [self._conversation(value, prompt)]
         values = value if isinstance(value, list) else [value]
         if values and all(map(_is_conversation, values)):
             return [self._conversation(one, prompt) for one in values]
@@ -80,8 +78,7 @@ class Column(Sampler):
         return parse_content(content, prompt.source, self.identity) if isinstance(content, list) else content
 
     def _conversation(self, value: object, prompt: Prompt) -> list[str]:
-        if self.features.tidies_messages:
-            value = tidied(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[self.identity]
+        value = tidied(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[self.identity]
         messages = parse_messages(value, prompt.source, self.identity)
         if messages[-1]["role"] != "assistant":
             found = f"a conversation that ends with a {messages[-1]['role']} message"

@@ -89,7 +89,6 @@ class Endpoint(Sampler):
         check_service(spec.target, spec.flag)
         self.identity = spec.options["model"]
         self.flag = spec.flag
-        self.features = options.features
         self.num_threads = options.remote.requests
         self.max_tokens = int(spec.options.get("max_tokens", 0))
         self.sends_stop = True
@@ -145,16 +144,11 @@ class Endpoint(Sampler):
 
     def draw_for_candidates(self, draw: Draw, name: str) -> Draw:
         """See :meth:`Sampler.draw_for_candidates`. :meth:`asking` and :meth:`sample` find their seeds by the name."""
-        if self.features.asks_ahead:
-            return replace(draw, attempt=name)
-        return draw
+        return replace(draw, attempt=name)
 
     @contextmanager
     def asking(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> Iterator[None]:
         """See :meth:`Sampler.asking`. Each rank sends its share of the requests."""
-        if not self.features.asks_ahead:
-            yield
-            return
 
         def answer(batch: Sequence[Request]) -> list[Any]:
             return [[*_outcome(request, self._send(request))[1:]] for request in batch]
@@ -247,7 +241,7 @@ class Endpoint(Sampler):
         samples = text_samples(written, prompts, draw, self.identity)
         for sample, outcome in zip(samples, outcomes, strict=True):
             sample.aborted = outcome.aborted
-            if outcome.thoughts and self.features.keeps_thoughts:
+            if outcome.thoughts:
                 sample.as_sampled = with_thoughts(outcome.thoughts, outcome.text)
         return samples
 

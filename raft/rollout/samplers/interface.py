@@ -197,7 +197,7 @@ class _WithDefaults(Sampler):
 
 
 def as_sampler(sampler: object) -> Sampler:
-    """Accept a sampler whose class does not inherit from :class:`Sampler`, as released versions do."""
+    """Accept a sampler whose class does not inherit from :class:`Sampler`."""
     if isinstance(sampler, Sampler):
         return sampler
     return _WithDefaults(sampler)

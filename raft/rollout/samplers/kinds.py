@@ -11,8 +11,6 @@ from raft.endpoints.http_client import RemoteSettings
 from raft.rewards.spec import FUNCTION
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.earlier import SamplerFeatures, sampler_features
-from raft.rollout.samplers._earlier import names_endpoints_by_model
 from raft.rollout.samplers.interface import Sampler, as_sampler
 
 KINDS = {
@@ -31,7 +29,6 @@ class SamplerOptions:
         batch_size: responses of a model per batch; None: as many as fit.
         is_guest: whether a model shares its device with a policy in training.
         length_flags: the flags that limit a prompt with its response, for errors; "" if the user has set none.
-        features: all of them, unless a run of an earlier format is being resumed.
     """
 
     loading: LoadingConfig = field(default_factory=LoadingConfig)
@@ -40,7 +37,6 @@ class SamplerOptions:
     batch_size: int | None = None
     is_guest: bool = False
     length_flags: str = "--prompt_max_length and --output_max_length"
-    features: SamplerFeatures = field(default_factory=sampler_features)
 
 
 def names_model(text: str) -> bool:
@@ -50,7 +46,7 @@ def names_model(text: str) -> bool:
 
 def short_name(text: str) -> str:
     """Name a sampler by the end of its text: the folder, model, column or class."""
-    if names_endpoints_by_model() and (up_to_model := re.match("llm:.*?,model=[^,]*", text)):
+    if up_to_model := re.match("llm:.*?,model=[^,]*", text):
         text = up_to_model[0]
     return re.split("[/:=]", re.sub(r"(/final|/best)?/*$", "", text))[-1]
 

@@ -174,7 +174,7 @@ class SavedModel:
         loading = replace(options.loading, dtype=resolve_dtype(options.loading.dtype))
         model = load_model(self.source, loading)
         size, settings = self._sized(model, width, num_samples)
-        backend = load_backend(settings, self.source.config(loading), self.tokenizer, width=width, num_rows=size)
+        backend = load_backend(settings, self.source.config(loading), self.tokenizer, width=width)
         backend.identity += [name, loading.dtype, fingerprint(model)]  # a journal may be another model's
         with backend.sampling_from(nullcontext(model)):
             yield Running(backend, size)

@@ -15,25 +15,9 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.dialogues import Message
 from raft.endpoints.chat_endpoint import NEUTRAL
 from raft.rollout.parameters import SamplingParams
-from raft.rollout.samplers._prompt_check import PromptCheck
 from raft.rollout.samplers.endpoint import Endpoint
 
 _PROBE_TOKENS = 32
-
-
-def template_finding(
-    endpoint: Endpoint, template: ConversationTemplate, prompts: Sequence[tuple[Sequence[Message], Sequence[Message]]]
-) -> str | None:
-    """Say how the server's prompts differ from the template's, or that this is unknown; None if they are the same.
-
-    Every server counts the tokens of a prompt. llama.cpp, vLLM and Ollama also show its text.
-
-    Args:
-        prompts: each as it is sent, and as training had it: a server may add the system message.
-    """
-    check = PromptCheck(template, prompts, served_prompt)
-    check.compare_texts(endpoint)
-    return next(check.findings(endpoint), None)
 
 
 def _decoding_finding(

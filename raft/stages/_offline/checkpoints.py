@@ -74,7 +74,7 @@ class Checkpoints:
         if state.get("held_out_digest", self.held_out_digest) != self.held_out_digest:  # losses of other rows
             self.progress.evaluations.clear()
             self.progress.by_row.clear()
-        if distributed.is_main() and ("best_iteration" in state or not state):
+        if distributed.is_main():
             _keeping.restore_best(self.run.path, self.progress.exported_best)
 
     def save(self, *, is_precaution: bool = False) -> None:

@@ -21,7 +21,6 @@ from raft.onpolicy._loading.task import Task
 from raft.onpolicy._loading.unseen import seen_by_model, unknown_training
 from raft.onpolicy._settings.task_defaults import _context_length
 from raft.runs.run_directory import RunDirectory
-from raft.stages._earlier import records_answers
 
 R = TypeVar("R")
 
@@ -54,8 +53,7 @@ def seen_in_run(
         return _seen.NOTHING, {}
     name, template = config.model.model_name_or_path, config.reading.template
     own, earlier = _seen.digests_of_rows(rows, template), seen_by_model(name)
-    if records_answers():
-        own = _seen.union(own, _seen.digests_of_answers(rows, template))
+    own = _seen.union(own, _seen.digests_of_answers(rows, template))
     prompts = [row.as_prompt().messages for row in held_out]
     summary: dict[str, Any] = {}
     if prompts and (unknown := unknown_training("the initial model", earlier, Task.of(config))):

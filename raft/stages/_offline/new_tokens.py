@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
-from zipfile import BadZipFile, ZipFile
 
 from raft.core import json_file
 from raft.core.argument import with_flags
@@ -20,11 +18,10 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.encoding import TokenRow
 from raft.internals.of_deepspeed import full_shape
-from raft.models._earlier import keeps_rows_apart
+from raft.models._as_trained import lacks
 from raft.models._ordinary_tokens import special_in_messages
 from raft.models._untrained_tokens import WAY_OUT, is_frozen, look_learned, remedy_for_frozen_rows, untrained
 from raft.models.end_token import PROBLEM, end_to_train
-from raft.models.sharding import is_sharded
 from raft.runs.run_directory import RunDirectory
 
 C = TypeVar("C", bound=StageConfig)
@@ -103,7 +100,7 @@ class NewTokens:
         if not (lora.use_lora and is_frozen(model, head, lora)):
             return []
         last = tokenizer.convert_tokens_to_ids(text := (template.end if has_turns else template.eos).strip())
-        is_end_frozen = self.only_named or self._began_plain(model)
+        is_end_frozen = self.only_named or lacks("trainable_tokens")
         end = [] if is_end_frozen else end_to_train(model, lora, template, has_turns=has_turns)
         if is_end_frozen and text not in (named or ()) and untrained(head, [last]):
             remedy = "A new run without --skip embeddings trains its embedding."
@@ -112,15 +109,6 @@ class NewTokens:
             asked, unasked = _needed(model, tokenizer, rows, named, last, trains_end=bool(end))
             self.trained = self._choose(model, tokenizer, asked, unasked)
         return [*dict.fromkeys([*end, *self.trained])]
-
-    def _began_plain(self, model: Any) -> bool:
-        """Whether a stored run trains no rows. Up to format 9, that depended on the ZeRO stage of its first start."""
-        if self.stored_in is None or self.trained:
-            return False
-        if states := [*self.stored_in.glob("checkpoints/*[0-9]/**/*_model_states.pt")]:
-            return not any(map(_names_rows, states))
-        has_bias = getattr(model.get_output_embeddings(), "bias", None) is not None
-        return not keeps_rows_apart() and (is_sharded(model) or has_bias)
 
     def _choose(self, model: Any, tokenizer: Any, asked: set[int], unasked: set[int]) -> list[int]:
         """Choose those of the needed tokens that can be trained, and print the consequences."""
@@ -148,13 +136,6 @@ class NewTokens:
         choices = {"ordinary": self.ordinary, "trained": self.trained or [], "only_named": self.only_named}
         if any(choices.values()):
             run.write_json(FILE, choices)
-
-
-def _names_rows(state: Path) -> bool:
-    """Whether a file of ``torch.save`` has trained rows. This reads only its names, and no tensor."""
-    with suppress(BadZipFile), ZipFile(state) as file:  # loading reports a corrupt checkpoint
-        return any(b"trainable_tokens" in file.read(name) for name in file.namelist() if name.endswith("data.pkl"))
-    return False
 
 
 def _needed(

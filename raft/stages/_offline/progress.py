@@ -66,14 +66,12 @@ class Progress:
         return {**last, **history, "best_iteration": self.exported_best}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Undo :meth:`as_state`. Checkpoints up to format 8 have only their last evaluation, and no model for it."""
-        is_current = state.get("held_out") and state.get("evaluated_step") in (0, state["num_steps"])
-        stored = state.get("evaluations", [(state["evaluated_step"], state["held_out"])] if is_current else [])
+        """Undo :meth:`as_state`."""
         self.by_row = dict(state.get("by_row", ()))
         self.exported_best = state.get("best_iteration", 0)
         self.evaluations = {
             step: {name: math.nan if value is None else value for name, value in metrics.items()}
-            for step, metrics in stored
+            for step, metrics in state.get("evaluations", ())
         }
 
     def consider_stopping(self, flags: OfflineStoppingConfig) -> None:

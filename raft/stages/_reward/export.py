@@ -17,7 +17,6 @@ from raft.engine.sums import Sums
 from raft.models.scoring import (
     ScoringModel,
 )
-from raft.rewards.models._earlier import records_head
 from raft.rewards.models._head import watched_head
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import HELLO
@@ -94,10 +93,9 @@ def measured_contract(
             count, max_length = config.data.num_stored_examples, config.data.max_length
             examples = choose_examples(held_out, scorer.score_rows, count=count, max_length=max_length, spread=std)
             contract = replace(contract, examples=examples)
-        if records_head():
-            with watched_head(scorer.model) as head:
-                scorer.score_rows([scorer.reader.encode(*HELLO)])
-            contract = replace(contract, head_weights=head.weights)
+        with watched_head(scorer.model) as head:
+            scorer.score_rows([scorer.reader.encode(*HELLO)])
+        contract = replace(contract, head_weights=head.weights)
     return contract
 
 

@@ -27,7 +27,6 @@ from raft.models.pretrained import model_in
 from raft.onpolicy.config import SamplingConfig
 from raft.runs._stored_run import sampler_of
 from raft.runs.run_directory import RunDirectory
-from raft.stages._earlier import knows_samplers_by_contents
 from raft.stages._offline.data_set import encode_split, load_data_set
 from raft.stages._sft.kept_tokens import KeptTokens
 from raft.stages.data_config import PairsConfig
@@ -49,7 +48,6 @@ def load_data(
 
     names = ("max_length", "overlong", "packing", "train_on")
     options = {name: getattr(config.data, name) for name in names}
-    options["first_fit"] = data.packs_first_fit
 
     def encode_part(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
         encoded = encode_rows(rows, template, compact=True, **options)
@@ -97,7 +95,7 @@ def _is_own(model: str, record: SampledWith, file: str) -> bool:
     """Whether the samples in a file are those of a model."""
     folder = Path(model_in(model))
     has_same_name = Path(model_in(record.model)).resolve() == folder.resolve()
-    if not (knows_samplers_by_contents() and (own := digest_of_origin(folder))):
+    if not (own := digest_of_origin(folder)):
         return has_same_name
     if record.weights:
         return record.weights == own
@@ -110,7 +108,7 @@ def unpack_if_unsupported(
     """Undo packing if the model does not support per-document attention."""
     if not any(row.is_packed for row in [*train, *held_out]):
         return train, held_out
-    if isolates_documents(module, config.training, recomputes=bool(config.model.gradient_checkpointing)):
+    if isolates_documents(module, config.training):
         return train, held_out
     unpacked = unpack(train), unpack(held_out)
     if distributed.is_main():

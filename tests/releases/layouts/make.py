@@ -104,7 +104,7 @@ def _number(text):
 
 
 @contextmanager
-def serving(on_request):
+def serving(on_request, port=PORT):
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
             request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -120,10 +120,10 @@ def serving(on_request):
         def log_message(self, *arguments):
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", PORT), Handler) as server:
+    with ThreadingHTTPServer(("127.0.0.1", port), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
-            yield
+            yield server.server_port
         finally:
             server.shutdown()
 

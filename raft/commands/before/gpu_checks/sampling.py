@@ -66,7 +66,7 @@ def vllm(subject: Subject) -> Outcome:
     if room := room_for_sampling([engine]):
         config = with_vllm_memory(config, room, engine.module, DTYPES[subject.settings.dtype])
     width = max(PROMPT_LENGTHS) + SAMPLING.max_tokens
-    backend = load_backend(config, subject.settings, subject.tokenizer, width=width, num_rows=BATCH_SIZE)
+    backend = load_backend(config, subject.settings, subject.tokenizer, width=width)
     check = partial(_check_responses, subject, engine, backend, "Use --rollout_backend native.", in_slots=True)
     before = check(reference=subject.reference())
     train(subject, engine)

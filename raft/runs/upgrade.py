@@ -1,0 +1,464 @@
+"""Open what earlier versions have stored. This is the only module that knows their formats; it does not import torch.
+
+Each function takes one stored thing, and returns it in today's form, with plain data for whatever the old code implied.
+Reading changes no file, so a read-only folder opens too. Only a resumed run is upgraded on disk: it calls
+:func:`free_checkpoints`, and then writes ``environment.json`` and ``config.yaml`` as any run does. Each of these writes
+is atomic, and each file is recognised by its own contents, so a kill between them is harmless.
+
+    format   1      2      3, 4        5      6      7      8      9      10     11     12
+    release  0.1.0  0.2.0  0.3.0.dev0  0.3.0  1.0.0  1.1.0  1.2.0  1.3.0  1.4.0  1.5.0  2.0.0
+
+The layers of an adapter need no entry here, because its weights name them: see ``raft.models._as_trained``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, fields
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Literal
+
+from raft.core import json_file
+from raft.core._choices import KEY, is_of_run, recorded_names, restamped
+from raft.core.errors import UserError
+from raft.core.folders import entries
+from raft.core.resources import FILES, PREFIX, ROOT, located
+from raft.core.shared_files import flattened
+from raft.core.yaml_file import load_yaml
+from raft.runs.files import write_json, write_jsonl
+
+FORMAT = 12
+ENVIRONMENT = "environment.json"
+
+Split = Literal["end", "rows"]
+"""Another way to hold out rows. end: the last ones. rows: from the whole file, even if one starts a longer dialogue."""
+
+
+# ------------------------------------------------------------------ settings
+
+_MOVED_MODULES = {
+    "raft.rollout.calculator": "raft.examples.calculator",
+    "raft.rewards.summary": "raft.examples.summary",
+}
+_CODE_FLAGS = ("reward", "judge", "discard_rule", "tools", "environment", "reply")
+
+_LATER_FLAGS: dict[tuple[str, str], tuple[str, Any]] = {  # the commands that have it, and the value before it existed
+    ("training", "export_rounding"): ("sft reward dpo align ppo", "none"),
+    ("data", "loss_distribution"): ("sft", "model"),
+    ("data", "train_on"): ("sft", "responses"),
+    ("data", "kl_loss_coefficient"): ("sft", 0.0),
+    ("data", "spoiled_pairs"): ("reward", "false"),
+    ("raft", "loss_distribution"): ("align ppo", "model"),
+    ("backend", "rollout_backend"): ("align ppo", "native"),
+    ("backend", "merge_for_sampling"): ("align ppo", "false"),
+    ("discard", "discard_wrong"): ("align ppo", False),
+    ("algorithm", "algorithm"): ("align", "raft"),
+    ("algorithm", "kl_loss_coefficient"): ("align", 0.0),
+    ("algorithm", "kl_budget"): ("align", 0.0),
+    ("rounds", "sampling_strategy"): ("align", "fixed"),
+    ("pool", "second_try"): ("align", "false"),
+    ("step", "target_step"): ("align", 0.0),
+}
+
+
+def settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Spell the values in an earlier config.yaml, flat or in groups, as today's flags take them.
+
+    A flag that the file lacks stays open, so a new run gets today's default for it. Other files are not changed.
+    """
+    flat = flattened(stored)
+    if (version := _format_of_settings(flat)) == FORMAT:
+        return dict(stored)
+    return _with_values(stored, _with_origins(flat, _respelled(flat, version)))
+
+
+def _with_origins(flat: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the record of origins in which these changes are not the user's."""
+    if not isinstance(record := flat.get(KEY), str):
+        return dict(changes)
+    return {**changes, KEY: restamped(record.replace("searched ", "derived "), flat, changes)}
+
+
+def _format_of_settings(flat: Mapping[str, Any]) -> int:
+    """Tell the format by which settings have their data read. Formats 3 to 11 state it as ``data_rules``."""
+    if "data_rules" in flat:
+        return flat["data_rules"] if flat["data_rules"] in range(1, FORMAT) else FORMAT - 1
+    if "export_rounding" in flat or not is_of_run(flat):
+        return FORMAT
+    return 2 if "invalid_rows" in flat else 1
+
+
+def _respelled(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
+    values = {name: _with_moved_modules(flat[name]) for name in _CODE_FLAGS if name in flat}
+    if flat.get("sampling_strategy") == "auto":
+        values["sampling_strategy"] = "fixed"
+    if isinstance(columns := flat.get("reference_columns"), list):  # format 5 marked those that a function read
+        values["reference_columns"] = [str(name).removesuffix("?") for name in columns]
+    if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
+        values["reward_model_or_path"] = f"{PREFIX}helpful"
+    if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_of_run(flat):
+        recorded = recorded_names(flat)  # up to format 10, 0 was the default, and did not mean never
+        if ("save_every_minutes" not in recorded) if recorded else version <= 10:
+            values["save_every_minutes"] = None
+    return values
+
+
+def _with_moved_modules(value: Any) -> Any:
+    if isinstance(value, list):
+        return [*map(_with_moved_modules, value)]
+    if not isinstance(value, str):
+        return value
+    return re.sub(r"(?<![\w./])raft\.[\w.]+", lambda old: _MOVED_MODULES.get(old[0], old[0]), value)
+
+
+def _with_values(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace the values of flags in their places, and remove ``data_rules``."""
+    return {
+        name: _with_values(value, changes) if isinstance(value, Mapping) else changes.get(name, value)
+        for name, value in stored.items()
+        if name != "data_rules"
+    }
+
+
+def settings_of_run(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Do what :func:`settings` does, and add what the run itself had in place of later flags and prompts."""
+    flat = flattened(stored)
+    if (version := _format_of_settings(flat)) == FORMAT:
+        return dict(stored)
+    paths = {name: flat[name] for name in ("dataset_path", "eval_dataset_path") if isinstance(flat.get(name), str)}
+    first_prompts = {name: ",".join(map(_first_prompts, path.split(","))) for name, path in paths.items()}
+    changes, groups = _respelled(flat, version) | (first_prompts if version == 1 else {}), dict(stored)
+    for (group, flag), (commands, value) in _LATER_FLAGS.items():
+        if _command_of(flat) in commands.split() and flag not in flat and isinstance(groups.get(group, {}), dict):
+            groups[group], changes[flag] = groups.get(group, {}) | {flag: value}, value
+    return _with_values(groups, _with_origins(flat, changes))
+
+
+def _first_prompts(path: str) -> str:
+    """Point at the included prompts of format 1. Today's files at the same paths have other rows."""
+    for name in ("prompts", "held_out_prompts"):
+        if path.endswith(FILES[name]):
+            is_own = Path(path).is_file() and Path(path).read_bytes() != (ROOT / FILES[name]).read_bytes()
+            return path if is_own else located(f"{PREFIX}{name}_0.1.0")
+    return path
+
+
+def _command_of(flat: Mapping[str, Any]) -> str:
+    by_flag = {"critic_learning_rate": "ppo", "num_raft_iteration": "align", "margin_weight": "reward", "beta": "dpo"}
+    return next((command for flag, command in by_flag.items() if flag in flat), "sft")
+
+
+# ------------------------------------------------------------------ runs
+
+
+@dataclass(frozen=True)
+class Kept:
+    """What a run keeps from the version that started it. ``environment.json`` has it once the run has been resumed.
+
+    Attributes:
+        split: how it holds out rows. With ``end``, it also evaluates the first of them, and not a spread.
+        calls_as_tags: whether a template without tools writes its calls as tags, such as ``<calc>2 * 3</calc>``.
+        rendering: for the contract of the reward model that it trains.
+        sampler_names: the names in its records and its journal, by the value of ``--candidates``.
+    """
+
+    split: Split | None = None
+    calls_as_tags: bool = False
+    rendering: Mapping[str, Any] = field(default_factory=dict)
+    sampler_names: Mapping[str, str] = field(default_factory=dict)
+
+
+def environment(run: Path, flag: str = "") -> dict[str, Any]:
+    """Read a run's environment.json in today's form; {} if there is none. Raises UserError if it is corrupt."""
+    if not (run / ENVIRONMENT).exists():
+        return {}
+    stored = json_file.read_object(run / ENVIRONMENT, flag)
+    if stored.get("format", 1) not in range(1, FORMAT) or "raft" not in stored:
+        return stored
+    flat = flattened(settings_of_run(_config_of(run)))
+    words = [part for word in stored.get("arguments") or () for part in str(word).split("=", 1)]
+    batch = {name: flat.get(name) for name in ("per_device_train_batch_size", "gradient_accumulation_steps")}
+    implied = {
+        "output_dir": dict(pairwise(words)).get("--output_dir"),
+        "first_paths": {name: flat.get(name) for name in ("dataset_path", "eval_dataset_path")},
+        "started_with": {"processes": stored.get("world_size", 1), **batch},
+        "exports_template": flat.get("template") != "raw",
+    }
+    return implied | stored
+
+
+def _config_of(run: Path) -> dict[str, Any]:
+    with suppress(UserError):  # the readers of the settings report that
+        return load_yaml(run / "config.yaml")
+    return {}
+
+
+def _stored_environment(run: Path) -> dict[str, Any]:
+    with suppress(UserError, OSError):  # a damaged run must not keep its model from loading
+        return json_file.read_object(run / ENVIRONMENT)
+    return {}
+
+
+def _format_of_run(run: Path) -> int:
+    """Tell the format that a run has followed. A later version kept those rules when it resumed the run."""
+    stored = _stored_environment(run)
+    if stored.get("format") == FORMAT:
+        return FORMAT
+    if (rules := stored.get("rules", 0)) in range(1, FORMAT):
+        return int(rules)
+    return _format_of_settings(flattened(_config_of(run)))
+
+
+def _format_of_data(run: Path) -> int:
+    """Tell the format by which a run has read its data, which its user could choose."""
+    version = _format_of_run(run)
+    return version if version == FORMAT else min(version, _format_of_settings(flattened(_config_of(run))))
+
+
+def check_readable(run: Path) -> None:
+    """Raise UserError if a later version wrote the run."""
+    if (number := environment(run, "--resume").get("format", FORMAT)) not in range(1, FORMAT + 1):
+        raise UserError(f"--resume: {run} has format {number}, expected 1 to {FORMAT}. Upgrade the toolkit.")
+
+
+def announcement(run: Path) -> str | None:
+    """Say that a resumed run is from an earlier version; None if it is not."""
+    if _format_of_run(run) == FORMAT:
+        return None
+    release = _stored_environment(run).get("raft", "an earlier version")
+    return f"upgrading this run from raft {release}: it keeps its settings and results, and follows today's rules"
+
+
+def kept(run: Path) -> Kept:
+    """Return what a run keeps from the version that started it; nothing for a run of this version."""
+    if (version := _format_of_run(run)) == FORMAT:
+        record = _stored_environment(run).get("kept")
+        record = record if isinstance(record, dict) else {}
+        return Kept(**{one.name: record[one.name] for one in fields(Kept) if one.name in record})
+    flat = flattened(_config_of(run))
+    samplers = [str(text) for text in flat.get("candidates") or ()] if version <= 10 else []
+    return Kept(
+        split=_split_of(_format_of_data(run)),
+        calls_as_tags=version <= 10,
+        rendering=_rendering_of(version) if _command_of(flat) == "reward" else {},
+        sampler_names={text: re.split("[/:=]", text.rstrip("/"))[-1] for text in samplers if text.startswith("llm:")},
+    )
+
+
+def _split_of(version: int) -> Split | None:
+    if version <= 4:
+        return "end"
+    return "rows" if version == 5 else None
+
+
+_DATA_FLAG = re.compile(r"--(\w*dataset_path|benchmark|sampling_examples|candidates)")
+_SOURCE_FLAG = re.compile(r"--(?:reward|judge) (?:\w[\w.-]*=)?(llm:|[^,:]+(?=,|$)).*")
+
+
+def stale_digests(run: Path) -> list[str]:
+    """List the inputs whose digest covers how the run's version read them, and so may differ for the same files.
+
+    Those are data, LLM judges, and reward models whose contract that version had to assume.
+    """
+    if _format_of_data(run) >= 11:
+        return []
+    default_model = str(flattened(_config_of(run)).get("reward_model_or_path"))
+
+    def is_stale(flag: str) -> bool:
+        source = _SOURCE_FLAG.fullmatch(f"--reward {default_model}" if flag == "--reward_model_or_path" else flag)
+        if source:
+            return not Path(located(source[1]), "reward_model.json").is_file()
+        return bool(_DATA_FLAG.fullmatch(flag))
+
+    inputs = _stored_environment(run).get("inputs")
+    return [*filter(is_stale, inputs)] if isinstance(inputs, dict) else []
+
+
+def path_entry(path: str, run: Path) -> dict[str, str] | None:
+    """Work out where an input lies from a run that has no ``paths``, as up to format 7. Its contents are unknown."""
+    if (os.path.isabs(path) and os.path.exists(path)) or not re.search("[./]", path):  # a word may name anything
+        return None
+    output = flattened(load_yaml(run / "config.yaml")).get("output_dir")
+    is_comparable = output and isinstance(output, str) and os.path.isabs(output) == os.path.isabs(path)
+    return {"from_run": os.path.relpath(path, output)} if is_comparable else None
+
+
+# ------------------------------------------------------------------ checkpoints
+
+_MANIFEST, _STATE = "manifest.json", "state.json"
+_IS_FREE = "is_free_of_journal"
+
+
+def free_checkpoints(run: Path) -> None:
+    """Let the checkpoints inside an iteration of an earlier format continue without their journal.
+
+    Today's rules may divide the iteration's work into other units. The run takes those that it finds, such as answers
+    that were paid for, and computes the others with the checkpoint's weights. The journal may therefore grow.
+    """
+    if _format_of_data(run) >= 11:
+        return
+    for file in entries(run / "checkpoints", f"*-*[0-9]/{_MANIFEST}"):
+        if _format_of_run(run) <= 3:
+            _keep_samples(run, 1 + int(file.parent.name.partition("-")[0]))
+        with suppress(UserError):  # loading reports a corrupt checkpoint
+            if isinstance(files := json_file.read_object(file).get("files"), dict):
+                own = {name: entry for name, entry in files.items() if not name.startswith("../")}
+                write_json(file, {"files": own, _IS_FREE: True})
+
+
+def collected_file(run: Path, iteration: int) -> Path:
+    """Return the file whose scored samples an iteration takes in place of new ones, if it exists."""
+    return run / "journal" / f"collected_{iteration}.jsonl"
+
+
+def _keep_samples(run: Path, iteration: int) -> None:
+    """Put the samples of an unfinished iteration into the journal, whose own units are of no use up to format 3."""
+    stored, flat = run / f"iterations/{iteration:04d}/samples.jsonl", flattened(_config_of(run))
+    if not stored.is_file():
+        return
+    fraction = flat.get("top_reward_percentage")
+    k = round(1 / fraction) if fraction else flat.get("num_samples_per_prompt") or 8
+    per_prompt = 1 if flat.get("collection_strategy") == "top" else k
+    rows, ids = [row for _, row in json_file.read_lines(stored)], list[Any]()
+    for number, row in enumerate(rows):  # later rounds and candidates follow the first b * k responses
+        is_in_first_round = number < k * flat["raft_batch_size"]
+        is_new_prompt = number % per_prompt == 0 if is_in_first_round else row["prompt_id"] not in ids
+        if is_new_prompt:
+            ids.append(row["prompt_id"])
+        index = number // per_prompt if is_in_first_round else ids.index(row["prompt_id"])
+        row |= {"prompt_index": index, "selected": False}
+    collected_file(run, iteration).parent.mkdir(exist_ok=True)
+    write_jsonl(collected_file(run, iteration), rows)
+
+
+def state(checkpoint: Path) -> dict[str, Any]:
+    """Read the state.json of a checkpoint in today's form. Raises UserError if it is corrupt."""
+    stored = json_file.read_object(checkpoint / _STATE)
+    if "held_out" in stored:
+        return _with_evaluations(stored)
+    if "iteration" not in stored:
+        return stored
+    values = {"seconds_told": stored.get("seconds", {}), "asked": stored["iteration"]} | stored
+    step_size = values.get("memory", {}).get("step_size", {})
+    step_size.pop("sampling_kl", None)
+    if (checkpoint / _MANIFEST).is_file() and json_file.read_object(checkpoint / _MANIFEST).get(_IS_FREE):
+        values["needs_journal"] = False
+        step_size["record"] = None  # today's rules may measure the step on other rows
+    return values
+
+
+def _with_evaluations(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete the state of a run on fixed rows. Up to format 8, it had only its last evaluation."""
+    step = stored.get("evaluated_step")
+    is_current = stored["held_out"] and step in (0, stored["num_steps"])
+    evaluations = [(step, stored["held_out"])] if is_current else []
+    return {"evaluations": evaluations, "by_row": [], "best_iteration": 0, "evaluated_step": step, **stored}
+
+
+def engine_folder(checkpoint: Path, name: str) -> Path:
+    """Locate the state of one engine in a checkpoint. Format 1 had only one, without a folder of its own."""
+    return checkpoint / name if (checkpoint / name).is_dir() else checkpoint
+
+
+# ------------------------------------------------------------------ reward models
+
+_RENDERING = (  # a field of raft.data.chat.rendering.Rendering, the last format that lacked it, and its value there
+    ("has_leads", 2, False),
+    ("anchors", 2, ()),
+    ("checks_tokenizer", 2, False),
+    ("has_own_thoughts", 3, False),
+    ("raw_space", 3, ""),
+    ("pairs_empty_prompts", 3, True),
+    ("has_call_tokens", 7, False),
+    ("serves_calls", 10, False),
+)
+
+
+def _rendering_of(version: int) -> dict[str, Any]:
+    return {name: value for name, last, value in _RENDERING if version <= last}
+
+
+def contract(stored: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
+    """Return the fields of a reward_model.json in today's form.
+
+    Args:
+        is_partial: the user has written these fields for a model without a contract. Any other file that does not
+            state its format is of format 2 or earlier.
+    """
+    values = dict(stored) if is_partial else {"format": 2, **stored}
+    version, of_data = values.get("format", FORMAT), values.pop("data_rules", 0)
+    if version not in range(1, FORMAT):
+        return values
+    implied: dict[str, Any] = {"rendering": _rendering_of(version)}
+    implied["split"] = _split_of(of_data if of_data in range(1, FORMAT) else version)
+    if version <= 7:  # no BOS was assumed
+        implied["chat_template"] = None
+    return implied | values
+
+
+def as_digested(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Reduce the fields of a contract to those that stored runs have in its digest."""
+    version = values["format"]
+    is_absent = {"time": values["time"] is None, "bias": not values["bias"], "format": version < 3}
+    is_absent["rendering"] = version < FORMAT or not values["rendering"]
+    as_stored = {**values, "format": min(version, 11)}  # an assumed contract has today's format, whichever that is
+    return {name: value for name, value in as_stored.items() if not is_absent.get(name)}
+
+
+# ------------------------------------------------------------------ language models
+
+_CARD_WITH_TOOLS = b"The results were measured with tools, an environment or replies"
+_KEYS_OF_TOOLS = re.compile(rb'"(tools|functions|tool_calls)"\s*:\s*("?\[)\s*[^\s\]]')
+_NUM_BYTES = 1 << 18  # of a file's start
+_OWN_CARD = re.compile(  # other people's cards also have the tag "raft", for retrieval-augmented fine-tuning
+    r"The figures hold for data like .*, and for one run with one seed\."  # a result
+    r"|aligned by RAFT \(arXiv 2304\.06767\), iteration \d|fine-tuned by `raft sft` on"  # a result of format 1
+    r"|in fp32 by `raft merge`"
+    r'|over jet lag\?"\},\n\]\n(stop = .*\n)?answer = chat\(|answer = chat\("The sea is"'  # the example of an export
+)
+
+
+def has_learned_tags(model: Path, run: Path | None) -> bool:
+    """Whether a model without a record of its form of calls was trained with tools, by format 10 or earlier.
+
+    Its run tells that by its flags, its first samples or the start of its data. Without a run, only its card can.
+    """
+    from raft.runs._moved import relocated  # it imports this module
+
+    if run is None:
+        return _CARD_WITH_TOOLS in _start_of(model / "README.md")
+    if not kept(run).calls_as_tags:
+        return False
+    flat = flattened(_config_of(run))
+    if flat.get("tools") or flat.get("environment"):
+        return True
+    with suppress(UserError):
+        data = relocated({"dataset_path": flat.get("dataset_path") or ""}, run)["dataset_path"]
+        files = [*entries(run, "iterations/*/samples.jsonl")[:1], *(Path(name.strip()) for name in data.split(","))]
+        return any(_KEYS_OF_TOOLS.search(_start_of(file)) for file in files)
+    return False
+
+
+def _start_of(file: Path) -> bytes:
+    with suppress(OSError):
+        if file.is_file():  # reading a pipe would wait
+            with file.open("rb") as opened:
+                return opened.read(_NUM_BYTES)
+    return b""
+
+
+def held_out_five_percent(model: Path, run: Path | None) -> bool:
+    """Whether a language model without a record of its prompts is of format 5 or earlier, which had that default."""
+    if run or (model / "raft_adapter.json").is_file():
+        return True
+    return bool(_OWN_CARD.search(_start_of(model / "README.md").decode(errors="replace")))
+
+
+def mend_generation_config(generation: Any) -> None:
+    """Format 6 stored greedy decoding as a temperature with which a model cannot sample."""
+    if generation.temperature == 1e-6:
+        generation.do_sample, generation.temperature, generation.top_k = False, None, None
