@@ -24,7 +24,7 @@ PHASES: Places = {
     ("raft.engine.engine", "Engine", "evaluate"): "evaluating",
     ("raft.engine.engine", "Engine", "save_state"): "saving",
     ("raft.runs.manifest", "", "write_manifest"): "saving",
-    ("raft.engine.export", "", "save_pretrained"): "exporting",
+    ("raft.engine.export", "", "export_module"): "exporting",
     ("raft.stages.common", "", "finish_run"): "finishing",
 }
 

@@ -258,7 +258,7 @@ def _settle_place(schema: Schema, files: Sequence[_File], flags: Given) -> Path 
         fixed = {name for name in file.settings if schema.flags[name].options["on_resume"] == "fixed"}
         fixed -= {KEY, *OF_A_START}
         written = _read_mapping(schema, file.kept, str(file.path), {})
-        edited = {*edited_in(written, {name: flag.default for name, flag in schema.flags.items()})} - {"data_rules"}
+        edited = edited_in(written, {name: flag.default for name, flag in schema.flags.items()})
         changes = {name: values[name] for name in fixed if name in edited or values[name] != file.settings[name]}
         place = place_to_resume(file.path, place, changes, may_start=values["resume"] == "auto")
         file.settings.rewrite({"output_dir": place})

@@ -44,6 +44,7 @@ _MOVED_MODULES = {
     "raft.rollout.calculator": "raft.examples.calculator",
     "raft.rewards.summary": "raft.examples.summary",
 }
+_MARKED = ("query?", "text?")  # today, these stay out of the prompt without a flag
 _CODE_FLAGS = ("reward", "judge", "discard_rule", "tools", "environment", "reply")
 
 _LATER_FLAGS: dict[tuple[str, str], tuple[str, Any]] = {  # the commands that have it, and the value before it existed
@@ -97,7 +98,7 @@ def _respelled(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
     if flat.get("sampling_strategy") == "auto":
         values["sampling_strategy"] = "fixed"
     if isinstance(columns := flat.get("reference_columns"), list):  # format 5 marked those that a function read
-        values["reference_columns"] = [str(name).removesuffix("?") for name in columns]
+        values["reference_columns"] = ["input" if name == "input?" else name for name in columns if name not in _MARKED]
     if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
         values["reward_model_or_path"] = f"{PREFIX}helpful"
     if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_of_run(flat):
@@ -177,7 +178,7 @@ def environment(run: Path, flag: str = "") -> dict[str, Any]:
     if not (run / ENVIRONMENT).exists():
         return {}
     stored = json_file.read_object(run / ENVIRONMENT, flag)
-    if stored.get("format", 1) not in range(1, FORMAT) or "raft" not in stored:
+    if stored.keys() >= {"output_dir", "first_paths", "started_with", "exports_template"} or "raft" not in stored:
         return stored
     flat = flattened(settings_of_run(_config_of(run)))
     words = [part for word in stored.get("arguments") or () for part in str(word).split("=", 1)]
@@ -427,8 +428,6 @@ def has_learned_tags(model: Path, run: Path | None) -> bool:
 
     Its run tells that by its flags, its first samples or the start of its data. Without a run, only its card can.
     """
-    from raft.runs._moved import relocated  # it imports this module
-
     if run is None:
         return _CARD_WITH_TOOLS in _start_of(model / "README.md")
     if not kept(run).calls_as_tags:
@@ -436,11 +435,13 @@ def has_learned_tags(model: Path, run: Path | None) -> bool:
     flat = flattened(_config_of(run))
     if flat.get("tools") or flat.get("environment"):
         return True
-    with suppress(UserError):
-        data = relocated({"dataset_path": flat.get("dataset_path") or ""}, run)["dataset_path"]
-        files = [*entries(run, "iterations/*/samples.jsonl")[:1], *(Path(name.strip()) for name in data.split(","))]
-        return any(_KEYS_OF_TOOLS.search(_start_of(file)) for file in files)
-    return False
+    files = entries(run, "iterations/*/samples.jsonl")[:1]
+    for path in map(str.strip, str(flat.get("dataset_path")).split(",")):
+        with suppress(UserError):
+            entry = (_stored_environment(run).get("paths") or {}).get(path) or path_entry(path, run) or {}
+            nearby = run / entry.get("from_run", "")
+            files.append(nearby if nearby.is_file() else Path(located(path)))
+    return any(_KEYS_OF_TOOLS.search(_start_of(file)) for file in files)
 
 
 def _start_of(file: Path) -> bytes:

@@ -425,7 +425,7 @@ def test_released_models_are_recognised_outside_their_runs(card):
     shutil.copytree(card.parent, "copy", ignore=shutil.ignore_patterns("raft_*"))
     since_1_0_0 = ("896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353")
     is_earlier = release not in since_1_0_0 and not run.startswith("reward")
-    assert _seen.seen_by("copy").tolist() == [_seen.UNRECORDED, _seen.EARLIER_RELEASE][: 1 + is_earlier]
+    assert _seen.seen_by("copy").tolist() == [_seen.UNRECORDED, _seen.FIVE_PERCENT][: 1 + is_earlier]
 
 
 @pytest.mark.parametrize("folder", ["reward_lora", "reward_lora/final"])
@@ -442,7 +442,7 @@ def test_only_the_toolkits_own_text_marks_a_card():
     )
     for card in (example, *others):
         Path("model/README.md").write_text(card)
-        assert (_seen.EARLIER_RELEASE in _seen.seen_by("model")) == (card == example)
+        assert (_seen.FIVE_PERCENT in _seen.seen_by("model")) == (card == example)
 
 
 def test_a_model_on_the_hub_is_read_only_from_the_cache(monkeypatch):

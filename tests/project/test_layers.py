@@ -109,9 +109,10 @@ def test_nothing_imports_the_examples() -> None:
     assert not [name for name, file in MODULES.items() if "examples" in map(subpackage_of, imports_of(file, MODULES))]
 
 
-def test_only_the_translators_of_earlier_formats_ask_for_a_version():
-    asking = {name for name, file in MODULES.items() if "Since" in {*imported_names(file)}}
-    assert {name for name in asking if not name.endswith((".earlier", "._earlier"))} == {"raft.runs.formats"}
+def test_only_the_upgrade_interprets_a_format():
+    """The others write today's number into a new run and a new contract."""
+    knowing = {name for name, file in MODULES.items() if "FORMAT" in {*imported_names(file)}}
+    assert knowing == {"raft.runs.run_directory", "raft.rewards.models.contract"}
 
 
 def imported_names(file):
@@ -125,10 +126,10 @@ def imported_names(file):
 CHANGE_SETTINGS = {
     "the table of defaults": "core._deciding",
     "reading flags, files and stored runs": "core.origins cli.arguments runs.resume_policy",
-    "what a stored run or model fixes": "stages._learning_rate onpolicy._training.more_time onpolicy._loading.unseen",
+    "what a stored run or model fixes": "onpolicy._training.more_time onpolicy._loading.unseen",
     "speed and memory": "stages.common stages.fitting onpolicy._loading.sampler_setup",
     "the path of the model": "cli._start cli._merged_start commands.before.plan",
-    "released functions, and the limit of raft evaluate": "algorithms.ppo_config onpolicy._settings.task_defaults",
+    "PPO's two rates, and the limit of raft evaluate": "algorithms.ppo_config onpolicy._settings.task_defaults",
 }
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from transformers import AutoModelForCausalLM
 
-from raft.cli import main
+from raft.cli.main import main
 from raft.engine import state as state_module
 from raft.runs import manifest
 from raft.runs.backlog import Backlog

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raft.cli import main
+from raft.cli.main import main
 from raft.planning.machine import Machine
 from raft.stages import fitting
 from tests.stages.test_rejection_sampling import ALIGN, MODEL, assert_same, work  # noqa: F401

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raft.algorithms.clipped_loss import corrected_for_sampler
-from raft.cli import main
+from raft.cli.main import main
 from raft.data.tokens.encoding import TokenRow
 from raft.onpolicy._loading import sampler_setup
 from raft.runs.files import read_jsonl, write_jsonl

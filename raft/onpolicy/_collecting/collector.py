@@ -67,7 +67,8 @@ class Collector:
 
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, the candidates and the second tries, all with rewards."""
-        if (file := collected_file(self.scorer.directory.path, self.progress.iteration)).is_file():
+        directory = self.scorer.directory
+        if directory and (file := collected_file(directory.path, self.progress.iteration)).is_file():
             return [replace(one, prompt=one.prompt.encoded(self.sampler.template)) for one in read_samples(file)]
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)

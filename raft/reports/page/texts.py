@@ -79,7 +79,11 @@ def first_within(groups: Iterable[Group], budget: float) -> list[Group]:
 
 
 def ranked(rows: Iterable[Sample], *, extremes: bool) -> Choice:
-    """Group all samples by prompt, most important first: see :func:`choose`."""
+    """Group all samples by prompt, most important first.
+
+    Args:
+        extremes: put prompts with extreme responses first; otherwise the order only depends on the prompts.
+    """
     choice, by_prompt = Choice(), dict[Prompt, Group]()
     for sample in rows:
         prompt = prompt_of(sample)
