@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from raft.core.config import LoraConfig, ModelConfig
 from raft.data.chat.templates import ConversationTemplate
-from raft.engine.export import save_pretrained
+from raft.engine.export import export_module
 from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.lora import attach
 from raft.models.pretrained import load_tokenizer
 from raft.rewards.models.contract import RewardContract
+
+
+def save_pretrained(
+    module: torch.nn.Module, tokenizer: Any, directory: Path, *, base_model: str, card: str = ""
+) -> None:
+    """Export a module as a run does, without rounding its weights; of a PEFT model only the adapter."""
+    export_module(module, nullcontext(False), tokenizer, directory, base_model, card)
 
 
 def build_adapter(base: str, directory: Path, *, reward: bool = False, seed: int = 0) -> str:
