@@ -12,7 +12,7 @@ LONGEST = [
     *(f"tests/{name}.py" for name in (
         "pairs/test_on_policy", "pairs/test_offline",
         "second_device/test_second_device", "stages/test_as_trained", "stages/test_reward_stage", "docs/test_docs_run",
-        "benchmarks/test_benchmarks", "stages/test_align", "stages/test_large_runs", "project/test_releases",
+        "benchmarks/test_benchmarks", "stages/test_align", "stages/test_large_runs", "runs/test_upgrade",
         "models/test_sharding", "runs/test_kill", "benchmarks/test_compare_commits", "stages/test_ppo",
         "stages/test_sft", "stages/test_rejection_sampling", "stages/test_reward_modeling", "reports/test_page_browser",
         "stages/test_dpo", "algorithms/test_policy_gradient", "rewards/test_included_models", "models/test_families",

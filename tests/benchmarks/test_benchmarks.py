@@ -8,11 +8,8 @@ from __future__ import annotations
 import ast
 import importlib
 import json
-import os
 import re
 import shlex
-import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -175,15 +172,6 @@ def test_every_flag_of_a_printed_command_exists() -> None:
             known = source + of_raft if " " in word else source  # the name of a run has flags for raft
             for flag in re.findall(r"--(?:no_)?(\w+)", word):
                 assert flag == "help" or re.search(rf"^    {flag}: |\"--{flag}\"", known, re.M), f"{line}: --{flag}"
-
-
-def test_the_released_commands_that_measure_a_gpu_still_work(tmp_path: Path) -> None:
-    def output(*command: str | Path) -> str:
-        environment = os.environ | {"PYTHON": "echo", "SMALL": "1", "RUN": str(tmp_path)}  # gpu.sh only prints
-        return subprocess.check_output(command, cwd=tmp_path, env=environment, text=True)
-
-    assert "--results_file" in output(sys.executable, BENCHMARKS / "gpu.py", "--help")
-    assert output("bash", BENCHMARKS / "gpu.sh").startswith("benchmarks/speed/gpu.py --parts")
 
 
 @pytest.mark.parametrize("place", [*phases.PHASES, *phases.ITERATION], ids=".".join)

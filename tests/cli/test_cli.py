@@ -120,7 +120,7 @@ def test_overview_names_every_command(argv: list[str], capsys: pytest.CaptureFix
     assert page.startswith("Align a language model by reward-ranked fine-tuning")
     shown = re.findall(r"^  ([a-z-]+)  ", page, re.MULTILINE)
     assert shown[:4] == ["probe", "sft", "align", "evaluate"]
-    assert sorted([*shown, "prepare"]) == sorted(COMMANDS)  # only 0.1.0 needs it
+    assert sorted([*shown, "prepare"]) == sorted(COMMANDS)  # only some stored adapters need it
     assert all(COMMANDS[name].summary in page for name in shown)
 
 

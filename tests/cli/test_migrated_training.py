@@ -86,13 +86,11 @@ def test_loss_mask(migrate, script, row, trained):
 
 
 @pytest.mark.parametrize("train_on", ["all", None])
-def test_a_run_resumes_with_its_mask_even_if_it_is_older_than_the_flag(migrate, capsys, train_on):
+def test_a_run_resumes_with_its_mask(migrate, capsys, train_on):
     write_jsonl(Path("rows.jsonl"), [MESSAGES])
     flags = "--num_train_epochs 1000000000 --max_steps 3 --save_steps 2" + " --train_on all" * bool(train_on)
     raft(f"sft --model_name_or_path tiny --dataset_path rows.jsonl {flags} --skip checks --output_dir run")
     shutil.copytree("run", "resumed", ignore=shutil.ignore_patterns("final", "summary.json"))
-    config = Path("resumed/config.yaml")
-    config.write_text(config.read_text().replace("  train_on: responses\n", ""))
     assert main(["sft", "--output_dir", "resumed", "--resume", "--train_on", "last_response"]) == 2
     assert f"the original run used {train_on or 'responses'}" in capsys.readouterr().err
     raft("sft --output_dir resumed --resume")

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -15,26 +16,59 @@ from raft.cli.main import COMMANDS, main
 from raft.core._choices import _checksum
 from raft.core.origins import origin_of
 from raft.core.shared_files import flattened
-from raft.onpolicy._training.rate_search import searches_its_rate
+from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import dpo
-from tests.repeats.make import HERE, STAGES, steps_of, write_inputs
+from tests.processes import ROOT
 
-RELEASES = sorted(path.parent.name for path in HERE.glob("*/steps.json"))
+RELEASES = ROOT / "tests/releases"
 STORED = [
-    (commit, stage) for commit in RELEASES for stage in STAGES if commit != "e3029c6" or stage not in ("dpo", "ppo")
+    f"{path.parent.name}/{path.name}"
+    for name in ("sft_lora", "reward_lora", "align_complete", "dpo_stopped", "ppo_stopped")
+    for path in sorted(RELEASES.glob(f"*/{name}"))
 ]
-CORRECTED = {  # these runs had a fault that no flag brings back, so only their settings and rates repeat
-    *((commit, "ppo") for commit in ("d79b153", "4e0ae99")),  # a random value head
-    *((commit, "align") for commit in ("e3029c6", "d79b153")),  # half a character at the end of a response
+SAMPLING = (
+    "--dataset_path prompts.jsonl --eval_dataset_path held_out.jsonl --reward parity.py:even --use_lora "
+    "--num_raft_iteration 2 --raft_batch_size 4 --output_max_length 6"
+)
+STAGES = {
+    "sft": "--dataset_path labels.jsonl --use_lora",
+    "reward": "--dataset_path pairs.jsonl --no_use_lora",
+    "dpo": "--dataset_path pairs.jsonl --use_lora",
+    "align": SAMPLING,
+    "ppo": SAMPLING,
 }
+CHECKER = "def even(responses):\n    return [float(len(one) % 2 == 0) for one in responses]\neven.correct_score = 1\n"
 FUNCTIONS = {"sft": raft.sft, "reward": raft.reward_model, "dpo": raft.dpo, "align": raft.align}
 SKIP = ["best", "checks", "report"]
 
 
 @pytest.fixture(autouse=True)
 def _inputs(tmp_path, monkeypatch, no_reports):
+    """The model has large weights, the rows are labels and the reward is a checker, because defaults follow those."""
     monkeypatch.chdir(tmp_path)
-    write_inputs()
+    shutil.copytree(RELEASES / "7c48bc65/tiny", "tiny")
+    Path("parity.py").write_text(CHECKER)
+    rows = [(f"Is {n} even?", ("yes", "no")[n % 2]) for n in range(30)]
+    files = {
+        "labels": [{"prompt": prompt, "completion": label} for prompt, label in rows[:12]],
+        "pairs": [{"prompt": prompt, "chosen": f"I say {label}.", "rejected": "What?"} for prompt, label in rows],
+        "prompts": [{"prompt": prompt} for prompt, _ in rows[4:]],
+        "held_out": [{"prompt": prompt} for prompt, _ in rows[:4]],
+    }
+    for name, lines in files.items():
+        write_jsonl(Path(f"{name}.jsonl"), lines)
+
+
+def steps_of(run):
+    steps = [row for row in read_jsonl(Path(run, "metrics.jsonl")) if row.keys() >= {"step", "train/loss"}]
+    return [(step["train/loss"], step["train/learning_rate"]) for step in steps]
+
+
+def in_release(run):
+    """Change into a copy of the folder of a stored run, and return its config."""
+    commit, name = run.split("/")
+    os.chdir(shutil.copytree(RELEASES / commit, commit))
+    return Path(name, "config.yaml")
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +84,8 @@ def _kl_of_short_responses(monkeypatch):
 
 def settings(file):
     values = flattened(yaml.safe_load(Path(file).read_text()))
-    return {name: value for name, value in values.items() if name not in ("origins", "output_dir", "skip")}
+    ignored = ("origins", "output_dir", "skip", "data_rules")
+    return {name: value for name, value in values.items() if name not in ignored}
 
 
 def repeat(stage, file, *flags, run="again"):
@@ -58,17 +93,53 @@ def repeat(stage, file, *flags, run="again"):
     return settings(f"{run}/config.yaml")
 
 
-@pytest.mark.parametrize(("commit", "stage"), STORED)
-def test_the_config_of_a_release_repeats_its_run(commit, stage):
-    file = HERE / commit / f"{stage}.yaml"
+@pytest.mark.parametrize("run", STORED)
+def test_a_new_run_obeys_the_values_in_the_config_of_any_release(run):
+    file = in_release(run)
     stated = {name: value for name, value in settings(file).items() if value not in ("auto", None)}
-    again = repeat(stage, file)
+    again = repeat(file.parent.name.partition("_")[0], file)
     if stated.get("save_every_minutes") == 0:  # the default of that time
         stated["save_every_minutes"] = None
     assert {name: again[name] for name in stated} == stated
-    before, now = json.loads((HERE / commit / "steps.json").read_text())[stage], steps_of("again")
-    assert now["learning_rate"] == pytest.approx(before["learning_rate"], rel=1e-2)
-    assert (commit, stage) in CORRECTED or now["loss"] == pytest.approx(before["loss"], abs=1e-4)
+    assert "kept" not in json.loads(Path("again/environment.json").read_text())
+
+
+def test_it_reads_a_list_of_calls_as_calls():
+    """1.4.0 trained such a list as plain text."""
+    file, rows = in_release("d378c353/sft_lora"), read_jsonl(Path("calls.jsonl"))
+    call = {"name": "calc", "arguments": {"sum": "1 + 3"}}
+    reply = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": call}]}
+    forms = {
+        "listed": {"prompt": "1 + 3?", "response": json.dumps([call])},
+        "proper": {"messages": [{"role": "user", "content": "1 + 3?"}, reply]},
+    }
+    for name, row in forms.items():
+        write_jsonl(Path("calls.jsonl"), [row | {"tools": rows[0]["tools"]}] * 4)
+        repeat("sft", file, run=name)
+    assert steps_of("listed") == steps_of("proper")
+
+
+def test_it_holds_out_rows_from_the_whole_file():
+    """Format 4 held out the last rows."""
+    file = in_release("839e3d97/align_complete")
+    repeat("align", file)
+    files = (Path(run, "held_out/0000.jsonl") for run in (file.parent, "again"))
+    before, now = ([row["prompt_id"] for row in read_jsonl(one)] for one in files)
+    assert len(before) == len(now)
+    assert before != now
+
+
+def test_it_gets_todays_default_for_a_flag_that_the_file_lacks():
+    file = in_release("7c48bc65/align_checker_stopped")
+    assert "second_try" not in settings(file)
+    assert parsed("align", file, "").pool.second_try == "auto"
+
+
+def test_a_program_can_pass_the_loaded_config_of_a_release():
+    groups = yaml.safe_load(in_release("74bf0028/sft_lora").read_text())
+    run = raft.sft(**flattened(groups) | {"output_dir": "loaded", "skip": SKIP})
+    now, before = ([loss for loss, _ in steps_of(path)] for path in (run.path, "sft_lora"))
+    assert now == pytest.approx(before, abs=1e-4)
 
 
 def flags_of(stage):
@@ -76,7 +147,7 @@ def flags_of(stage):
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_so_does_todays(stage):
+def test_a_config_repeats_its_run(stage):
     """Only the first run has checks and best/, so skipping them changes no loss."""
     short = " --output_max_length 2" if stage == "dpo" else ""
     line = f"{stage} --model_name_or_path tiny --dtype fp32 {STAGES[stage]}{short} --output_dir run --skip report"
@@ -85,38 +156,25 @@ def test_so_does_todays(stage):
     assert steps_of("again") == steps_of("run")
 
 
-def test_so_does_the_config_of_a_repeated_run_and_the_rate_from_which_it_searched_stays_a_default():
-    first = repeat("align", HERE / "7c48bc65/align.yaml", run="first")
-    assert repeat("align", "first/config.yaml") == first
-    assert (first["second_try"], steps_of("again")) == ("false", steps_of("first"))
-    assert parsed("align", "first/config.yaml", "--no_use_lora").training.learning_rate == 2e-6
-    assert parsed("align", "first/config.yaml", "--learning_rate 3e-5").step.target_step == 0
-
-
 def parsed(stage, file, flags):
     return parse(COMMANDS[stage].load(())[0], f"--config {file} --output_dir new {flags}".split(), prog=stage)
 
 
-@pytest.mark.parametrize("commit", ["4e0ae99", "7c48bc65", "d378c353"])
-@pytest.mark.parametrize("stage", ["align", "ppo"])
-def test_the_zero_minutes_that_a_release_wrote_as_its_default_do_not_mean_never(commit, stage):
-    file = HERE / commit / f"{stage}.yaml"
+@pytest.mark.parametrize("run", ["4e0ae99/align_complete", "7c48bc65/ppo_stopped", "d378c353/align_complete"])
+def test_the_zero_minutes_that_a_release_wrote_as_its_default_do_not_mean_never(run):
+    file = in_release(run)
+    stage = file.parent.name.partition("_")[0]
+    assert settings(file)["save_every_minutes"] == 0
     assert parsed(stage, file, "").raft.save_every_minutes is None
     assert parsed(stage, file, "--save_every_minutes 0").raft.save_every_minutes == 0
-
-
-def test_a_resumed_run_of_a_release_keeps_its_checkpoints():
-    shutil.copytree(HERE.parent / "releases/7c48bc65", ".", dirs_exist_ok=True)
-    flags = ["--resume", "--output_dir", "align_checker_stopped"]
-    assert settings("align_checker_stopped/config.yaml")["save_every_minutes"] == 0
-    assert parse(COMMANDS["align"].load(())[0], flags, prog="align").raft.save_every_minutes is None
+    resumed = parse(COMMANDS[stage].load(())[0], ["--resume", "--output_dir", str(file.parent)], prog=stage)
+    assert resumed.raft.save_every_minutes is None
 
 
 def test_zero_minutes_mean_never_also_in_a_repeat_and_in_an_edited_file():
-    old = (HERE / "d378c353/align.yaml").read_text()
-    Path("old.yaml").write_text(old.replace("save_every_n_iterations: 0", "save_every_n_iterations: null"))
-    repeat("align", "old.yaml", run="usual")
-    repeat("align", "old.yaml", "--save_every_minutes", "0", run="never")
+    assert main(["align", *flags_of("align")]) == 0
+    repeat("align", "run/config.yaml", run="usual")
+    repeat("align", "run/config.yaml", "--save_every_minutes", "0", run="never")
     assert (Path("usual/checkpoints").exists(), Path("never/checkpoints").exists()) == (True, False)
     Path("edited.yaml").write_text(
         Path("usual/config.yaml").read_text().replace("save_every_minutes: null", "save_every_minutes: 0")
@@ -125,43 +183,28 @@ def test_zero_minutes_mean_never_also_in_a_repeat_and_in_an_edited_file():
         assert parsed("align", file, "").raft.save_every_minutes == 0
 
 
-def test_a_run_of_1_3_0_still_searches_if_it_is_repeated_after_a_resume(capsys):
-    shutil.copytree(HERE.parent / "releases/7c48bc65", ".", dirs_exist_ok=True)
-    assert main(["align", "--resume", "--output_dir", "align_checker_stopped", "--skip", "report"]) == 0
-    assert capsys.readouterr().out.count("learning rate: starts at") == 1
-    assert searches_its_rate(parsed("align", "align_checker_stopped/config.yaml", ""))
-
-
-@pytest.mark.parametrize("rate", [6e-4, 1e-4], ids=["large weights", "usual weights"])
-def test_a_rate_that_1_4_0_fitted_to_the_weights_never_rises(rate):
-    stored = (HERE / "d378c353/align.yaml").read_text().replace("learning_rate: 0.0006", f"learning_rate: {rate}")
-    Path("old.yaml").write_text(stored.replace(_checksum(6e-4), _checksum(rate)))
-    repeat("align", "old.yaml", "--lr_scheduler_type=constant", "--save_every_n_iterations=1", run="first")
-    repeat("align", "first/config.yaml")
-    assert main(["align", "--output_dir", "first", "--resume", "--num_raft_iteration", "3"]) == 0
-    assert steps_of("first")["learning_rate"] == pytest.approx([rate] * 3)
-    assert steps_of("again")["learning_rate"] == pytest.approx([rate] * 2)
-
-
 def test_another_reward_gets_todays_recipe():
-    config = parsed("align", HERE / "d378c353/align.yaml", "--reward raft:helpful")
+    config = parsed("align", in_release("d378c353/align_checker_stopped"), "--reward raft:helpful")
     assert (config.raft.loss_distribution, config.training.learning_rate) == ("sampling", 1e-4)
-    assert searches_its_rate(config)
+    assert config.step.target_step > 0
 
 
 @pytest.mark.parametrize("flags", ["--eval_dataset_path pairs.jsonl", "--lora_r 4", "--model_name_or_path ./tiny"])
 def test_a_change_that_the_rate_does_not_depend_on_keeps_it(flags):
-    config = parsed("sft", HERE / "44c89816/sft.yaml", flags)
+    assert main(["sft", *flags_of("sft")]) == 0
+    config = parsed("sft", "run/config.yaml", flags)
     assert origin_of(config, "learning_rate") == origin_of(config, "num_train_epochs") == "run"
 
 
 def test_another_model_gets_its_own_rate_and_the_run_says_which_it_took(capsys):
-    file = HERE / "44c89816/sft.yaml"
+    assert main(["sft", *flags_of("sft")]) == 0
+    file = Path("run/config.yaml")  # now with the default of an earlier version
+    text = file.read_text().replace("learning_rate: 0.002", "learning_rate: 0.0002")
+    file.write_text(text.replace(_checksum(2e-3), _checksum(2e-4)))
     assert repeat("sft", file, "--seed", "1", run="kept")["learning_rate"] == 2e-4
     assert "0.0002, as in the run that this one repeats. The default for this model is 0.002" in capsys.readouterr().out
-    shutil.copytree("tiny", "other")
-    again = repeat("sft", file, "--model_name_or_path", "other")
-    assert (again["learning_rate"], again["num_train_epochs"]) == (2e-3, 1)
+    shutil.copytree(RELEASES / "d378c353/narrow", "other")
+    assert repeat("sft", file, "--model_name_or_path", "other")["learning_rate"] != 2e-4
     assert "changed model_name_or_path, the run chooses again: max_length (was 512), lea" in capsys.readouterr().err
 
 

@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from raft.api.released_batches import encode_pairs
-from raft.data.preference_batching import collate_preferences
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.arguments import parse
@@ -19,7 +17,8 @@ from raft.cli.main import COMMANDS, main
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
-from raft.data.tokens.preferences import encode_preferences
+from raft.data.tokens.batching import PACKED, of_pairs, padded
+from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.engine.preferences import pair_logprobs
 from tests import families
 from tests.processes import ROOT
@@ -228,13 +227,12 @@ def test_a_pair_of_several_turns_is_trained_from_where_it_differs():
     (pair,), _ = encode_preferences(rows, ConversationTemplate(tokenizer), max_length=200)
     ids, mask = torch.tensor(pair.chosen.tokens), torch.tensor(pair.chosen.loss_mask)
     assert tokenizer.decode(ids[mask]) == "D<|im_end|>F<|im_end|>"
-    assert encode_pairs(rows, ConversationTemplate(tokenizer), max_length=200)[0][0].chosen == pair.chosen.tokens
+    (scored,), _ = encode_scored_pairs(rows, ConversationTemplate(tokenizer), max_length=200)
+    assert scored.chosen.tokens == pair.chosen.tokens
     model = AutoModelForCausalLM.from_pretrained("tiny")
     expected = -4 * model(ids[None], labels=ids.where(mask, -100)[None]).loss
-    for sharing in (False, True):
-        torch.testing.assert_close(
-            pair_logprobs(model, collate_preferences([pair], sharing=sharing)).chosen[0], expected
-        )
+    for batching in (padded(0), PACKED):
+        torch.testing.assert_close(pair_logprobs(model, of_pairs(batching).collate([pair])).chosen[0], expected)
     Path("long.json").write_text(json.dumps([row]).replace('], "chosen', '] "chosen'))
     with pytest.raises(UserError, match="missing comma"):
         load_rows("long.json", kinds={"preference"})

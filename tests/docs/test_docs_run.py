@@ -36,7 +36,7 @@ WITH_CURVES = ("--output_dir output_models/first_run", "raft plot")
 WITH_OWN_TESTS = ("docs/first_model.md", "docs/tasks.md")
 PLAIN = re.compile(r"raft (?!chat|serve-reward)[\w ./:=,-]+")
 """A command without any syntax of the shell, which neither reads its input nor keeps running."""
-RELEASED = [
+OF_THE_REVIEWS = [
     Printed("scripts/configs/reviews", f"raft {command} --config raft:reviews_{name}")
     for command, name in (("sft", "sft"), ("reward", "reward"), ("align", "raft"))
 ]
@@ -116,7 +116,7 @@ def session(
 ) -> Iterator[Session]:
     shell = Shell(tmp_path_factory.mktemp("docs"))
     furnish(shell, tiny_model, preferences, conversations, prompts)
-    items = [*RELEASED, *commands()]  # the README's commands then replace those runs
+    items = [*OF_THE_REVIEWS, *commands()]  # the README's commands then replace those runs
     save_modules(shell.root, items)
     results: dict[Printed, Result] = {}
     for item, adapted in zip(items, documented.with_free_ports(items), strict=True):
@@ -141,7 +141,7 @@ def test_the_first_model_needs_only_the_files_of_its_page(tmp_path, tiny_model):
     shell.close()
 
 
-def test_the_released_configs_of_the_three_stages_run(session):
+def test_the_included_configs_of_the_three_stages_run(session):
     assert all(session.result_of(f"--config raft:reviews_{name}").code == 0 for name in ("sft", "reward", "raft"))
 
 

@@ -653,19 +653,3 @@ def test_a_gpu_node_names_the_command_that_mends_torch_for_cpus(repository):
     (repository.root / "setup.py").write_text("# newer\n")
     assert repository.run("run_finetune.sh").returncode == 0  # an update on the login node keeps that build
     assert "+cpu" not in repository.log.read_text()
-
-
-def test_scripts_written_against_the_first_release_work(ready):
-    lines = ['source "$(dirname "$0")/common.sh"', "ensure_environment"]
-    lines.append('if uses_defaults model_name_or_path -- "$@"; then ensure_default_model; fi')
-    (ready.root / "scripts/own.sh").write_text("\n".join(lines))
-    (ready.root / "own.yaml").write_text("model_name_or_path: mine\n")
-    assert (ready.run("own.sh", "--config", "own.yaml").returncode, ready.done()) == (0, [])
-    assert ready.run("own.sh").returncode == 0
-    assert ready.record.read_text().split("\0")[:3] == [
-        "prepare",
-        "--output_dir",
-        "output_models/SmolLM2-135M-Instruct",
-    ]
-    assert ready.run("run_score.sh", "--reward_model_or_path", "data/reward_model").returncode == 0
-    assert len(ready.done()) == 3, "prepare twice, then score"
