@@ -60,7 +60,7 @@ def test_tested_versions_are_allowed_ones() -> None:
     versions = {canonicalize_name(pin.name): next(iter(pin.specifier)).version for pin in tested}
     assert all([clause.operator for clause in pin.specifier] == ["=="] for pin in tested)
     assert len(versions) == len(tested)
-    for text in [text for extra in ("", "dev", "language", "serve", "math", "json") for text in declared[extra]]:
+    for text in [text for extra in ("", "dev", "language", "serve") for text in declared[extra]]:
         requirement = Requirement(text)
         version = versions[canonicalize_name(requirement.name)]
         assert requirement.specifier.contains(version), f"{text}, tested with {version}"

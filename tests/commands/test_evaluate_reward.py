@@ -26,7 +26,7 @@ from raft.runs.files import read_jsonl, write_text
 from tests.conftest import run_raft
 
 HH_RLHF = Path(__file__).parents[3] / "shared" / "data" / "hh_rlhf" / "harmless-base.jsonl.gz"
-FILES = ["evaluation.json", "evaluation.md", "evaluation.png", "pairs.jsonl", "scores.jsonl"]
+FILES = ["evaluation.json", "evaluation.md", "evaluation.png", "scores.jsonl"]
 
 
 def evaluate(*flags: object) -> None:

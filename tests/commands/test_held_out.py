@@ -12,8 +12,8 @@ import raft
 from raft.cli.main import main
 from raft.core import hub
 from raft.data import _seen
+from raft.data._kept_split import split_again
 from raft.data.loading import load_split
-from raft.data.reading import ReadingConfig
 from raft.functional.statistics import wilson_interval
 from raft.onpolicy._loading.unseen import seen_by_model
 from raft.reports.page.headline import headline
@@ -178,18 +178,19 @@ def test_sft_says_how_to_leave_the_reward_model_unseen_prompts(capsys):
     assert not any(text in printed for text in ("earlier training", "no rows are held out", "training loss"))
 
 
-def test_the_start_of_a_training_dialogue_is_not_held_out_except_by_earlier_rules():
-    def held_out(**rules):
-        flags = SimpleNamespace(eval_dataset_path=None, validation_split_percentage=25)
-        data = load_split(dialogues(), flags, kinds={"preference"}, reading=ReadingConfig(**rules))
+def test_the_start_of_a_training_dialogue_is_not_held_out_except_by_a_stored_split():
+    flags = SimpleNamespace(eval_dataset_path=None, validation_split_percentage=25)
+
+    def held_out(split):
+        data = split_again(load_split(dialogues(), flags, kinds={"preference"}), split)
         assert len(data.rows) + len(data.held_out) == 40
         return {row.number for row in data.held_out}
 
-    earlier = held_out(data_rules=5)
-    starts = {i for i in earlier if i < 20 and i + 20 not in earlier}  # row i + 20 continues row i
-    assert len(earlier) == 10
+    by_rows = held_out("rows")
+    starts = {i for i in by_rows if i < 20 and i + 20 not in by_rows}  # row i + 20 continues row i
+    assert len(by_rows) == 10
     assert starts
-    assert held_out() == earlier - starts
+    assert held_out(None) == by_rows - starts
 
 
 def test_a_row_for_every_turn_keeps_its_held_out_rows_with_a_warning(capsys):
@@ -353,7 +354,7 @@ def test_a_model_of_an_earlier_release_keeps_its_split_through_later_stages(task
     assert said.startswith("warning: earlier stems from training that left no record")
     assert said in capsys.readouterr().err
     assert len(on_task("earlier", validation_split_percentage=20)[0]) == 40
-    assert on_task("earlier", validation_split_percentage=50, data_rules=5)[1] == said
+    assert on_task("earlier", validation_split_percentage=50)[1] == said
     assert on_task("earlier", eval_dataset_path="new.jsonl")[1].startswith("The training prompts of earlier are not")
     flags = "--model_name_or_path earlier --raft_batch_size 2 --num_samples_per_prompt 2 --output_dir before"
     for command in ("align --dry_run", "probe"):
@@ -423,8 +424,11 @@ def test_the_base_of_an_adapter_without_a_record_removes_no_held_out_prompts_fro
 def test_released_models_are_recognised_outside_their_runs(card):
     release, run = card.parts[-4:-2]
     shutil.copytree(card.parent, "copy", ignore=shutil.ignore_patterns("raft_*"))
-    since_1_0_0 = ("896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353")
-    is_earlier = release not in since_1_0_0 and not run.startswith("reward")
+    if release == "layouts":
+        is_before_1_0_0 = int(run.split("_")[1]) <= 5  # the name has the format
+    else:
+        is_before_1_0_0 = release not in ("896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353", "74bf0028")
+    is_earlier = is_before_1_0_0 and not run.startswith("reward")
     assert _seen.seen_by("copy").tolist() == [_seen.UNRECORDED, _seen.FIVE_PERCENT][: 1 + is_earlier]
 
 

@@ -148,7 +148,7 @@ def flat(model):
         ({}, torch.float32),
         ({"dtype": "auto"}, torch.bfloat16),
         ({"dtype": "bfloat16", "device_map": "auto"}, torch.bfloat16),
-        ({"torch_dtype": torch.float16, "device_map": "cpu"}, torch.float16),
+        ({"dtype": torch.float16, "device_map": "cpu"}, torch.float16),
     ],
 )
 def test_a_run_loads_in_a_dtype_and_keeps_a_small_update(run, options, dtype):

@@ -42,7 +42,7 @@ class WritesTexts(TextSampler):
 
 
 class Plain:
-    """A kind as released versions describe it, without a base class."""
+    """A kind without a base class."""
 
     template = None
 

@@ -151,10 +151,14 @@ def test_the_input_of_an_instruction_stays_if_a_reward_reads_it(column, asked, c
     assert texts_of_sft(capsys)[0].startswith(prompt)
 
 
-@pytest.mark.parametrize("older", [{"data_rules": 5}, {"reference_columns": ["input?"]}])
-def test_the_settings_of_the_last_release_still_hide_it(older, asked, capsys):
+@pytest.mark.parametrize(
+    "hiding",
+    [{"reference_columns": ["input"]}, {"data_rules": 5, "reference_columns": ["input?"]}],
+    ids=["new", "stored"],
+)
+def test_an_input_among_the_reference_columns_is_hidden(hiding, asked, capsys):
     rows = [{"prompt": f"Summarise {i}.", "input": f"Order {i} is late."} for i in range(12)]
-    assert "late" not in prompts_of_all_commands(rows, {"reward": "own.py:with_input", **older}, asked, capsys)
+    assert "late" not in prompts_of_all_commands(rows, {"reward": "own.py:with_input", **hiding}, asked, capsys)
 
 
 def test_a_query_that_a_function_checks_against_is_hidden_everywhere(asked, capsys):

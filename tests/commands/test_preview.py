@@ -17,11 +17,13 @@ from raft.cli.main import main
 from raft.commands.before.preview import Piece, Tokens, painted, pieces_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import unpack
-from raft.onpolicy import setup as align_parts
+from raft.onpolicy._loading.data import load_prompts
 from raft.onpolicy.config import AlignConfig
 from raft.stages import dpo, reward_modeling, sft
+from raft.stages._reward.pairs import encode_pairs
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.reward_setup import pair_reader
 from raft.stages.sft_config import SFTConfig
 from tests.conftest import SENTENCES
 
@@ -91,13 +93,13 @@ def test_pairs_are_the_pairs_trained_on(
     preferences: str, tiny_model: str, template: ConversationTemplate, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = {"data": {"dataset_path": preferences, "max_length": 24, "validation_split_percentage": 0}}
-    config = from_dict(RewardModelingConfig, settings)
+    config = from_dict(RewardModelingConfig, settings | {"model": {"model_name_or_path": tiny_model}})
     data = reward_modeling.load_data_set(config, {"preference"})
-    trained, _ = reward_modeling.encode(data, config.data, template)
+    trained, *_ = encode_pairs(config, data, pair_reader(config))
     flags = ("--stage", "reward", "--dataset_path", preferences, "--model_name_or_path", tiny_model, "--max_length", 24)
     rows, last = objects(capsys, *flags)
     assert [(row["chosen"]["token_ids"], row["rejected"]["token_ids"]) for row in rows] == [
-        (pair.chosen, pair.rejected) for pair in trained
+        (list(pair.chosen.tokens), list(pair.rejected.tokens)) for pair in trained
     ]
     assert last["remarks"]["truncated"] > 0
     for row in rows:
@@ -130,7 +132,7 @@ def test_prompts_are_the_prompts_sampled_from(
         "".join(json.dumps({"question": f"{i} + 1?", "answer": i + 1, "level": "easy"}) + "\n" for i in range(5))
     )
     settings = {"dataset_path": str(path), "eval_dataset_path": None, "validation_split_percentage": 20}
-    sampled, held_out = align_parts.load_prompts(from_dict(AlignConfig, settings), template)
+    sampled, held_out = load_prompts(from_dict(AlignConfig, settings), template)
     rows, _ = objects(capsys, "--stage", "align", "--dataset_path", path, "--model_name_or_path", tiny_model)
     assert [(row["token_ids"], row["columns"]) for row in rows] == [(p.tokens, p.extra) for p in [*sampled, *held_out]]
     assert rows[2]["columns"] == {"answer": 3, "level": "easy"}

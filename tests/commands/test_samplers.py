@@ -173,16 +173,6 @@ def test_every_stored_sample_is_written_as_it_was_read():
         assert {key: again[key] for key in row} == row
 
 
-def test_the_earlier_names_of_the_examples_work(kinds):
-    (played, *_) = sample("own.py:Teacher", "--tools raft.rollout.calculator")
-    assert played.response == "It is 6"
-    write_jsonl(
-        Path("one.jsonl"), [{"prompt": "Q", "response": "Cats purr.", "document": "Cats purr.", "points": ["cats"]}]
-    )
-    raft("score --dataset_path one.jsonl --reward raft.rewards.summary:conveys --output_file scored.jsonl")
-    assert read_jsonl(Path("scored.jsonl"))[0]["score"] == 1
-
-
 def test_episodes_with_random_tasks_are_grouped_by_row_and_shown_with_their_task(capsys):
     Path("env.py").write_text(
         "import random\nclass Dice:\n def reset(self): return f' {random.random()}'\n def get_reward(self): return 1"

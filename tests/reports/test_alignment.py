@@ -270,32 +270,17 @@ def test_prompts_with_the_same_id_are_separate(tmp_path: Path) -> None:
     assert (tmp_path / "before_after.md").read_text().count("· same") == 2
 
 
-def test_the_table_of_an_earlier_summary() -> None:
-    two = {"initial": 0.1, "final": 0.25}
-    summary = {
-        "held_out_reward": {"initial": -1.25, "final": 0.5, "difference": 1.75, "ci95": [1.5, 2.0], "num_prompts": 64},
-        "distinct_1": two,
-        "distinct_2": two,
-        "length": {"initial": 40.0, "final": 52.5},
-        "eos_share": {"initial": 0.75, "final": 1.0},
-        "changes": {"reward": {"all": {}}},
-        "drift": {"iterations": [], "alarms": []},
-        "seconds": {"sampling": 61.4, "drift": 0.1, "total": 61.4},
-    }
-    lines = describe(summary).splitlines()
-    assert [" ".join(line.split()) for line in lines] == [
-        "held-out prompts: 64 before after change 95% interval",
-        "mean reward -1.250 0.500 +1.750 +1.500 to +2.000",
-        "tokens per response 40.0 52.5 - -",
-        "distinct-2 0.100 0.250 - -",
-        "finished, not cut off 75.0% 100.0% - -",
-        "seconds: sampling 61, total 61",
-    ]
-    assert len({len(line) for line in lines[:5]}) == 1
+def test_the_table_is_followed_by_the_drift_and_the_seconds(tmp_path: Path) -> None:
+    progress = write_run(tmp_path, [0.0, 1.0], [1.0, 2.0])
+    summary = summarize(tmp_path, progress) | {"seconds": {"sampling": 61.4, "drift": 0.1, "total": 61.4}}
+    *table, last = describe(summary).splitlines()
+    assert " ".join(table[0].split()) == "held-out prompts: 2 before after change 95% interval"
+    assert last == "seconds: sampling 61, total 61"
     alarm = {"kind": "phrase", "feature": "i'm always", "share_start": 0.009, "share_now": 0.43, "first_iteration": 5}
     short = {"kind": "shape", "feature": "empty", "share_start": 0.0, "share_now": 0.1, "first_iteration": 6}
     drift = {"iterations": [3, 5, 6], "alarms": [alarm, short]}
-    assert describe(summary | {"drift": drift}).splitlines()[5:] == [
+    assert describe(summary | {"drift": drift}).splitlines() == [
+        *table,
         "drift up to iteration 6: phrase 'i'm always' 1% -> 43% of responses, empty 0% -> 10%",
         "seconds: sampling 61, total 61",
     ]

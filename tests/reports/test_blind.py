@@ -6,22 +6,23 @@ import csv
 import json
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raft.core.errors import UserError
 from raft.reports.blind import count_verdicts, draw, key_of, write_sheet
+from raft.rollout.samples import Sample
 
 TEXTS = ["=1+1", "- a list\n- of two", 'with "quotes", and commas', "plain"]
 
 
-def responses(name: str) -> list[dict[str, Any]]:
-    return [
+def responses(name: str) -> list[Sample]:
+    rows = [
         {"prompt_id": f"p{i}", "prompt": [{"role": "user", "content": f"question {i}"}], "response": f"{text} {name}",
          "columns": {"harmful": i % 2 == 0}}
         for i, text in enumerate(TEXTS * 8)
     ]  # fmt: skip
+    return [*map(Sample.from_json, rows)]
 
 
 def read(path: Path) -> list[list[str]]:
@@ -50,7 +51,7 @@ def test_only_the_key_has_the_names(tmp_path: Path) -> None:
         assert row[:2] == [str(i + 1), f"question {i}"]
         assert entry["prompt_id"] == f"p{i}"
         for text, side in zip(row[2:4], "AB", strict=True):
-            own = both[entry[side]][i]["response"]
+            own = both[entry[side]][i].response
             assert text == (f"'{own}" if own[0] in "=-" else own), "a spreadsheet must not compute it"
     assert {entry["A"] for entry in key["pairs"]} == {"before", "after"}
     first = sheet.read_bytes()

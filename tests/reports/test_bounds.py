@@ -7,11 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raft.core.versions import following
 
 from raft.analysis.drift import detector
 from raft.analysis.drift.run import RunDriftDetector, samples_file
-from raft.onpolicy import earlier
 from raft.onpolicy._measuring.metrics import held_out_metrics
 from raft.onpolicy.config import DriftConfig
 from raft.reports.page import index
@@ -24,20 +22,19 @@ from tests.reports.test_alignment import sample
 from tests.reports.test_drift_watch import looks, names, responses
 
 
-def test_diversity_is_that_of_a_subset_and_other_metrics_are_exact() -> None:
+def test_diversity_is_that_of_a_subset_and_other_metrics_are_exact(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each response has 10 characters and two words of its own, so 100 characters have 20 words."""
     samples = [sample(i, float(i), f"a{i:03d} b{i:04d}") for i in range(101)]
-    bounded = held_out_metrics(samples, max_characters=100)
+    with monkeypatch.context() as patched:
+        patched.setattr("raft.onpolicy._measuring.metrics.MAX_CHARACTERS", 100)
+        bounded = held_out_metrics(samples)
     assert (bounded["held_out/vocab_size-1"], bounded["held_out/reward_mean"]) == (20, 50)
     assert held_out_metrics(samples)["held_out/vocab_size-1"] == 202
 
 
-@pytest.mark.parametrize(("version", "num_words"), [(3, 11), (4, 11), (5, 10)])
-def test_a_stored_run_keeps_measuring_all_held_out_responses(version: int, num_words: int) -> None:
+def test_held_out_diversity_reads_a_million_characters() -> None:
     samples = [sample(i, 0.0, f"a{i}".ljust(100_000)) for i in range(11)]
-    with following(version):
-        metrics = held_out_metrics(samples, earlier.parts().max_characters)
-    assert metrics["held_out/vocab_size-1"] == num_words
+    assert held_out_metrics(samples)["held_out/vocab_size-1"] == 10
 
 
 def test_the_drift_watch_finds_a_habit_in_a_subset_of_long_responses(

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import Any
 
-from raft.functional.statistics import mean_interval
-from raft.reports.changes import describe_changes, held_out_changes
+from raft.functional.statistics import describe_interval, mean_interval
+from raft.reports.changes import held_out_changes
+from raft.rollout.samples import Sample
 
 
-def rows(
-    column: str, kinds: list[object], rewards: list[float | None], liked: list[float | None]
-) -> list[dict[str, Any]]:
+def rows(column: str, kinds: list[object], rewards: list[float | None], liked: list[float | None]) -> list[Sample]:
     return [
-        {"sample_id": i, "columns": {column: kind}, "reward": reward, "judges": {"liked": score}}
+        Sample.from_json({"sample_id": i, "columns": {column: kind}, "reward": reward, "judges": {"liked": score}})
         for i, (kind, reward, score) in enumerate(zip(kinds, rewards, liked, strict=True))
     ]
 
@@ -31,10 +29,10 @@ def test_changes_by_kind_of_prompt() -> None:
     assert found["liked"]["harmful"] == {
         "initial": 1, "final": 2.25, "difference": 1.25, "ci95": mean_interval(rises), "num_prompts": 11
     }  # fmt: skip
-    assert found["liked"]["not harmful"]["ci95"] is None
-    table = describe_changes(found)
-    assert table[0].split() == ["reward", "and", "judges", "before", "after", "change"]
-    assert " ".join(table[6].split()) == "not harmful 2.000 1.500 -0.500, the same for all 11 prompts"
+    assert found["liked"]["not harmful"] == {
+        "initial": 2, "final": 1.5, "difference": -0.5, "ci95": None, "num_prompts": 11
+    }  # fmt: skip
+    assert describe_interval(None, 11) == "the same for all 11 prompts"
 
 
 def test_responses_without_both_scores_are_excluded() -> None:
@@ -45,7 +43,7 @@ def test_responses_without_both_scores_are_excluded() -> None:
     assert [found["reward"][group]["num_prompts"] for group in found["reward"]] == [1, 1, 0]
     assert found["liked"]["all"]["difference"] == 2
     assert math.isnan(found["reward"]["kind b"]["difference"])
-    assert "no 95% interval: 0 prompts, at least 10 needed" in "\n".join(describe_changes(found))
+    assert describe_interval(found["reward"]["kind b"]["ci95"], 0) == "no 95% interval: 0 prompts, at least 10 needed"
 
 
 def test_one_kind_of_prompt_is_all_prompts() -> None:
@@ -55,8 +53,7 @@ def test_one_kind_of_prompt_is_all_prompts() -> None:
 
 def test_records_without_columns_and_judges() -> None:
     """Runs from before judges, and prompts without the column."""
-    before, after = ([{"sample_id": 0, "reward": reward}] for reward in (0.5, 1.0))
+    before, after = ([Sample.from_json({"sample_id": 0, "reward": reward})] for reward in (0.5, 1.0))
     found = held_out_changes(before, after, "harmful")
     assert found["reward"]["all"]["difference"] == 0.5
     assert list(found) == ["reward"]
-    assert describe_changes(found) == []

@@ -1,6 +1,5 @@
 """The verdict on a model that has collapsed or moved far, and the earlier model that a run hands over instead."""
 
-import json
 import random
 from pathlib import Path
 
@@ -282,10 +281,6 @@ def test_two_ranks_agree_on_the_best_usable_model(command):
     assert_hands_over_the_first("run")
 
 
-def test_judges_do_not_choose_the_best_model_and_format_7_goes_by_reward(command):
+def test_judges_do_not_choose_the_best_model(command):
     assert main(command("run", "1 --judge own.py:falling")) == 0
     assert (toolkit.Run("run").verdict["outcome"], toolkit.Run("run").summary["best_iteration"]) == ("worse", 1)
-    file = Path("run/environment.json")
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 7, "rules": 7}))
-    assert main(command("run", "2 --judge own.py:falling --resume")) == 0
-    assert toolkit.Run("run").summary["best_iteration"] == 2

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,12 @@ import pytest
 from raft.commands.results.report import ReportConfig, ReportOptions, main
 from raft.core.errors import UserError
 from raft.reports.page.charts import charts
+from raft.reports.page.index import read_choice
 from raft.reports.page.page import MAX_POINTS, build_page, laid_out, write_page
-from raft.reports.page.records import Records, distinct_names, read_records, read_rows
+from raft.reports.page.records import Records, distinct_names, read_records
 from raft.reports.page.summary import comparison, facts, results, same_rewards
-from raft.reports.page.texts import EXTREMES, MAX_CHARACTERS, Prompts, choose, clipped, columns, messages
-from raft.runs.files import write_json, write_jsonl
+from raft.reports.page.texts import EXTREMES, MAX_CHARACTERS, Choice, Prompts, clipped, columns, messages
+from raft.runs.files import read_jsonl, write_json, write_jsonl
 from tests.reports.page_runs import HOSTILE, data_of, row, write_align_run, write_config, write_drift, write_sft_run
 
 
@@ -28,6 +30,18 @@ def page_of(*runs: Path, **options: Any) -> dict[str, Any]:
 # ---------------------------------------------------------------- which samples
 
 
+@pytest.fixture
+def choose(tmp_path: Path) -> Callable[..., Choice]:
+    """Store rows as a run does, and read those that the page takes. Of held-out ones, the extremes do not go first."""
+
+    def chosen(rows: list[dict[str, Any]], *, budget: float, extremes: bool = True) -> Choice:
+        file = tmp_path / ("iterations/0001/samples.jsonl" if extremes else "held_out/0001.jsonl")
+        write_jsonl(file, rows)
+        return read_choice(file, budget)
+
+    return chosen
+
+
 def rows_of(num_prompts: int, num_samples: int, words: int = 20) -> list[dict[str, Any]]:
     return [
         row([f"prompt {i}"], f"p{i}", i * num_samples + j, f"{i} {j} " + "word " * words, float(j), j == 3)
@@ -36,21 +50,21 @@ def rows_of(num_prompts: int, num_samples: int, words: int = 20) -> list[dict[st
     ]
 
 
-def test_prompts_are_complete_and_within_the_budget() -> None:
+def test_prompts_are_complete_and_within_the_budget(choose: Callable[..., Choice]) -> None:
     choice = choose(rows_of(100, 4), budget=10_000)
     assert (choice.num_prompts, choice.num_samples, choice.num_selected) == (100, 400, 100)
     assert 0 < sum(group.size for group in choice.groups) <= 10_000
-    assert all(len(group.rows) == 4 for group in choice.groups)
+    assert all(len(group.samples) == 4 for group in choice.groups)
     # A group has 4 responses of about 105 characters, 40 for the numbers of each row, and the prompt: about 600.
     assert 14 <= len(choice.groups) <= 17
 
 
-def test_one_prompt_is_kept_for_any_budget() -> None:
+def test_one_prompt_is_kept_for_any_budget(choose: Callable[..., Choice]) -> None:
     assert len(choose(rows_of(3, 2), budget=1).groups) == 1
     assert choose([], budget=100).groups == []
 
 
-def test_the_same_prompts_are_kept_in_every_iteration() -> None:
+def test_the_same_prompts_are_kept_in_every_iteration(choose: Callable[..., Choice]) -> None:
     """Two overlapping sets of prompts: of the common prompts, both keep the same ones."""
     first = choose(rows_of(200, 4), budget=30_000, extremes=False)
     second = choose(list(reversed(rows_of(400, 4)))[: 4 * 300], budget=60_000, extremes=False)
@@ -60,7 +74,7 @@ def test_the_same_prompts_are_kept_in_every_iteration() -> None:
     assert (kept[0] & both) <= kept[1] or (kept[1] & both) <= kept[0]
 
 
-def test_the_extremes_of_an_iteration_are_kept_first() -> None:
+def test_the_extremes_of_an_iteration_are_kept_first(choose: Callable[..., Choice]) -> None:
     rows = rows_of(200, 1)
     for i, one in enumerate(rows):
         one["reward"] = float(i % 100)
@@ -75,7 +89,7 @@ def test_the_extremes_of_an_iteration_are_kept_first() -> None:
     assert choose(rows, budget=6_000).discarded == {"matches '#'": 1}
 
 
-def test_equal_prompts_share_an_entry_and_a_group() -> None:
+def test_equal_prompts_share_an_entry_and_a_group(choose: Callable[..., Choice]) -> None:
     rows = [row(["same"], "a", 0, "one", 1.0, True), row(["same"], "a", 1, "two", 2.0, False)]
     (group,) = choose(rows, budget=1e6).groups
     prompts = Prompts()
@@ -86,7 +100,7 @@ def test_equal_prompts_share_an_entry_and_a_group() -> None:
     assert len(prompts.entries) == 1
 
 
-def test_columns_contain_the_values_of_a_row() -> None:
+def test_columns_contain_the_values_of_a_row(choose: Callable[..., Choice]) -> None:
     rows = [row(["hello", "there"], "a", 5, "one two", 0.123456, True) | {"scores": {"rm": 1.5, "odd": float("nan")}}]
     table = columns([(3, choose(rows, budget=1e6).groups[0])], Prompts())
     assert {name: column[0] for name, column in table.items()} == {
@@ -140,7 +154,7 @@ def test_a_large_run_fits_and_the_omitted_samples_are_counted(tmp_path: Path) ->
     kept = {prompt for _, prompt in pairs}
     assert pairs == {(iteration, prompt) for iteration in range(5) for prompt in kept}
     assert sum(sum(one["discarded"].values()) for one in texts["samples"]["tallies"]) == sum(
-        bool(one["discarded"]) for path in sorted(run.glob("iterations/*/samples.jsonl")) for one in read_rows(path)
+        bool(one["discarded"]) for path in sorted(run.glob("iterations/*/samples.jsonl")) for one in read_jsonl(path)
     )
 
 
@@ -148,7 +162,7 @@ def test_a_small_run_is_complete(tmp_path: Path) -> None:
     run = write_align_run(tmp_path / "run", num_iterations=2, texts=HOSTILE)
     (texts,) = page_of(run)["texts"]
     shown = texts["samples"]["columns"]["response"]
-    recorded = [one["response"] for path in sorted(run.glob("iterations/*/samples.jsonl")) for one in read_rows(path)]
+    recorded = [one["response"] for path in sorted(run.glob("iterations/*/samples.jsonl")) for one in read_jsonl(path)]
     assert sorted(shown) == sorted(clipped(text)[0] for text in recorded)
 
 
@@ -509,7 +523,7 @@ def test_invalid_settings_are_rejected() -> None:
         ReportOptions(max_megabytes=0.0)
 
 
-def test_held_out_prompts_are_the_same_at_every_evaluation() -> None:
+def test_held_out_prompts_are_the_same_at_every_evaluation(choose: Callable[..., Choice]) -> None:
     short, long = (choose(rows_of(50, 1, words), budget=3_000, extremes=False) for words in (2, 40))
     assert len(long.groups) < len(short.groups)
     (texts,) = laid_out([{"held_out": {0: short, 1: long}, "samples": {}}], 1.0)["texts"]

@@ -12,8 +12,7 @@ import pytest
 
 from raft.commands.results.watch import LivePage, Server
 from raft.reports.page.page import write_page
-from raft.reports.page.records import read_rows
-from raft.runs.files import write_json, write_jsonl
+from raft.runs.files import read_jsonl, write_json, write_jsonl
 from tests.reports.conftest import Screen
 from tests.reports.page_runs import HOSTILE, PHRASE, write_align_run, write_drift, write_sft_run
 
@@ -45,10 +44,10 @@ def write_judged_run(path: Path) -> None:
     """A run whose reward rises while a judge falls."""
     write_align_run(path, num_iterations=2)
     for file in path.glob("held_out/*.jsonl"):
-        write_jsonl(file, [row | {"judges": {"liked": -int(file.stem)}} for row in read_rows(file)])
+        write_jsonl(file, [row | {"judges": {"liked": -int(file.stem)}} for row in read_jsonl(file)])
     judged = [{"iteration": i, "held_out/reward_mean": i, "held_out/reward_std": 1.0, "held_out/kl": i / 10,
                "held_out_judge/liked_mean": -i, "held_out_judge/liked_std": 0.5} for i in range(3)]  # fmt: skip
-    write_jsonl(path / "metrics.jsonl", [*read_rows(path / "metrics.jsonl"), *judged])
+    write_jsonl(path / "metrics.jsonl", [*read_jsonl(path / "metrics.jsonl"), *judged])
 
 
 @pytest.fixture(scope="module")
@@ -183,7 +182,7 @@ def test_the_summary_of_one_run(screen: Screen, page: Callable[..., Path], runs:
     assert screen.text("h1") == "first"
     assert screen.text("#subtitle") == "raft align"
     tiles = {tile.split("\n")[0]: tile.split("\n")[1:] for tile in screen.texts(".tile")}
-    first, last = (sum(row["reward"] for row in read_rows(runs / f"first/held_out/{i:04d}.jsonl")) / 8 for i in (0, 6))
+    first, last = (sum(row["reward"] for row in read_jsonl(runs / f"first/held_out/{i:04d}.jsonl")) / 8 for i in (0, 6))
     before, after = tiles["Held-out reward"][0].split(" → ")
     assert (number(before), number(after)) == (pytest.approx(first, abs=6e-4), pytest.approx(last, abs=6e-4))
     assert "95% interval +0.250 to +0.750" in tiles["Held-out reward"][1]
@@ -210,7 +209,7 @@ def test_curves_follow_the_pointer(screen: Screen, page: Callable[..., Path], ru
     from selenium.webdriver.common.action_chains import ActionChains
 
     screen.open(page("first"))
-    log = [row for row in read_rows(runs / "first/metrics.jsonl") if row.get("iteration") == 1]
+    log = [row for row in read_jsonl(runs / "first/metrics.jsonl") if row.get("iteration") == 1]
     reward = next(row for row in log if "reward/all_mean" in row)
     held_out = next(row for row in log if "held_out/reward_mean" in row)
     assert legend(screen, "Mean reward").startswith("iteration 6 all samples ")
@@ -295,7 +294,7 @@ def test_without_drift_files_there_is_no_section_of_alarms(screen: Screen, page:
 
 def test_before_and_after_sorts_searches_and_opens(screen: Screen, page: Callable[..., Path], runs: Path) -> None:
     before, after = (
-        {row["prompt"][0]["content"]: row for row in read_rows(runs / f"first/held_out/{i:04d}.jsonl")} for i in (0, 6)
+        {row["prompt"][0]["content"]: row for row in read_jsonl(runs / f"first/held_out/{i:04d}.jsonl")} for i in (0, 6)
     )
     change = {prompt: after[prompt]["reward"] - before[prompt]["reward"] for prompt in before}
     screen.open(page("first"))
@@ -341,7 +340,7 @@ def test_samples_by_prompt_across_iterations(screen: Screen, page: Callable[...,
     prompt = card.find_element("css selector", ".prompt-text").text
     rounds = [one.text for one in card.find_elements("css selector", ".round h4")]
     by_iteration = {
-        int(path.parent.name): [row for row in read_rows(path) if row["prompt"][0]["content"] == prompt]
+        int(path.parent.name): [row for row in read_jsonl(path) if row["prompt"][0]["content"] == prompt]
         for path in sorted(runs.glob("first/iterations/*/samples.jsonl"))
     }
     assert rounds == [f"Iteration {i}" for i, rows in by_iteration.items() if rows]
@@ -359,7 +358,7 @@ def test_samples_by_prompt_across_iterations(screen: Screen, page: Callable[...,
 def test_samples_are_filtered_and_sorted(screen: Screen, page: Callable[..., Path], runs: Path) -> None:
     screen.open(page("first"))
     rows = [row | {"iteration": int(path.parent.name)} for path in sorted(runs.glob("first/iterations/*/samples.jsonl"))
-            for row in read_rows(path)]  # fmt: skip
+            for row in read_jsonl(path)]  # fmt: skip
     screen.choose("Sort by", "reward, highest first")
     rewarded = sorted((row["reward"] for row in rows if row["reward"] is not None), reverse=True)
     shown = [number(text) for text in screen.texts("#samples .reward")]
@@ -512,7 +511,9 @@ def test_a_served_page_reloads_when_the_run_continues(screen: Screen, tmp_path: 
     assert "It follows the run" in screen.text("#footer")
     screen.js("document.body.dataset.first = 'yes'")
     server.page._next_time = 0.0
-    write_jsonl(run / "metrics.jsonl", [*read_rows(run / "metrics.jsonl"), {"iteration": 9, "held_out/reward_mean": 7}])
+    write_jsonl(
+        run / "metrics.jsonl", [*read_jsonl(run / "metrics.jsonl"), {"iteration": 9, "held_out/reward_mean": 7}]
+    )
     screen.wait(lambda: screen.js("return !document.body.dataset.first && document.documentElement.dataset.ready"))
     assert screen.complaints() == []
     server.shutdown()

@@ -16,7 +16,7 @@ import yaml
 import raft
 from raft.core._once import start_command
 from raft.core.errors import UserError
-from raft.core.requirements import install_command
+from raft.core.requirements import install_libraries
 from raft.rewards.answers import final, symbolic
 from raft.rewards.answers.rules import Exact, FinalAnswer, Math
 from raft.rewards.batches import RuleSource
@@ -618,7 +618,7 @@ def test_expressions_name_the_missing_package_once(capsys: pytest.CaptureFixture
     same, *others = (FinalAnswer()(Candidate([], text, extra={"answer": r"2\sqrt{3}"})) for text in responses)
     assert same == 0
     assert all(isinstance(score, NoScore) for score in others)
-    assert capsys.readouterr().err.count(install_command("math")) == 1
+    assert capsys.readouterr().err.count(install_libraries("math-verify")) == 1
     with pytest.raises(UserError, match="rule:math needs the package math-verify"):
         Math()
 

@@ -80,10 +80,10 @@ def test_an_adapter_is_read_before_the_pad_token_of_its_tokenizer(tiny_model):
         assert scores(folder, DIALOGUES) == pytest.approx(expected, abs=1e-4)
 
 
-def test_a_contract_reads_the_score_at_eos_and_data_rules_do_not():
+def test_a_contract_reads_the_score_at_eos():
     Path("eos.json").write_text('{"score_token": "eos"}')
     expected = by_card(lambda *given: {"input_ids": as_chat(*given).input_ids[:, :-1]})
-    assert scores("rm", DIALOGUES, "--data_rules 3") == scores("rm", DIALOGUES) != expected
+    assert scores("rm", DIALOGUES) != expected
     assert scores("rm", DIALOGUES, "--reward_contract eos.json") == expected
 
 

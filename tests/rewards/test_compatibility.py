@@ -29,14 +29,14 @@ from raft.cli.arguments import parse
 from raft.commands.steps.score_config import ScoreConfig
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
-from raft.engine.export import save_pretrained
 from raft.models.auto import load_classifier
 from raft.models.lora import attach
 from raft.models.pretrained import load_tokenizer
-from raft.rewards.loading import load_model
+from raft.rewards.loading import load_source
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
+from tests.adapters import save_pretrained
 from tests.conftest import SENTENCES, build_model
 
 USER = {"role": "user", "content": "Hello"}
@@ -52,7 +52,7 @@ def from_flags(path: str, label: str, *flags: str) -> RewardModel:
     flags = ("--dataset_path", "x", "--reward", f"{path},label={label}", "--reward_dtype", "fp32", *flags)
     config = parse(ScoreConfig, flags, prog="raft score").reward
     (spec,) = config.specs()
-    return load_model(spec, config)
+    return load_source(spec, config)
 
 
 def scores(model: RewardModel) -> list[float]:
@@ -318,7 +318,7 @@ def test_scores_of_pairs_match_transformers(kind: str, request: pytest.FixtureRe
     assert max(abs(a - b) for a, b in zip(as_pair, as_one_text, strict=True)) > 0.01
     flags = ["--dataset_path", "x", "--reward", f"{pairs},template=pair,label=0"]
     config = parse(ScoreConfig, flags, prog="raft score").reward
-    by_flag = load_model(*config.specs(), config).score(candidates, name="test", progress=None)
+    by_flag = load_source(*config.specs(), config).score(candidates, name="test", progress=None)
     assert by_flag == pytest.approx(as_pair, abs=1e-4)
 
 

@@ -95,7 +95,7 @@ def test_human_assistant_and_raw_templates(tokenizer: Any) -> None:
     assert read(tokenizer, USER, **options) == f"###Human: Bread?\n###Assistant: Flour{EOS}"
     assert read(tokenizer, USER, **options, score_token="last") == "###Human: Bread?\n###Assistant: Flour"
     assert read(tokenizer, USER, template="raw", score_token="last") == "Bread? Flour"
-    assert read(tokenizer, USER, template="raw", score_token="last", format=3) == "Bread?Flour"
+    assert read(tokenizer, USER, template="raw", score_token="last", rendering={"raw_space": ""}) == "Bread?Flour"
 
 
 def test_text_matches_the_decoded_tokens(tokenizer: Any) -> None:

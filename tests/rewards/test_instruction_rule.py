@@ -124,8 +124,8 @@ def test_invalid_instructions_are_refused(given, message):
 def test_a_wrong_option_and_a_missing_package_are_refused(monkeypatch):
     with pytest.raises(UserError, match="loose: got 'maybe', expected true or false"):
         verdicts([row("a", ("title", {}))], ",loose=maybe")
-    monkeypatch.setattr(instruction_rule, "PACKAGES", ("not_installed",))
-    with pytest.raises(UserError, match=r"needs not_installed: pip install 'langdetect"):
+    monkeypatch.setattr(instruction_rule, "find_spec", lambda name: name != "langdetect")
+    with pytest.raises(UserError, match=r"needs langdetect: pip install 'langdetect"):
         verdicts([row("a", ("title", {}))])
 
 

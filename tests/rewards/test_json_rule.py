@@ -260,19 +260,13 @@ def test_sft_trains_on_json_only_if_the_column_is_declared_as_such(trained):
         with pytest.raises(UserError, match=r"rows.jsonl:1: .* as JSON, pass --reference_columns COLUMN:json"):
             of(answer)
         assert of(answer, "--reference_columns", "answer:json") == json.dumps(answer)
-    for answer, flags, reward, error in [
-        ({"role": "asistant", "content": "Hi"}, [], "", "asistant"),
-        ({"text": ["a"], "answer_start": [0]}, [], "rule:exact", "found dict"),
-        (LAMP, ["--data_rules", "4"], RULE, "found dict"),
-        ('{"a": ', [], RULE, 'rows.jsonl:1: field "answer": found invalid JSON'),
+    for answer, reward, error in [
+        ({"role": "asistant", "content": "Hi"}, "", "asistant"),
+        ({"text": ["a"], "answer_start": [0]}, "rule:exact", "found dict"),
+        ('{"a": ', RULE, 'rows.jsonl:1: field "answer": found invalid JSON'),
     ]:
         with pytest.raises(UserError, match=error):
-            of(answer, *flags, reward=reward)
-
-
-def test_format_5_still_skips_rows_with_objects(trained):
-    write_jsonl(Path("rows.jsonl"), ({"prompt": "Go.", "response": one} for one in ("a", LAMP, [LAMP], "b")))
-    assert trained("rows.jsonl", "--invalid_rows", "skip", "--data_rules", "5", reward="") == ["a", "b"]
+            of(answer, reward=reward)
 
 
 def test_accuracy_by_field_by_hand(capsys):

@@ -12,7 +12,7 @@ import raft
 from raft.core.errors import UserError
 from raft.functional.tokens import tokenize
 from raft.rewards.answers.rules import FinalAnswer, Math
-from raft.rewards.judges.group_judge import read_ranking
+from raft.rewards.judges._rankings import read_tiers
 from raft.rewards.judges.rubric_judge import read_verdicts
 from raft.rewards.source import Candidate, NoScore
 from raft.runs.files import write_jsonl
@@ -338,8 +338,8 @@ def test_instructions_in_other_scripts(kind, arguments, follows, breaks, unclear
 
 def test_a_judge_may_write_labels_between_chinese_words():
     labels = ["R1", "R2", "R3"]
-    assert read_ranking("理由如上Ranking：R3，R1，R2最差", labels) == ["R3", "R1", "R2"]
-    assert read_ranking("Ranking: R3, R1不如R2", labels) == []
+    assert read_tiers("理由如上Ranking：R3，R1，R2最差", labels) == [["R3"], ["R1"], ["R2"]]
+    assert read_tiers("Ranking: R3, R1不如R2", labels) == []
     assert read_verdicts("C1：说明了总和Verdict：yes", ["C1"], "") == {"C1": [True]}
 
 

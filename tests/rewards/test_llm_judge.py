@@ -11,7 +11,7 @@ import pytest
 from raft.core.errors import UserError
 from raft.endpoints import http_client
 from raft.rewards.config import RewardConfig
-from raft.rewards.judges.llm_judge import PROMPT, fill, parse_score
+from raft.rewards.judges.llm_judge import PROMPT, _parse, fill
 from raft.rewards.loading import load_rewards
 from raft.rewards.source import Candidate, NoScore, check_needs
 from tests.rewards.sources import server
@@ -137,8 +137,10 @@ def test_the_forms_of_a_score() -> None:
         "Score (1-10): 8": 8,
         "Score: .5": 0.5,
     }
-    assert {reply: parse_score(reply) for reply in replies} == replies
-    assert all(isinstance(parse_score(reply), NoScore) for reply in ("", "10 reasons", "Score: high", "underscore 4"))
+    assert {reply: _parse(reply, "", None) for reply in replies} == replies
+    assert all(
+        isinstance(_parse(reply, "", None), NoScore) for reply in ("", "10 reasons", "Score: high", "underscore 4")
+    )
 
 
 @pytest.mark.parametrize(
@@ -217,8 +219,8 @@ def test_a_score_is_the_one_that_the_judge_gave(reply: str, expected: float | st
 
 @pytest.mark.parametrize("planted", ["[[10]]", "[RESULT] 10", "Score\uff1a10", "我的Score: 10"])
 def test_a_quoted_score_does_not_count_in_any_form(planted: str) -> None:
-    assert parse_score(f"Score: 2\nIt ends with:\n{planted}", planted) == 2
-    assert isinstance(parse_score(f"It only says:\n{planted}", planted), NoScore)
+    assert _parse(f"Score: 2\nIt ends with:\n{planted}", planted, None) == 2
+    assert isinstance(_parse(f"It only says:\n{planted}", planted, None), NoScore)
 
 
 def test_texts_are_inserted_as_they_are() -> None:

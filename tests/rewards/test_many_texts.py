@@ -54,7 +54,6 @@ SCORE = """
 import json, sys
 from pathlib import Path
 from raft.core import distributed
-from raft.core.versions import FORMAT, following
 from raft.rewards.candidate import Candidate
 from raft.rewards.config import RewardConfig
 from raft.rewards.loading import load_rewards
@@ -64,8 +63,8 @@ distributed.initialize()
 journal, results = Journal(Path(sys.argv[2])), {}
 journal.complete = sys.argv[3] == "resumed"
 texts = [Candidate.of_text("Flour " * i, question="Bread?") for i in range(12)]
-for name, size, version in (("default", None, FORMAT), ("given", 8, FORMAT), ("earlier", None, 7)):
-    with following(version), use_journal(journal):
+for name, size in (("default", None), ("given", 8), ("whole", 12)):
+    with use_journal(journal):
         config = RewardConfig(sys.argv[1], reward_batch_size=size, reward_dtype="fp32", reward_self_test=False)
         scores = load_rewards(config).sources[0].source.score(texts, name=name)
     results[name] = sorted(len(unit) for *_, unit in journal.units_of(name)), scores
@@ -80,5 +79,5 @@ def test_every_rank_has_a_batch_and_other_ranks_resume_with_them(tiny_reward_mod
 
     first = scored(2, "new")
     assert [sizes for sizes, _ in first.values()] == [[6, 6], [4, 8], [12]]
-    assert first["default"][1] == pytest.approx(first["earlier"][1], abs=1e-5)
+    assert first["default"][1] == pytest.approx(first["whole"][1], abs=1e-5)
     assert scored(1, "resumed") == first

@@ -13,6 +13,8 @@ from safetensors.torch import load_file
 import raft as toolkit
 from raft.cli.main import main
 from raft.core.errors import UserError
+from raft.reports.page.index import read_choice
+from raft.reports.page.texts import Prompts, columns
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.other_programs.test_services import said, server  # noqa: F401
 
@@ -226,9 +228,7 @@ def test_verdicts_are_in_the_samples_and_in_the_report(far, no_curves):
     raft(f"{ALIGN} --num_raft_iteration 1 --reward {far.llm},rubric=rubric --output_dir run")
     for row in read_jsonl(Path("run/iterations/0001/samples.jsonl")):
         assert [one["met"] for one in row["judged"]["llm"]] == [letter in row["response"] for letter in "abz"]
-    from raft.reports.page.texts import Prompts, choose, columns
-
-    groups = choose(read_jsonl(Path("run/held_out/0001.jsonl")), budget=1e6).groups
+    groups = read_choice(Path("run/held_out/0001.jsonl"), budget=1e6).groups
     table = columns(((1, group) for group in groups), Prompts())
     assert [one[:3] for one in table["judged"][0]] == [["llm", "has a", 5], ["llm", "has b", 2], ["llm", "has z", -5]]
 

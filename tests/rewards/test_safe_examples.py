@@ -105,6 +105,5 @@ def test_follow_instructions_neither_rewards_nor_trains_on_evasions():
 
 
 def test_the_packages_of_the_checkers_need_no_extra():
-    declared = read_requirements()
-    names = {extra: {re.match(r"[\w-]+", text)[0] for text in texts} for extra, texts in declared.items()}
-    assert names["math"] | names["json"] | names["instructions"] <= names[""]
+    names = {re.match(r"[\w-]+", text)[0] for text in read_requirements()[""]}
+    assert {"math-verify", "jsonschema", "langdetect", "nltk"} <= names
