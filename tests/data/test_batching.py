@@ -10,20 +10,23 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from raft.api.released_batches import PairRow, collate_pairs, pair_length, shared_prefix_pair_length
 from transformers import AutoModelForCausalLM
 
 from raft.data.tokens.batching import (
     IGNORED,
+    PACKED,
     collate,
     min_padding_groups,
+    of_pairs,
     pad_left,
     pad_right,
+    padded,
     plan_epoch,
     shard_neighbours,
     shard_step,
 )
 from raft.data.tokens.encoding import TokenRow, pack
+from raft.data.tokens.preferences import PreferencePair
 from raft.engine.losses import next_token_loss
 from raft.models.forward import target_logits
 
@@ -91,26 +94,29 @@ def test_packed_rows() -> None:
     assert batch.weight == 6
 
 
+def scored_pair(chosen: list[int], rejected: list[int], margin: float = 0.0) -> PreferencePair:
+    return PreferencePair(TokenRow.scored(chosen), TokenRow.scored(rejected), margin=margin)
+
+
 def test_pairs() -> None:
-    pairs = [PairRow([1, 2, 3], [1, 4], 0.5), PairRow([5], [5, 6], 0.0)]
-    batch = collate_pairs(pairs, PAD)
+    pairs = [scored_pair([1, 2, 3], [1, 4], 0.5), scored_pair([5], [5, 6])]
+    batch = of_pairs(padded(PAD)).collate(pairs)
     assert batch.input_ids.tolist() == [[1, 2, 3], [5, PAD, PAD], [1, 4, PAD], [5, 6, PAD]]
     assert batch.attention_mask.tolist() == [[1, 1, 1], [1, 0, 0], [1, 1, 0], [1, 1, 0]]
-    assert batch.margins.tolist() == [0.5, 0.0]
+    assert batch.of_pairs["margin"].tolist() == [0.5, 0.0]
     assert batch.weight == 2
 
 
 def test_pairs_with_a_shared_prefix() -> None:
-    pairs = [PairRow([1, 2, 3, 9], [1, 2, 4, 5, 9], 0.5), PairRow([7, 9], [8, 9])]
-    batch = collate_pairs(pairs, PAD, sharing=True)
-    assert batch.input_ids.tolist() == [[1, 2, 3, 9, 4, 5, 9], [7, 9, 8, 9, PAD, PAD, PAD]]
-    assert batch.attention_mask.tolist() == [[1] * 7, [1] * 4 + [0] * 3]
-    assert batch.segments is not None
-    assert batch.segments.tolist() == [[0, 0, 1, 1, 2, 2, 2], [1, 1, 2, 2, 3, 3, 3]]
-    assert batch.margins.tolist() == [0.5, 0.0]
+    pairs = [scored_pair([1, 1, 1, 2, 3, 9], [1, 1, 1, 2, 4, 5, 9], 0.5), scored_pair([7, 9], [8, 9])]
+    batch = of_pairs(PACKED).collate(pairs)
+    assert batch.input_ids.tolist() == [[1, 1, 1, 2, 3, 9, 4, 5, 9, 7, 9, 8, 9]]
+    assert batch.position_ids.tolist() == [[0, 1, 2, 3, 4, 5, 4, 5, 6, 0, 1, 0, 1]]
+    assert batch.ends[1].tolist() == [5, 10, 8, 12]  # the chosen responses first
+    assert batch.of_pairs["margin"].tolist() == [0.5, 0.0]
     assert batch.weight == 2
-    assert [shared_prefix_pair_length(pair) for pair in pairs] == [7, 4]
-    assert [pair_length(pair) for pair in pairs] == [5, 2]
+    assert [*map(of_pairs(PACKED).length, pairs)] == [9, 4]
+    assert [*map(of_pairs(padded(PAD)).length, pairs)] == [7, 2]
 
 
 @pytest.mark.parametrize(
@@ -125,15 +131,8 @@ def test_pairs_with_a_shared_prefix() -> None:
     ],
 )
 def test_length_of_the_shared_prefix(chosen: list[int], rejected: list[int], num_shared: int) -> None:
-    assert PairRow(chosen, rejected).num_shared == num_shared
-    assert PairRow(rejected, chosen).num_shared == num_shared
-
-
-def test_pairs_share_a_row_only_if_that_saves_positions() -> None:
-    """Without a shared prefix, one row of 2 + 2 tokens costs as much as two rows of 2; with one, it costs less."""
-    assert collate_pairs([PairRow([1, 9], [2, 9])], PAD, sharing=True).segments is None
-    assert collate_pairs([PairRow([1, 3, 9], [1, 4, 9])], PAD, sharing=True).segments is not None
-    assert collate_pairs([PairRow([1, 3, 9], [1, 4, 9])], PAD).segments is None
+    assert scored_pair(chosen, rejected).num_shared == num_shared
+    assert scored_pair(rejected, chosen).num_shared == num_shared
 
 
 def test_padding() -> None:

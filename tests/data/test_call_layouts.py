@@ -193,14 +193,6 @@ def test_a_task_of_several_turns_is_refused():
         loaded([LAYOUTS["bfcl"] | {"question": [[ASKED], [ASKED]]}], "prompt")
 
 
-def test_the_rules_of_the_last_release_read_rows_as_it_did():
-    (row,) = loaded([LAYOUTS["xlam"]], columns=["response=answers"], data_rules=10)
-    assert row.messages[-1]["content"] == LAYOUTS["xlam"]["answers"]
-    assert schemas_of(row.messages)[0]["parameters"] == OF_XLAM
-    step = {"prompt": [ASKED, calling(AYR), RESULT], "completion": [calling(RYE)], "tools": [TIDE]}
-    assert roles(loaded([step], "prompt", data_rules=10)[0]) == "u"
-
-
 def test_each_call_after_the_last_question_is_a_prompt_for_the_checker():
     steps = prompts([{"messages": [ASKED, calling(AYR), RESULT, calling(RYE), RESULT, SAID], "tools": [TIDE]}])
     assert [(roles(step), expected(step)) for step in steps] == [("u", [AYR]), ("uat", [RYE])]

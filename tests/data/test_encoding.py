@@ -12,7 +12,6 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from raft.api.released_batches import encode_pairs
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.errors import UserError
@@ -20,6 +19,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.batching import collate
 from raft.data.tokens.encoding import FOREIGN_TOKENS, TokenRow, encode_rows, encode_scored, pack
+from raft.data.tokens.preferences import encode_scored_pairs
 from raft.models.forward import target_logits
 from raft.rollout.prompts import encode_prompts
 from tests.conftest import SENTENCES
@@ -90,7 +90,7 @@ def test_changes_by_the_chat_template_are_counted(tiny_model: str) -> None:
     assert {key.partition(":")[0]: count for key, count in counts.items()} == {dropped: 1, changed: 1, rewritten: 1}
     plain = pair("Hi", "Yes.", "No.")
     with_system = Row("here", (*system, *plain.messages), chosen="Yes.", rejected="No.")
-    assert encode_pairs([plain, with_system, with_system], template, max_length=512)[1] == {dropped: 2}
+    assert encode_scored_pairs([plain, with_system, with_system], template, max_length=512)[1] == {dropped: 2}
     prompts = [Row(f"here:{i}", one.messages) for i, one in enumerate((plain, with_system))]
     assert encode_prompts(prompts, template, max_length=512, flag="--dataset_path")[1] == {dropped: 1}
 
@@ -219,31 +219,31 @@ def test_pairs(template: ConversationTemplate) -> None:
     rows = [pair("Hello", "thank you", "runs away", margin=1.5), pair("Hello", "thank you", SENTENCES[0])]
     sides = [[encode_scored(template, row.messages, text)[0] for text in (row.chosen or "", row.rejected or "")]
              for row in rows]  # fmt: skip
-    pairs, counts = encode_pairs(rows, template, max_length=999)
-    assert [[one.chosen, one.rejected] for one in pairs] == sides
+    pairs, counts = encode_scored_pairs(rows, template, max_length=999)
+    assert [[one.chosen.tokens, one.rejected.tokens] for one in pairs] == sides
     assert [one.margin for one in pairs] == [1.5, 0.0]
     assert not counts
     limit = max(map(len, sides[0]))
-    pairs, counts = encode_pairs(rows, template, max_length=limit)
+    pairs, counts = encode_scored_pairs(rows, template, max_length=limit)
     num_prompt = len(template.encode_prompt(rows[1].messages))
     num_dropped = min(len(sides[1][1]) - limit, num_prompt)
-    assert (pairs[1].chosen, pairs[1].rejected) == (sides[1][0][num_dropped:], sides[1][1][-limit:])
+    assert (pairs[1].chosen.tokens, pairs[1].rejected.tokens) == (sides[1][0][num_dropped:], sides[1][1][-limit:])
     assert counts == {"truncated": 1}
-    pairs, counts = encode_pairs(rows, template, max_length=limit, overlong="drop")
+    pairs, counts = encode_scored_pairs(rows, template, max_length=limit, overlong="drop")
     assert [one.margin for one in pairs] == [1.5]
     assert counts == {"dropped: too long": 1}
     with pytest.raises(UserError, match=r"no pair is left .* 4 tokens .*2 x dropped: too long"):
-        encode_pairs(rows, template, max_length=4, overlong="drop")
+        encode_scored_pairs(rows, template, max_length=4, overlong="drop")
 
 
 def test_truncated_pairs_keep_the_same_part_of_the_prompt(template: ConversationTemplate) -> None:
     """So both responses are compared in one context, which training encodes once."""
     row = pair(" ".join(SENTENCES), "thank you", "thank you very much, my friend")
-    ((whole,), _) = encode_pairs([row], template, max_length=9999)
-    limit = len(whole.rejected) - 5
-    ((short,), _) = encode_pairs([row], template, max_length=limit)
-    assert (short.chosen, short.rejected) == (whole.chosen[5:], whole.rejected[5:])
-    assert (len(short.rejected), short.num_shared) == (limit, whole.num_shared - 5)
+    ((whole,), _) = encode_scored_pairs([row], template, max_length=9999)
+    limit = len(whole.rejected.tokens) - 5
+    ((short,), _) = encode_scored_pairs([row], template, max_length=limit)
+    assert (short.chosen.tokens, short.rejected.tokens) == (whole.chosen.tokens[5:], whole.rejected.tokens[5:])
+    assert (len(short.rejected.tokens), short.num_shared) == (limit, whole.num_shared - 5)
 
 
 def test_number_of_targets() -> None:
@@ -267,6 +267,6 @@ def test_a_conversation_that_the_template_refuses_is_named(template: Conversatio
     with pytest.raises(UserError, match=message):
         encode_rows([Row("x.jsonl:7", (*twice, answer))], alternating, max_length=99)
     with pytest.raises(UserError, match=r"^x\.jsonl:7: the chat template rejects"):
-        encode_pairs([Row("x.jsonl:7", twice, chosen="c", rejected="d")], alternating, max_length=99)
+        encode_scored_pairs([Row("x.jsonl:7", twice, chosen="c", rejected="d")], alternating, max_length=99)
     with pytest.raises(UserError, match=message):
         encode_prompts([Row("x.jsonl:7", twice)], alternating, max_length=99, flag="--dataset_path")

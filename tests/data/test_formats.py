@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raft.data.earlier import Format2
 
 from raft.core.errors import UserError
 from raft.data.columns import FORMATS
@@ -524,11 +523,6 @@ BAD_ROWS: list[tuple[object, str]] = [
         'expected the keys "role" and "content"',
     ),
     (
-        {"conversations": sharegpt(("function_call", "f()"))},
-        'd.jsonl:3: field "conversations[0].from": found "function_call", expected system, user or assistant '
-        "(not supported)",
-    ),
-    (
         {"messages": roles(("asistant", "a"))},
         'd.jsonl:3: field "messages[0].role": found "asistant", '
         "expected one of system, developer, user, human, "
@@ -563,25 +557,6 @@ BAD_ROWS: list[tuple[object, str]] = [
         f'd.jsonl:3: field "images": found images, {NO_TOOLS}',
     ),
     (
-        {"messages": roles(("user", "a")), "tools": [{"name": "f"}]},
-        'd.jsonl:3: field "tools": found tool descriptions, expected none (not supported)',
-    ),
-    *(
-        ({**columns, "tools": [{"name": "f"}]}, f"{where}: found tool descriptions, {NO_TOOLS}")
-        for where, columns in (
-            ('d.jsonl:3: field "tools"', {"prompt": "a", "completion": "b"}),
-            ('d.jsonl:3: field "tools"', {"instruction": "a", "output": "b"}),
-            ('d.jsonl:3: field "tools"', {"prompt": "a"}),
-            ('d.jsonl:3: field "tools"', {"prompt": "a", "chosen": "b", "rejected": "c"}),
-            ('d.jsonl:3: field "tools"', {"chosen": "a b", "rejected": "a c"}),
-            ('d.jsonl:3: field "tools"', {"text": "###Human: a ###Assistant: b"}),
-        )
-    ),
-    (
-        {"messages": roles(("user", "a"), ("assistant", "b")), "functions": [{"name": "f"}]},
-        f'd.jsonl:3: field "functions": found tool descriptions, {NO_TOOLS}',
-    ),
-    (
         {"instruction": "a", "input": "b", "context": "c", "output": "d"},
         'd.jsonl:3: field "context": found a text in addition to "input", expected one of the two (write both into '
         "the input)",
@@ -597,22 +572,6 @@ BAD_ROWS: list[tuple[object, str]] = [
             (roles(("system", "S"), ("user", "a")), roles(("system", "T"), ("user", "a")), "system"),
             (roles(("user", "a"), ("assistant", "b"), ("user", "c")), roles(("user", "a")), "user"),
         )
-    ),
-    (
-        {"chosen": {"messages": roles(("user", "a"), ("assistant", "b")), "tools": "[{}]"}, "rejected": "c"},
-        f'd.jsonl:3: field "chosen.tools": found tool descriptions, {NO_TOOLS}',
-    ),
-    (
-        {"messages": [*roles(("user", "a")), {"role": "assistant", "content": "b", "tool_calls": [{"id": "1"}]}]},
-        f'd.jsonl:3: field "messages[1].tool_calls": found tool calls, {NO_TOOLS}',
-    ),
-    (
-        {"messages": [*roles(("user", "a")), {"role": "assistant", "content": None, "tool_calls": [{"id": "1"}]}]},
-        f'd.jsonl:3: field "messages[1].tool_calls": found tool calls, {NO_TOOLS}',
-    ),
-    (
-        {"prompt": "a", "completion": [{"role": "assistant", "content": "b", "function_call": {"name": "f"}}]},
-        f'd.jsonl:3: field "completion[0].function_call": found tool calls, {NO_TOOLS}',
     ),
     *(
         (
@@ -680,9 +639,8 @@ BAD_ROWS: list[tuple[object, str]] = [
 
 @pytest.mark.parametrize(("raw", "message"), BAD_ROWS)
 def test_errors_name_location_field_and_expected_value(raw: object, message: str) -> None:
-    is_of_format_2 = re.search("found (tool|.function_call)", message)  # resumed runs still skip these rows
     with pytest.raises(UserError, match=f"^{re.escape(message)}$"):
-        parse_row(raw, "d.jsonl:3", parser=Format2.parser if is_of_format_2 else None)
+        parse_row(raw, "d.jsonl:3")
 
 
 def test_errors_for_unknown_formats_suggest_columns() -> None:

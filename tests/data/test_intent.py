@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raft.api.released_batches import encode_pairs
 from transformers import AutoTokenizer
 
 from raft.core.errors import UserError
@@ -20,6 +19,7 @@ from raft.data.loading import CUT_UNANSWERED, Dataset, load_rows
 from raft.data.pairs import SKIPPED_NO_LOSS, SKIPPED_UNWANTED
 from raft.data.rows import Row
 from raft.data.tokens.encoding import IDENTICAL, TRUNCATED, encode_rows
+from raft.data.tokens.preferences import encode_scored_pairs
 
 
 @pytest.fixture(scope="module")
@@ -226,22 +226,22 @@ def test_pairs_that_are_identical_once_truncated(template: ConversationTemplate)
         Row("p:1", ({"role": "user", "content": "Hi"},), chosen=f"Yes. {same}", rejected=f"No. {same}"),
         Row("p:2", ({"role": "user", "content": "Hi"},), chosen=f"{same} Yes.", rejected=f"{same} No."),
     ]
-    pairs, counts = encode_pairs(rows, template, max_length=64)
+    pairs, counts = encode_scored_pairs(rows, template, max_length=64)
     assert [pair.row for pair in pairs] == [rows[1]]
     assert (counts.left_out, counts.remarks) == ({IDENTICAL: 1}, {TRUNCATED: 1})
     assert counts.first == {IDENTICAL: "p:1", TRUNCATED: "p:2"}
-    assert len(encode_pairs(rows, template, max_length=9999)[0]) == 2
+    assert len(encode_scored_pairs(rows, template, max_length=9999)[0]) == 2
     with pytest.raises(UserError, match="no pair is left"):
-        encode_pairs(rows[:1], template, max_length=64)
+        encode_scored_pairs(rows[:1], template, max_length=64)
 
 
 def test_a_pair_records_where_its_responses_start(template: ConversationTemplate) -> None:
     row = Row("p:1", ({"role": "user", "content": "Hello there"},), chosen="I am fine.", rejected="No")
     for limit in (999, 20, 5):
-        ((pair,), _) = encode_pairs([row], template, max_length=limit)
+        ((pair,), _) = encode_scored_pairs([row], template, max_length=limit)
         for tokens, start, text in (
-            (pair.chosen, pair.chosen_start, "I am fine."),
-            (pair.rejected, pair.rejected_start, "No"),
+            (pair.chosen.tokens, pair.starts[0], "I am fine."),
+            (pair.rejected.tokens, pair.starts[1], "No"),
         ):
             assert f"{text}<|im_end|>".endswith(template.tokenizer.decode(tokens[start:]))
             assert start == 0 or template.tokenizer.decode(tokens[start:]) == f"{text}<|im_end|>"

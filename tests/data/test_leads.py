@@ -1,7 +1,6 @@
 """The text that chat templates put between the generation prompt and the answer."""
 
 import pytest
-from raft.core.versions import following
 
 from raft.data.chat.sampled_text import answer_text
 from raft.data.chat.templates import ConversationTemplate
@@ -65,9 +64,7 @@ def test_a_channel_is_not_part_of_the_answer(tmp_path):
     assert answer_text(tokenizer, tokens) == "".join(shown) == "It is."
 
 
-def test_stored_runs_and_reward_models_keep_their_rows(tmp_path):
+def test_a_stored_reward_model_keeps_its_rows(tmp_path):
     tokenizer = tokenizer_with(tmp_path, last=EMPTY)
-    with following(2):
-        assert trained(tokenizer) == [f"B{END}", f"D{END}"]
     (tmp_path / "reward_model.json").write_text("{}")
     assert ContractTokenizer(tokenizer, RewardContract.load(str(tmp_path))).text(CHAT[:1], "B").endswith(f":B{END}")

@@ -15,7 +15,6 @@ import pytest
 
 from raft.core.errors import UserError
 from raft.data.loading import load_rows
-from raft.data.reading import ReadingConfig
 from raft.runs.files import write_jsonl
 
 HI, HELLO = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}
@@ -129,12 +128,9 @@ def test_cells_are_rounded_as_spreadsheets_do_and_formulas_without_values_are_na
         book.active.cell(number, 2).number_format = form
     book.save("rows.xlsx")
 
-    def answers(**flags):
-        return [row.extra["answer"] for row in load_rows("rows.xlsx", kinds={"prompt"}, **flags).rows]
-
-    assert answers() == ["3", "0.13", "13%", "1.01", "-005", "0", "=2+2"]
+    answers = [row.extra["answer"] for row in load_rows("rows.xlsx", kinds={"prompt"}).rows]
+    assert answers == ["3", "0.13", "13%", "1.01", "-005", "0", "=2+2"]
     assert "1 formulas have no value and are read as text (first: Sheet!B8)" in capsys.readouterr().err
-    assert answers(reading=ReadingConfig(data_rules=3))[:2] == ["2", "0.12"]  # as a resumed run read them
 
 
 @pytest.mark.parametrize("name", ["rows.jsonl.gz", "rows.parquet", "categories.parquet", "rows.arrow"])

@@ -1,11 +1,11 @@
 """A tokenizer's markup is worked out once, and again when the tokenizer or the format changes."""
 
-from raft.core.versions import following
-
+from raft.data.chat.markup import markup_of
+from raft.data.chat.rendering import Rendering
 from raft.data.chat.sampled_text import sampled_texts
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import with_tools
-from raft.data.chat.turns import end_tokens, turn_end
+from raft.data.chat.turns import end_tokens
 from raft.data.dialogues import assistant, user
 from tests.thinkers import END, thinker
 
@@ -44,24 +44,23 @@ def test_a_replaced_chat_template_is_probed_again(tiny_model):
     template = ConversationTemplate(tokenizer)
     assert response_of(template) == f"{CHANNEL}B{END}"
     tokenizer.chat_template = tokenizer.chat_template.replace(END, "<|endoftext|>")
-    assert turn_end(tokenizer) == tokenizer.convert_tokens_to_ids("<|endoftext|>")
+    assert markup_of(tokenizer).answer.end == tokenizer.convert_tokens_to_ids("<|endoftext|>")
     assert response_of(template) == response_of(ConversationTemplate(tokenizer)) == f"{CHANNEL}B<|endoftext|>"
 
 
 def test_tokens_that_are_added_or_named_later_count(tiny_model):
     tokenizer = thinker(tiny_model)
     tokenizer.chat_template = tokenizer.chat_template.replace(END, "{{ pad_token }}")
-    assert turn_end(tokenizer) == tokenizer.pad_token_id
+    assert markup_of(tokenizer).answer.end == tokenizer.pad_token_id
     tokenizer.pad_token = "<|im_start|>"
-    assert turn_end(tokenizer) == tokenizer.convert_tokens_to_ids("<|im_start|>")
+    assert markup_of(tokenizer).answer.end == tokenizer.convert_tokens_to_ids("<|im_start|>")
     assert "<|new|>" not in ConversationTemplate(tokenizer).texts.control_tokens
     tokenizer.add_tokens(["<|new|>"], special_tokens=True)
     assert "<|new|>" in ConversationTemplate(tokenizer).texts.control_tokens
 
 
-def test_two_formats_share_a_tokenizer(tiny_model):
+def test_two_renderings_share_a_tokenizer(tiny_model):
     tokenizer = thinker(tiny_model, "harmony")
-    with following(2):
-        earlier = ConversationTemplate(tokenizer)
+    without_leads = ConversationTemplate(tokenizer, rendering=Rendering(has_leads=False))
     assert response_of(ConversationTemplate(tokenizer)) == f"{CHANNEL}B{END}"
-    assert response_of(earlier) == f"B{END}"
+    assert response_of(without_leads) == f"B{END}"

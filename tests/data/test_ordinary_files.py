@@ -205,7 +205,6 @@ def test_two_splits_are_never_read_together(file, tmp_path, ending):
     with pytest.raises(UserError, match=f"Choose one: --dataset_path {tmp_path}::train_prefs"):
         texts(tmp_path)
     assert texts(f"{tmp_path}::train_sft") == CELLS
-    assert len(texts(tmp_path, data_rules=2)) == 4
 
 
 @pytest.mark.parametrize(

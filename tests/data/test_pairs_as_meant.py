@@ -5,7 +5,6 @@ import json
 from pathlib import Path
 
 import pytest
-from raft.core.versions import following
 
 from raft.cli.main import main
 from raft.core.errors import UserError
@@ -70,7 +69,10 @@ def test_every_answer_of_a_dialogue_loses_its_end_token(preview, stage):
 @pytest.mark.parametrize("stage", ["sft", "dpo"])
 def test_the_raw_template_keeps_end_tokens(preview, stage):
     rows, flags = pairs("Home. <|end|>", "Away.</s>"), ("--stage", stage, "--template", "raw")
-    assert preview(rows, *flags)[0] == preview(rows, *flags, "--data_rules", "9")[0]
+    shown = json.loads(preview(rows, *flags)[0][0])
+    assert "".join(shown.get("chosen", shown)["tokens"]).endswith(f"Home.Ġ<|end|>{END}")
+    if stage == "dpo":
+        assert "".join(shown["rejected"]["tokens"]).endswith(f"Away.</s>{END}")
 
 
 @pytest.mark.parametrize("stage", ["sft", "reward", "dpo"])
@@ -255,11 +257,3 @@ def test_pairs_are_made_from_lines_or_an_array(capsys):
     Path("array.json").write_text("[1]")
     assert main(["pairs", "array.json", "--output_file", "pairs.jsonl"]) == 2
     assert "array.json[0]: found int" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("version", range(1, 10))
-def test_stored_runs_keep_their_rows(version):
-    with following(version):
-        rows, _ = load([*pairs("{} a</s>", "{} b</s>"), VOTE | {"winner": "a"}], invalid_rows="skip")
-        assert [row.chosen for row in rows] == [f"{text} a</s>" for text in QUESTIONS]
-        assert load([{"prompt": "Q", "response": "A", "desirable": "down"}], "conversation")[0]

@@ -6,15 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from raft.data.preference_batching import collate_preferences
 from transformers import AutoTokenizer
 
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
+from raft.data.tokens.batching import PACKED, of_pairs, padded
 from raft.data.tokens.encoding import TokenRow, encode_rows
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
-from raft.functional.branches import CHOSEN, PADDING, REJECTED, SHARED
 from tests.conftest import SENTENCES
 from tests.data.test_templates import FORGETFUL, STRICT, WITH_BOS
 
@@ -111,35 +110,23 @@ def pair_of(prompt: list[int], chosen: list[int], rejected: list[int], **values:
 
 
 def test_both_responses_follow_one_prompt_by_hand() -> None:
-    """Prompts of 3 and 2 tokens: the last one is repeated before each response, and targets start in one column."""
-    pairs = [pair_of([1, 2, 3], [4, 5], [6]), pair_of([1, 2], [7], [8, 9])]
-    batch = collate_preferences(pairs, sharing=True)
-    assert batch.rows.input_ids.tolist() == [[1, 2, 3, 4, 5, 3, 6], [0, 1, 2, 7, 2, 8, 9]]
-    assert batch.segments is not None
-    s, c, r = SHARED, CHOSEN, REJECTED
-    assert batch.segments.tolist() == [[s, s, c, c, c, r, r], [PADDING, s, c, c, r, r, r]]
-    assert batch.rows.position_ids.tolist() == [[0, 1, 2, 3, 4, 2, 3], [0, 0, 1, 2, 1, 2, 3]]
+    """The last token of a prompt is repeated before each response. The second prompt is too short to be shared."""
+    pairs = [pair_of([1, 1, 1, 2, 3], [4, 5], [6]), pair_of([1, 2], [7], [8, 9])]
+    batch = of_pairs(PACKED).collate(pairs)
+    assert batch.input_ids.tolist() == [[1, 1, 1, 2, 3, 4, 5, 3, 6, 1, 2, 7, 1, 2, 8, 9]]
+    assert batch.position_ids.tolist() == [[0, 1, 2, 3, 4, 5, 6, 4, 5, 0, 1, 2, 0, 1, 2, 3]]
     n = -100
-    assert batch.rows.labels.tolist() == [[n, n, n, 4, 5, n, 6], [n, n, n, 7, n, 8, 9]]
-    assert batch.rows.columns.tolist() == [2, 3, 4, 5]
-    chosen, rejected = batch.sum_by_response((batch.rows.labels[:, 3:] > 0).float())
-    assert (chosen.tolist(), rejected.tolist()) == ([2, 1], [1, 2])
+    assert batch.labels.tolist() == [[n, n, n, n, n, 4, 5, n, 6, n, n, 7, n, n, 8, 9]]
+    assert batch.columns.tolist() == [4, 5, 7, 10, 13, 14]
+    chosen, rejected = batch.sum_by_row(batch.labels[:, batch.columns + 1].float()).chunk(2)
+    assert (chosen.tolist(), rejected.tolist()) == ([4 + 5, 7], [6, 8 + 9])
     assert batch.weight == 2
 
 
-def test_prompts_are_shared_only_if_that_saves_positions() -> None:
-    short, long = pair_of([1], [2, 3, 4], [5, 6, 7]), pair_of([1] * 9, [2, 3], [4, 5])
-    assert collate_preferences([short], sharing=True).segments is None  # 2 x 4 positions instead of 4 + 4
-    assert collate_preferences([long], sharing=True).segments is not None
-    assert collate_preferences([long]).segments is None
-
-
-def test_reference_logprobs_are_in_the_order_of_the_responses() -> None:
-    pairs = [pair_of([1], [2], [3], reference_logprobs=(-1.0, -2.0)), pair_of([1], [2], [3])]
+@pytest.mark.parametrize("batching", [padded(0), PACKED], ids=["padded", "packed"])
+def test_reference_logprobs_are_in_the_order_of_the_pairs(batching: Any) -> None:
+    pairs = [pair_of([5], [2], [3], reference_logprobs=(-1.0, -2.0)), pair_of([1], [2], [3])]
     pairs[1] = replace(pairs[1], reference_logprobs=(-3.0, -4.0))
-    found = collate_preferences(pairs).reference_logprobs
-    assert found is not None
-    assert found.tolist() == [[-1.0, -3.0], [-2.0, -4.0]]
-    assert collate_preferences([pair_of([1], [2], [3])]).reference_logprobs is None
-    with pytest.raises(AssertionError, match="all pairs have reference"):
-        collate_preferences([pairs[0], pair_of([1], [2], [3])])
+    collate = of_pairs(batching).collate
+    assert collate(pairs).of_pairs["reference"].tolist() == [[-1.0, -2.0], [-3.0, -4.0]]
+    assert not collate([pair_of([1], [2], [3])]).of_pairs

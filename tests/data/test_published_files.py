@@ -297,8 +297,6 @@ def test_sft_says_that_expected_rows_are_not_for_it(capsys):
 
 def test_a_truth_value_is_a_response():
     assert turns({"question": "Is it?", "answer": False}, {"conversation"}) == ["Is it?", "False"]
-    with pytest.raises(UserError, match="expected a string"):  # a resumed run skips the same rows as before
-        turns({"question": "Is it?", "answer": False}, {"conversation"}, data_rules=4)
 
 
 def test_a_table_without_a_header_is_named_as_that():

@@ -201,7 +201,6 @@ def test_every_container_gives_the_same_recorded_responses():
 def test_calls_and_thoughts_may_be_parts_of_the_content(template):
     usual = {"messages": [HI, CALLING | {"reasoning_content": "Look."}], **TOOLS}
     assert meaning([IN_PARTS], "conversation", template) == meaning([usual], "conversation", template)
-    assert "tool_call" in meaning([IN_PARTS], "conversation", template, data_rules=7)
 
 
 def test_classes_have_their_names_and_floats_their_digits():
@@ -235,16 +234,15 @@ def test_own_code_gets_cells_as_the_container_has_them(capsys):
 
 
 @pytest.mark.parametrize(
-    ("cell", "flags", "score", "warning"),
+    ("cell", "score", "warning"),
     [
-        ("[12 30]", {}, 0, "lists of alternatives"),
-        ("[12, 30]", {}, -1, "must be all of it"),
-        ("['12', '30']", {"data_rules": 7}, -1, "must be all of it"),
+        ("[12 30]", 0, "lists of alternatives"),
+        ("[12, 30]", -1, "must be all of it"),
     ],
 )
-def test_an_ambiguous_reference_gets_a_warning(cell, flags, score, warning, capsys):
+def test_an_ambiguous_reference_gets_a_warning(cell, score, warning, capsys):
     pandas.DataFrame([{"prompt": "Hi", "response": "12", "answer": cell}]).to_csv("rows.csv", index=False)
-    assert scores("rows.csv", **flags) == [score]
+    assert scores("rows.csv") == [score]
     assert warning in capsys.readouterr().err
 
 
@@ -280,16 +278,14 @@ def test_every_container_gives_the_same_rubric(rubric):
 
 
 @pytest.mark.parametrize("cell", ["[12 30]", "['a', nan]", "[np.int64(1)]", "[Timestamp('2026-03-14')]"])
-def test_earlier_formats_parse_no_more_than_they_did(cell, template):
+def test_choices_may_be_a_printed_array_or_list(cell, template):
     path = table(question=["Which?"], choices=cell)
-    assert cell in meaning(path, "prompt", template, data_rules=7)[0]
     assert "A. " in meaning(path, "prompt", template)[0]
 
 
-def test_earlier_formats_refuse_a_result_as_text(template):
+def test_messages_with_calls_and_results_may_be_json_texts(template):
     rows = [{"messages": [*map(json.dumps, (HI, CALLING, RESULT, HELLO))], **TOOLS}]
     assert isinstance(meaning(rows, "conversation", template), list)
-    assert "messages[2]" in meaning(rows, "conversation", template, data_rules=7)
 
 
 @pytest.mark.parametrize(
@@ -329,7 +325,6 @@ def test_a_whole_float_has_both_spellings_unless_it_is_known_to_be_a_text():
     path = table(**pandas.DataFrame([*rows, rows[0] | {"answer": None}]))
     assert scores(rows) == scores(path)[:4] == [0, 0, -1, -1]
     assert scores([row | {"answer": "4.0"} for row in rows]) == [0, -1, -1, -1]
-    assert scores(path, data_rules=8)[:2] == [-1, 0], "a run of 1.2.0 resumes on the rows that it had"
 
 
 def test_a_whole_float_keeps_both_spellings_in_samples():

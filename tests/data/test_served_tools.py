@@ -1,4 +1,4 @@
-"""A saved chat template writes tools, calls and results as training did, and earlier models keep their tags."""
+"""A saved chat template writes tools, calls and results as training did, and stored models keep their tags."""
 
 import json
 import shlex
@@ -7,13 +7,13 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from raft.core.versions import following
 from transformers import AutoTokenizer
 
 from raft.cli.main import main
 from raft.core.config import ModelConfig
 from raft.data.chat._called import called_in_tokens
 from raft.data.chat._served_tools import HERMES, TOOL_FORM, with_preamble
+from raft.data.chat.rendering import Rendering
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import Call
 from raft.data.formats import parse_row
@@ -162,8 +162,8 @@ def test_a_template_with_tools_gets_them_as_from_a_server_and_is_saved_as_it_is(
     passed = [{"type": "function", "function": TIDE | {"description": ""}}]
     assert template.render_prompt(read(EPISODE, odd)[:-1]) == served(tokenizer, EPISODE[:-1], passed)
     assert exported(template, tmp_path).chat_template == own
-    with following(10):
-        assert '"strict": true' in ConversationTemplate(tokenizer).render_prompt(read(EPISODE, odd)[:-1])
+    of_contract = ConversationTemplate(tokenizer, rendering=Rendering(serves_calls=False))
+    assert '"strict": true' in of_contract.render_prompt(read(EPISODE, odd)[:-1])
 
 
 @pytest.mark.parametrize("load", [thinker, AutoTokenizer.from_pretrained])
@@ -174,8 +174,6 @@ def test_calls_are_trained_in_the_order_that_llama_server_allows(tiny_model, loa
     messages = read([QUESTION, calling(given)], [tool])
     expected = '{"port": "Ayr", "stays": [{"port": "Ayr", "days": 3}], "days": 2, "other": 1}'
     assert expected in text_of(ConversationTemplate(load(tiny_model)), messages)
-    with following(10):
-        assert json.dumps(given) in text_of(ConversationTemplate(load(tiny_model)), messages)
 
 
 @pytest.mark.parametrize(
@@ -242,7 +240,7 @@ def test_a_run_without_tools_keeps_its_template_and_is_not_taken_for_one_with_ta
     assert prompt_of(final) == prompt_of(tiny_model)
 
 
-def test_an_earlier_model_and_its_descendants_keep_their_tags(tiny_model, tmp_path, monkeypatch):
+def test_a_stored_model_and_its_descendants_keep_their_tags(tiny_model, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     final = train(tiny_model, "old")
     as_of_1_4(Path("old"), tiny_model)

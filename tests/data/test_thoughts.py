@@ -3,7 +3,6 @@
 import time
 
 import pytest
-from raft.core.versions import following
 
 from raft.core.errors import UserError
 from raft.data.chat.call_reading import read_calls
@@ -168,13 +167,6 @@ def test_a_model_in_a_loop_is_read_quickly(part):
     read(text)
     read_calls(text, [], None)
     assert time.process_time() - start < 3
-
-
-def test_stored_runs_keep_their_reading(tiny_model):
-    with following(3):
-        sample = sampled(thinker(tiny_model), "<think>It is 8")
-        assert Math()(sample.as_candidate()) == 0
-        assert sampled(thinker(tiny_model, "special tags"), f"<think>7</think>8{END}").reading.answer == "78"
 
 
 def test_a_response_template_reads_a_markup_that_we_do_not_know(tiny_model):

@@ -16,7 +16,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.engine.export import save_pretrained, try_saving
+from raft.engine.export import try_saving
+from tests.adapters import save_pretrained
 from tests.engine.cases import EXPORTED, Results, on_both
 from tests.engine.scenarios import PROBE, export_directory
 
@@ -148,7 +149,7 @@ def test_generate_stops_at_the_end_of_a_response(tiny_model: str, tmp_path: Path
 def test_weights_are_verified_before_they_are_moved_into_place(tmp_path: Path, tiny_model: str) -> None:
     """If the weights are truncated or missing, the previous export stays."""
 
-    class Model:
+    class Model(torch.nn.Module):
         """Writes truncated weights, or none."""
 
         length = 10**6  # in bytes; the rest of the file is cut off
@@ -163,7 +164,7 @@ def test_weights_are_verified_before_they_are_moved_into_place(tmp_path: Path, t
     model, tokenizer = Model(), AutoTokenizer.from_pretrained(tiny_model)
 
     def save() -> None:
-        save_pretrained(model, tokenizer, tmp_path / "final", card="A model.", base_model="base")  # type: ignore[arg-type]
+        save_pretrained(model, tokenizer, tmp_path / "final", card="A model.", base_model="base")
 
     save()
     before = (tmp_path / "final/model.safetensors").read_bytes()

@@ -106,7 +106,7 @@ def test_batches_are_packed_with_flash_attention(tiny_model: str) -> None:
     model = plain(tiny_model).eval()
     ALL_ATTENTION_FUNCTIONS.register("stand_in_for_flash", ALL_ATTENTION_FUNCTIONS["sdpa"])
     ALL_MASK_ATTENTION_FUNCTIONS.register("stand_in_for_flash", ALL_MASK_ATTENTION_FUNCTIONS["sdpa"])
-    engine: Any = SimpleNamespace(module=model, recomputes=True, generating=lambda by_layer: nullcontext(model))
+    engine: Any = SimpleNamespace(module=model, generating=lambda by_layer: nullcontext(model))
     tokenizer = SimpleNamespace(pad_token_id=0)
     model.config._attn_implementation = "eager"
     padded = text_batching([engine], tokenizer)

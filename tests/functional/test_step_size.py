@@ -5,7 +5,7 @@ from math import log, nan
 import pytest
 import torch
 
-from raft.functional.step_size import sampling_kl, selection_kl, top_k_kl
+from raft.functional.step_size import selection_kl, top_k_kl
 
 
 @pytest.mark.parametrize(
@@ -34,12 +34,3 @@ def test_a_certain_model_that_stays_certain_has_not_moved():
     logits = torch.tensor([[90.0, 0.0, -torch.inf]])
     logprobs, tokens = logits.log_softmax(-1).topk(2)
     assert top_k_kl(logits, tokens, logprobs).item() == pytest.approx(0, abs=1e-9)
-
-
-@pytest.mark.parametrize(
-    ("sampling", "expected"),
-    [((1.0, 1.0, 0), 0), ((0.5, 1.0, 0), 0.9 * log(0.9 / 0.75) + 0.1 * log(0.1 / 0.25)), ((1.0, 1.0, 1), -log(0.75))],
-    ids=["plain", "temperature", "top-k"],
-)
-def test_sampling_parameters_sharpen_the_distribution(sampling, expected):
-    assert sampling_kl(torch.tensor([[0.75, 0.25]]).log(), *sampling).item() == pytest.approx(expected, abs=1e-6)

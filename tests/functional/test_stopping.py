@@ -129,10 +129,6 @@ def test_a_reward_that_rises_in_excluded_models_has_not_plateaued() -> None:
     assert "has plateaued" in str(plateau_reason(results, limits, patience=1))
 
 
-def test_a_result_unpacks_into_its_eight_released_fields() -> None:
-    assert len(START) == 8
-
-
 def test_small_improvements_add_up() -> None:
     slow = history(0.0, 0.04, 0.08, 0.12, 0.16, 0.20)  # above 0 + 0.1 at the third, above 0.12 + 0.1 not yet
     assert plateau_reason(slow, FREE, patience=3, min_gain=0.1) is None

@@ -5,12 +5,12 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from raft.core.versions import following
 from safetensors.torch import load_file
 
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.internals._file_layout import as_in_files
+from raft.models._as_trained import as_trained
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach, merged_weights
 from raft.rollout.decoding.backend import NativeBackend
@@ -64,7 +64,7 @@ def test_experts_can_stand_beside_all_linear_and_the_line_is_true(family, tmp_pa
     [
         ("gpt-oss", "gate_up_proj router", "experts.gate_up_proj mlp.router"),
         ("Granite MoE", "input_linear output_linear", "experts.gate_up_proj experts.down_proj"),
-        ("Granite 4", "input_linear", "shared_mlp.input_linear"),  # as in earlier releases
+        ("Granite 4", "input_linear", "shared_mlp.input_linear"),
         ("Nemotron-H MoE", "up_proj", "experts.up_proj shared_experts.up_proj"),
         ("Nemotron-H MoE", "experts.up_proj", "experts.up_proj"),
         ("Qwen3.5 MoE", "gate down_proj", "mlp.gate experts.down_proj shared_expert.down_proj"),
@@ -88,8 +88,9 @@ def test_a_layer_that_mamba_bypasses_is_named(tmp_path, capsys):
         adapted("Granite 4", tmp_path, "all-linear", "out_proj")
 
 
-def test_an_earlier_run_keeps_its_targets(tmp_path):
-    with following(9):
+def test_a_resumed_run_keeps_the_targets_that_it_has_trained(tmp_path):
+    stored, _ = adapted("Nemotron-H MoE", tmp_path, "shared_experts.up_proj", "down_proj")
+    with as_trained(name for name, weight in stored.named_parameters() if weight.requires_grad):
         found = endings(changed("Nemotron-H MoE", tmp_path, "up_proj", "down_proj"))
     assert found == {"shared_experts.up_proj", "shared_experts.down_proj", "experts.down_proj"}
 

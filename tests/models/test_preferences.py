@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 import torch
-from raft.data.preference_batching import collate_preferences
-from raft.models.preferences import supports_shared_prompts
 from transformers import (
     AutoModelForCausalLM,
     BloomConfig,
@@ -22,11 +20,13 @@ from transformers import (
 
 from raft.core.config import LoraConfig
 from raft.core.preference_config import PreferenceLossConfig
+from raft.data.tokens.batching import PACKED, Batch, of_pairs, padded
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.preferences import pair_logprobs, preference_loss
 from raft.functional.preference_losses import LOSSES, REFERENCE_FREE
 from raft.models.dropout import disable_dropout
 from raft.models.lora import attach
+from raft.models.packed_attention import supports_packed_attention
 from tests.data.test_preferences import pair_of
 
 SMALL = {"vocab_size": 100, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}
@@ -44,7 +44,11 @@ PAIRS = [
 ]
 
 
-def build(config: Any, attention: str = "sdpa") -> Any:
+def batch_of(pairs: Sequence[PreferencePair], *, sharing: bool = False) -> Batch:
+    return of_pairs(PACKED if sharing else padded(0)).collate(pairs)
+
+
+def build(config: Any, attention: str | None = "sdpa") -> Any:
     torch.manual_seed(0)
     return AutoModelForCausalLM.from_config(config, attn_implementation=attention).eval()
 
@@ -59,12 +63,12 @@ def alone(model: Any, pair: PreferencePair) -> list[float]:
     return found
 
 
-@pytest.mark.parametrize("layout", [{}, {"sharing": True}, {"packing": True}], ids=str)
+@pytest.mark.parametrize("sharing", [False, True])
 @torch.no_grad()
-def test_logprobs_are_those_of_each_response_alone(layout: dict[str, bool]) -> None:
+def test_logprobs_are_those_of_each_response_alone(sharing: bool) -> None:
     model = build(LlamaConfig(**LLAMA_LIKE))
-    batch = collate_preferences(PAIRS, **layout)
-    assert batch.rows.input_ids.shape == {"sharing": (3, 16), "packing": (1, 39)}.get("".join(layout), (6, 12))
+    batch = batch_of(PAIRS, sharing=sharing)
+    assert batch.input_ids.shape == ((1, 39) if sharing else (6, 12))
     found = pair_logprobs(model, batch)
     expected = torch.tensor([alone(model, pair) for pair in PAIRS])
     torch.testing.assert_close(torch.stack([found.chosen, found.rejected], 1), expected, rtol=1e-5, atol=1e-4)
@@ -72,22 +76,21 @@ def test_logprobs_are_those_of_each_response_alone(layout: dict[str, bool]) -> N
 
 
 def loss_and_gradients(model: Any, pairs: Sequence[PreferencePair], loss_type: Any, *, sharing: bool) -> Any:
-    batch = collate_preferences(pairs, sharing=sharing)
-    assert (batch.segments is not None) == sharing
+    batch = batch_of(pairs, sharing=sharing)
+    assert (batch.tree is not None) == sharing
     found = preference_loss(PreferenceLossConfig(loss_type, beta=0.3, sft_coef=0.5))(model, batch)
     trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
     return found, dict(zip(trained, torch.autograd.grad(found.loss, list(trained.values())), strict=True))
 
 
-@pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize(
     ("config", "lora"),
     [(LlamaConfig(**LLAMA_LIKE), False), (LlamaConfig(**LLAMA_LIKE), True), (GPT2, False), (QWEN2, False)],
     ids=["llama", "llama-lora", "gpt2", "qwen2"],
 )
-def test_a_shared_prompt_changes_neither_loss_nor_gradient(config: Any, attention: str, lora: bool) -> None:
-    model = build(config, attention)
-    assert supports_shared_prompts(model)
+def test_a_shared_prompt_changes_neither_loss_nor_gradient(config: Any, lora: bool) -> None:
+    model = build(config)
+    assert supports_packed_attention(model)
     if lora:
         model = attach(model, LoraConfig(use_lora=True), task="CAUSAL_LM").eval()
     separate, expected = loss_and_gradients(model, PAIRS, "sigmoid", sharing=False)
@@ -121,13 +124,7 @@ def test_losses_of_a_batch_are_the_sum_over_its_pairs(loss_type: Any) -> None:
     ids=lambda config: config.model_type,
 )
 def test_models_that_do_not_support_shared_prompts(config: Any) -> None:
-    assert not supports_shared_prompts(build(config, "eager"))
-
-
-def test_a_sliding_window_that_the_configuration_hides_is_found() -> None:
-    model = build(GPT_NEO, "eager")
-    model.config.attention_layers = ["global", "global"]
-    assert not supports_shared_prompts(model)
+    assert not supports_packed_attention(build(config, None))
 
 
 @pytest.mark.parametrize(
@@ -141,7 +138,7 @@ def test_a_sliding_window_that_the_configuration_hides_is_found() -> None:
 )
 @torch.no_grad()
 def test_without_dropout_training_computes_the_logprobs_of_evaluation(config: Any) -> None:
-    model, batch = build(config), collate_preferences(PAIRS)
+    model, batch = build(config), batch_of(PAIRS)
     expected = pair_logprobs(model, batch).chosen
     assert not torch.allclose(pair_logprobs(model.train(), batch).chosen, expected, atol=1e-2)
     disable_dropout(model)
@@ -163,4 +160,4 @@ def test_out_of_memory_is_not_taken_for_a_missing_feature(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(type(model), "forward", full)
     with pytest.raises(torch.OutOfMemoryError):
-        supports_shared_prompts(model)
+        supports_packed_attention(model)

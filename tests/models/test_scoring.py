@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 import torch
-from raft.api.released_batches import PairRow, collate_pairs
 from transformers import (
     AutoModelForSequenceClassification,
     BertConfig,
@@ -23,16 +21,18 @@ from transformers import (
 
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
-from raft.data.tokens.batching import pad_left, pad_right
+from raft.data.tokens.batching import PACKED, of_pairs, pad_left, pad_right, padded
+from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.preferences import PreferencePair
 from raft.functional.losses import bradley_terry_loss
+from raft.models.forward import row_scores
 from raft.models.loading import cast
 from raft.models.lora import attach
 from raft.models.scoring import (
     Float32Head,
     ScoringModel,
     initialize_head,
-    supports_pair_rows,
-    supports_shared_prefix,
+    takes_trees,
     use_float32_head,
 )
 from raft.rewards.models.reward_model import load_reward_model
@@ -163,11 +163,15 @@ def test_bf16_models_have_no_tied_scores(classifier: Any) -> None:
 # ---------------------------------------------------------------- two responses in one row
 
 
+def scored_pair(chosen: list[int], rejected: list[int]) -> PreferencePair:
+    return PreferencePair(TokenRow.scored(chosen), TokenRow.scored(rejected))
+
+
 PAIRS = [
-    PairRow([5, 60, 61, 62, EOS], [5, 60, 71, EOS]),
-    PairRow([5, EOS], [5, 70, 71, 72, EOS]),
-    PairRow([7, EOS, 8, 80, EOS], [7, EOS, 8, EOS]),
-    PairRow([9, 90, EOS], [8, 90, EOS]),  # no common prefix
+    scored_pair([5, 6, 7, 60, 61, 62, EOS], [5, 6, 7, 60, 71, EOS]),
+    scored_pair([5, EOS], [5, 70, 71, 72, EOS]),
+    scored_pair([7, 9, EOS, 8, 80, EOS], [7, 9, EOS, 8, EOS]),
+    scored_pair([9, 90, EOS], [8, 90, EOS]),  # no common prefix
 ]
 SMALL = {"vocab_size": 100, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4, "num_labels": 1}
 SMALL |= {"initializer_range": 0.3, "pad_token_id": PAD}
@@ -175,30 +179,28 @@ LLAMA_LIKE = {**SMALL, "intermediate_size": 48, "num_key_value_heads": 2, "max_p
 GPT_NEO = {**SMALL, "num_layers": 2, "num_heads": 4, "max_position_embeddings": 512}
 
 
-def build(config: Any, attention: str = "sdpa") -> Any:
+def build(config: Any) -> Any:
     torch.manual_seed(0)
-    config._attn_implementation = attention
     return AutoModelForSequenceClassification.from_config(config).eval()
 
 
 def scores_and_gradients(model: Any, sharing: bool) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-    batch = collate_pairs(PAIRS, PAD, sharing=sharing)
-    assert (batch.segments is not None) == sharing
-    scores = ScoringModel(model)(batch.input_ids, batch.attention_mask, batch.segments)
+    batch = of_pairs(PACKED if sharing else padded(PAD)).collate(PAIRS)
+    assert batch.input_ids.shape == ((1, 29) if sharing else (8, 7))
+    scores = row_scores(ScoringModel(model), batch)
     bradley_terry_loss(*scores.chunk(2), centering=0.1).backward()
     gradients = {name: p.grad.clone() for name, p in model.named_parameters() if p.grad is not None}
     model.zero_grad()
     return scores.detach(), gradients
 
 
-@pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize(
     ("config", "lora"),
     [(LlamaConfig(**LLAMA_LIKE), True), (Qwen2Config(**LLAMA_LIKE), False), (GPT2Config(**SMALL), False)],
 )
-def test_sharing_changes_neither_scores_nor_gradients(config: Any, lora: bool, attention: str) -> None:
-    model = build(config, attention)
-    assert supports_pair_rows(model)
+def test_sharing_changes_neither_scores_nor_gradients(config: Any, lora: bool) -> None:
+    model = build(config)
+    assert takes_trees(model)
     if lora:
         model = attach(model, LoraConfig(use_lora=True), task="SEQ_CLS", modules_to_save=["score"]).eval()
     plain, expected = scores_and_gradients(model, sharing=False)
@@ -210,15 +212,13 @@ def test_sharing_changes_neither_scores_nor_gradients(config: Any, lora: bool, a
         torch.testing.assert_close(gradients[name], value, rtol=1e-4, atol=1e-5, msg=name)
 
 
-def gpt_neo(kinds: list[str], window: int = 8) -> GPTNeoConfig:
-    return GPTNeoConfig(**GPT_NEO, attention_types=[[kinds, 1]], window_size=window)
-
-
 @pytest.mark.parametrize(
     "config",
     [
         MistralConfig(**LLAMA_LIKE, sliding_window=4),  # long texts would lose the prompt
-        gpt_neo(["global", "local"]),  # likewise, with other names
+        GPTNeoConfig(
+            **GPT_NEO, attention_types=[[["global", "local"], 1]], window_size=8
+        ),  # likewise, with other names
         Gemma3Config(  # likewise, in a nested configuration
             text_config={**LLAMA_LIKE, "head_dim": 8, "sliding_window": 8, "layer_types": ["sliding_attention"] * 2},
             vision_config={**SMALL, "intermediate_size": 48, "image_size": 28, "patch_size": 14},
@@ -230,47 +230,26 @@ def gpt_neo(kinds: list[str], window: int = 8) -> GPTNeoConfig:
     ids=lambda config: config.model_type,
 )
 def test_unsupported_models(config: Any) -> None:
-    assert not supports_pair_rows(build(config, "eager"))
-    # Bloom counts positions along the mask, which is correct after a shared prefix.
-    assert supports_shared_prefix(build(config, "eager")) == (config.model_type == "bloom")
+    assert not takes_trees(build(config))
 
 
-@pytest.mark.parametrize("window", [8, 256])
-def test_a_window_missing_from_the_config_is_detected(window: int) -> None:
-    classifier = build(gpt_neo(["global", "local"], window), "eager")
-    classifier.config.attention_layers = ["global", "global"]
-    assert not supports_pair_rows(classifier)
+def test_a_disabled_window_is_supported() -> None:
+    assert takes_trees(build(Qwen2Config(**LLAMA_LIKE, use_sliding_window=False, sliding_window=4)))
 
 
-@pytest.mark.parametrize(
-    "config",
-    [gpt_neo(["global", "global"]), Qwen2Config(**LLAMA_LIKE, use_sliding_window=False, sliding_window=4)],
-    ids=lambda config: config.model_type,
-)
-def test_a_disabled_window_is_supported(config: Any) -> None:
-    classifier = build(config, "eager")
-    assert supports_pair_rows(classifier)
-    assert supports_shared_prefix(classifier)
+def test_eager_attention_is_unsupported(classifier: Any) -> None:
+    assert takes_trees(classifier)
+    classifier.config._attn_implementation = "eager"
+    assert not takes_trees(classifier)
 
 
-def test_attention_without_arbitrary_masks_is_unsupported(classifier: Any) -> None:
-    assert supports_pair_rows(classifier)
-    assert supports_shared_prefix(classifier)
-    classifier.config._attn_implementation = "flash_attention_2"
-    assert not supports_pair_rows(classifier)
-    assert not supports_shared_prefix(classifier)
-
-
-@pytest.mark.parametrize("supports", [supports_pair_rows, supports_shared_prefix])
-def test_running_out_of_memory_is_an_error(
-    supports: Callable[[Any], bool], classifier: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_running_out_of_memory_is_an_error(classifier: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*arguments: Any, **options: Any) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     monkeypatch.setattr(type(classifier.model), "forward", full)
     with pytest.raises(torch.OutOfMemoryError):
-        supports(classifier)
+        takes_trees(classifier)
 
 
 # ---------------------------------------------------------------- several texts with a shared prefix
@@ -281,10 +260,10 @@ TAILS = [(0, [12, EOS]), (1, [13, 14, 15, EOS]), (0, [EOS]), (0, [60, 61, 62])]
 
 @torch.no_grad()
 def shared_prefix_scores(classifier: Any) -> torch.Tensor:
-    owners, tails = zip(*TAILS, strict=True)
-    return ScoringModel(classifier).continuations(
-        *pad_left(PREFIXES, PAD), torch.tensor(owners), *pad_right(list(tails), PAD)
-    )
+    rows = [TokenRow.scored(PREFIXES[owner] + tail) for owner, tail in TAILS]
+    batch = PACKED.collate(rows)
+    assert batch.input_ids.numel() == sum(map(len, PREFIXES)) + sum(len(tail) for _, tail in TAILS)
+    return row_scores(ScoringModel(classifier), batch)
 
 
 def test_a_shared_prefix_does_not_change_scores(classifier: Any) -> None:
@@ -293,12 +272,11 @@ def test_a_shared_prefix_does_not_change_scores(classifier: Any) -> None:
     assert len({round(score, 2) for score in expected}) == 4  # they must differ
 
 
-@pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize("config", [GPT2Config(**SMALL), Qwen2Config(**LLAMA_LIKE)], ids=lambda c: c.model_type)
 @torch.no_grad()
-def test_a_shared_prefix_in_other_architectures(config: Any, attention: str) -> None:
-    classifier = build(config, attention)
-    assert supports_shared_prefix(classifier)
+def test_a_shared_prefix_in_other_architectures(config: Any) -> None:
+    classifier = build(config)
+    assert takes_trees(classifier)
     expected = []
     for owner, tail in TAILS:
         ids = torch.tensor([PREFIXES[owner] + tail])

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from raft.data.preference_batching import collate_preferences, shared_length
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.preference_config import PreferenceLossConfig
-from raft.data.tokens.batching import Batching
+from raft.data.tokens.batching import PACKED, of_pairs
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine.preferences import preference_loss, with_reference_logprobs
@@ -57,7 +55,7 @@ def test_loss_and_gradient_equal_those_of_trl(
     expected = trainer.compute_loss(model.eval(), batch)
     gradients = torch.autograd.grad(expected, list(model.parameters()))
 
-    batching = Batching(shared_length, partial(collate_preferences, sharing=True))
+    batching = of_pairs(PACKED)
     pairs = with_reference_logprobs(pairs_of(batch), reference.eval(), batching, name="reference")
     found = preference_loss(PreferenceLossConfig(loss_type, beta=0.05, **options))(model, batching.collate(pairs))
     loss = found.loss / len(pairs)

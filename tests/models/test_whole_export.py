@@ -9,11 +9,11 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from raft.core.config import ModelConfig
-from raft.engine.export import save_pretrained
 from raft.models import _on_disk, _unloaded
 from raft.models.auto import load_causal_lm
 from raft.models.pretrained import load_tokenizer
 from tests import families
+from tests.adapters import save_pretrained
 from tests.families import raft
 
 DRAFT = {"mtp.fc.weight": torch.randn(32, 64), "mtp.norm.weight": torch.randn(3).bfloat16()}

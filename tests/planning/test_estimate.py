@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
-from raft.api.released_batches import PairBatch
 from torch import nn
 
 from raft.core.config import TrainingConfig
+from raft.data.tokens.batching import Batch, collate
+from raft.data.tokens.encoding import TokenRow
 from raft.engine.sums import LossSums
 from raft.planning.estimate import ResourcePlan, estimate
 from raft.planning.machine import Machine
@@ -22,14 +25,19 @@ def model(role: str, *, trains: bool, shares_base: bool = False) -> Model:
     return Model(role, module, TrainingConfig() if trains else None, shares_base)
 
 
-def forward(module: nn.Module, batch: PairBatch) -> LossSums:
+def batch_of(num_rows: int) -> Batch:
+    """A batch with 10 inputs for each row."""
+    return replace(collate([TokenRow([1], [False], weight=num_rows)], 0), values={"inputs": torch.zeros(num_rows, 10)})
+
+
+def forward(module: nn.Module, batch: Batch) -> LossSums:
     """An output of 10 x 10 numbers, their sum, and in training its gradient."""
-    return LossSums(module(batch.margins).sum())
+    return LossSums(module(batch.values["inputs"]).sum())
 
 
 def test_a_run_with_policy_critic_and_frozen_models() -> None:
     """As PPO has them: another model is another item of a list."""
-    batch = PairBatch(torch.zeros(0), torch.zeros(0), torch.zeros(10, 10), 10)
+    batch = batch_of(10)
     models = [model("policy", trains=True), model("critic", trains=True), model("reference policy", trains=False)]
     models.append(model("reward model", trains=False, shares_base=True))
     passes = [Pass("scoring", "reward model", batch, forward)]
@@ -44,7 +52,7 @@ def test_a_run_with_policy_critic_and_frozen_models() -> None:
 
 
 def test_on_a_cpu_a_phase_has_the_small_blocks_of_the_others() -> None:
-    small, large = (PairBatch(torch.zeros(0), torch.zeros(0), torch.zeros(n, 10), n) for n in (1, 50))
+    small, large = batch_of(1), batch_of(50)
     passes = [Pass("sampling", "policy", small, forward), Pass("scoring", "policy", large, forward)]
     parts = RunParts([model("policy", trains=False)], passes, {})
     assert estimate(parts, MACHINE).peaks == {"sampling": 400 + 44, "scoring": 400 + 2004}

@@ -75,7 +75,7 @@ def make_backend(name: str, directory: str, tokenizer: Any, **settings: Any) -> 
     config = BackendConfig(rollout_backend="native" if name == "native" else "vllm", **settings)
     model = ModelConfig(model_name_or_path=directory, dtype="fp32")
     with fake_vllm.installed() if name == "fake" else nullcontext():
-        return load_backend(config, model, tokenizer, width=WIDTH, num_rows=64)
+        return load_backend(config, model, tokenizer, width=WIDTH)
 
 
 @pytest.fixture(

@@ -4,7 +4,6 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from raft.core.versions import following
 
 from raft.core.config import ModelConfig
 from raft.models.auto import load_causal_lm
@@ -93,9 +92,3 @@ def test_a_model_that_loses_its_state_reads_whole_prompts(tmp_path, capsys):
     assert_greedy(model, responses)
     assert num_read > WHOLE
     assert "failed the test of reading a common beginning once" in capsys.readouterr().err
-
-
-def test_an_earlier_run_keeps_its_batches(tmp_path):
-    model, backend = load("Mistral", tmp_path, sliding_window=1000)
-    with following(9):
-        assert sampled(model, backend)[1] > WHOLE

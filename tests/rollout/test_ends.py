@@ -11,8 +11,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.data.chat.turns import end_tokens, turn_end
-from raft.rollout.decoding.generate import generate, response_text
+from raft.data.chat.markup import markup_of
+from raft.data.chat.turns import end_tokens
+from raft.rollout.decoding.generate import generate, response_texts
 from raft.rollout.parameters import SamplingParams
 
 END_OF_TEXT, IM_START, IM_END = 0, 1, 2
@@ -51,7 +52,7 @@ def test_end_tokens_by_hand(tiny_model: str, tokenizer: Any) -> None:
 )
 def test_templates_that_close_a_turn_without_a_special_token(tokenizer: Any, template: str | None) -> None:
     tokenizer.chat_template = template
-    assert turn_end(tokenizer) is None
+    assert markup_of(tokenizer).answer.end is None
     assert end_tokens(tokenizer) == [END_OF_TEXT]
 
 
@@ -71,7 +72,7 @@ def test_a_response_ends_where_transformers_ends_it(talkative_model: str, tokeni
         expected = model.generate(ids, attention_mask=torch.ones_like(ids), max_new_tokens=40, do_sample=False)
         assert one.tokens == expected[0, len(prompt) :].tolist()
         assert one.finish_reason == ("eos" if one.tokens[-1] in (END_OF_TEXT, IM_END) else "length")
-        assert "<|" not in response_text(one, SamplingParams(max_tokens=40), tokenizer)
+        assert "<|" not in response_texts(one, SamplingParams(max_tokens=40), tokenizer)[0]
 
 
 def test_end_tokens_are_masked_until_min_tokens(talkative_model: str, tokenizer: Any, tmp_path: Path) -> None:

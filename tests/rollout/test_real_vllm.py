@@ -20,7 +20,7 @@ OPTIONS = ["enforce_eager=true", f"kv_cache_memory_bytes={64 * 2**20}"]
 
 def test_vllm_decodes_more_responses_together_than_there_are_slots(directories, models, tokenizer):  # noqa: F811
     config = BackendConfig("vllm", vllm_options=OPTIONS)
-    backend = load_backend(config, ModelConfig(directories[0], dtype="fp32"), tokenizer, width=64, num_rows=8)
+    backend = load_backend(config, ModelConfig(directories[0], dtype="fp32"), tokenizer, width=64)
     engine, steps = backend._llm.llm_engine, []
     prompts, sampling = [[10 + i, 11] for i in range(14)], SamplingParams(max_tokens=40, max_tokens_from=1)
     with backend.sampling_from(nullcontext(models[0])):

@@ -15,7 +15,7 @@ from raft.data.tokens.prefix_tree import prefix_tree
 from raft.models.kv_cache import is_plain_kv
 from raft.rollout.decoding import generate as sampler
 from raft.rollout.decoding import prefill
-from raft.rollout.decoding.generate import generate, response_text
+from raft.rollout.decoding.generate import generate, response_texts
 from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
 from raft.rollout.decoding.steps import CudaGraphDecoder, CudaGraphs, EagerDecoder
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
@@ -400,20 +400,20 @@ def test_stop_strings(tiny: Loaded, text: str, stop: list[str], expected: str | 
     if expected is None:
         assert one.finish_reason == "eos"
         assert one.tokens == [*ids, tokenizer.eos_token_id]
-        assert response_text(one, sampling, tokenizer) == text
+        assert response_texts(one, sampling, tokenizer)[0] == text
         return
     assert one.finish_reason == "stop"
     # As sampled, up to the token that completes the stop string.
     assert one.tokens == ids[: len(one.tokens)]
     assert any(string in tokenizer.decode(one.tokens) for string in stop)
     assert not any(string in tokenizer.decode(one.tokens[:-1]) for string in stop)
-    assert response_text(one, sampling, tokenizer) == expected
+    assert response_texts(one, sampling, tokenizer)[0] == expected
 
 
 def test_a_stop_string_that_the_full_text_does_not_contain(tiny: Loaded) -> None:
     """Some decoders write a token differently after other tokens, such as WordPiece its ##."""
-    found = response_text(GeneratedResponse(tiny[1]("so on").input_ids, "stop"), SamplingParams(stop=("##",)), tiny[1])
-    assert found == "so on"
+    generated = GeneratedResponse(tiny[1]("so on").input_ids, "stop")
+    assert response_texts(generated, SamplingParams(stop=("##",)), tiny[1])[0] == "so on"
 
 
 def test_a_stop_string_ends_only_its_own_row(tiny: Loaded) -> None:
@@ -434,11 +434,12 @@ def test_a_stop_string_ends_only_its_own_row(tiny: Loaded) -> None:
 def test_response_text_has_no_special_tokens_or_surrounding_whitespace(tiny: Loaded) -> None:
     tokenizer = tiny[1]
     ids = tokenizer(" Hello there \n<|im_end|>").input_ids
-    assert response_text(GeneratedResponse(ids, "eos"), SamplingParams(), tokenizer) == "Hello there"
+    assert response_texts(GeneratedResponse(ids, "eos"), SamplingParams(), tokenizer)[0] == "Hello there"
     # A stop string stays in the text if the response did not end by it.
     ids = tokenizer("a###Human").input_ids
-    assert response_text(GeneratedResponse(ids, "length"), SamplingParams(stop=("###Human",)), tokenizer) == "a###Human"
-    assert response_text(GeneratedResponse([tokenizer.eos_token_id], "eos"), SamplingParams(), tokenizer) == ""
+    sampling = SamplingParams(stop=("###Human",))
+    assert response_texts(GeneratedResponse(ids, "length"), sampling, tokenizer)[0] == "a###Human"
+    assert response_texts(GeneratedResponse([tokenizer.eos_token_id], "eos"), SamplingParams(), tokenizer)[0] == ""
 
 
 # ------------------------------------------------------------------------------------------- streaming

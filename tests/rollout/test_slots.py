@@ -112,7 +112,7 @@ def test_slots_read_each_prompt_once_and_only_while_it_has_responses(backend, mo
 def test_vllm_gets_enough_requests_to_stay_full(tiny_model, model):
     with fake_vllm.installed():
         settings, tokenizer = ModelConfig(tiny_model, dtype="fp32"), AutoTokenizer.from_pretrained(tiny_model)
-        backend = load_backend(BackendConfig("vllm"), settings, tokenizer, width=64, num_rows=8)
+        backend = load_backend(BackendConfig("vllm"), settings, tokenizer, width=64)
         streamed = sample(backend, model)
         assert backend._llm.num_steps < bound(streamed) / 2, "it decodes more responses together than there are slots"
         assert streamed == sample(backend, model, may_stream=False)
@@ -124,7 +124,7 @@ def test_vllm_needs_no_compiler_and_leaves_the_trainer_its_threads(tiny_model, m
     torch.set_num_threads(2)
     with fake_vllm.installed():
         settings, tokenizer = ModelConfig(tiny_model, dtype="fp32"), AutoTokenizer.from_pretrained(tiny_model)
-        sample(load_backend(BackendConfig("vllm"), settings, tokenizer, width=64, num_rows=8), model, SHORT)
+        sample(load_backend(BackendConfig("vllm"), settings, tokenizer, width=64), model, SHORT)
     assert torch.get_num_threads() == 2
     assert os.environ["VLLM_USE_FLASHINFER_SAMPLER"] == "0"
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from transformers import AutoTokenizer
 
-from raft.rollout.decoding.generate import response_text
+from raft.rollout.decoding.generate import response_texts
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.text_stream import TextStream
 
@@ -25,7 +25,7 @@ def stream(tokenizer: Any, text: str, stop: tuple[str, ...] = (), reason: Any = 
     for token in tokens:
         found.add(token)
     before = list(pieces)
-    whole = response_text(GeneratedResponse(tokens, reason), SamplingParams(stop=stop), tokenizer)
+    whole = response_texts(GeneratedResponse(tokens, reason), SamplingParams(stop=stop), tokenizer)[0]
     found.finish(whole)
     return before, "".join(pieces), whole
 

@@ -5,7 +5,6 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from raft.core.versions import Since
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.data.chat.templates import ConversationTemplate
@@ -58,10 +57,9 @@ def counted(policy, slots):
 
 @pytest.fixture(scope="module")
 def in_rounds(policy):
-    """The same for the rules of earlier runs, which read every turn with all turns before it."""
-    applies = Since.applies
+    """The same for a backend without such slots, which reads every turn with all turns before it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Since, "applies", lambda rule, *rest: rule != Since.EPISODES_IN_SLOTS and applies(rule, *rest))
+        patch.setattr(NativeBackend, "has_slots_for_episodes", lambda backend: False)
         return counted(policy, 16)
 
 
