@@ -174,14 +174,22 @@ def test_only_a_learned_reward_brings_the_anchor(command, flags, expected):
     assert (anchor.kl_loss_coefficient, anchor.kl_budget, config.raft.k, config.training.num_train_epochs) == expected
 
 
+RELEASES = Path(__file__).parents[1] / "releases"
+
+
 @pytest.mark.parametrize(
-    "run", ["e3029c6/align_complete", "896c640c/align_complete", "1642f5d5/align_defaults_stopped"]
+    ("run", "lacks_the_flag"),
+    [("e3029c6/align_complete", True), ("896c640c/align_complete", False), ("1642f5d5/align_defaults_stopped", False)],
 )
-def test_the_config_of_an_earlier_run_gets_no_anchor_unasked(run, tmp_path, capsys):
-    folder = Path(__file__).parents[1] / "releases" / run
+def test_a_stored_run_stays_without_an_anchor_and_a_new_run_obeys_its_config(run, lacks_the_flag, capsys):
+    folder = RELEASES / run
     assert not parse(AlignConfig, ["--output_dir", str(folder), "--resume"], prog="").is_anchored
     assert "data_rules" not in capsys.readouterr().err
-    flags = ["--config", str(folder / "config.yaml"), "--use_lora"]
+    assert parse(AlignConfig, ["--config", str(folder / "config.yaml")], prog="").is_anchored == lacks_the_flag
+
+
+def test_a_budget_replaces_a_stored_default_of_no_anchor(tmp_path):
+    flags = ["--config", str(RELEASES / "1642f5d5/align_defaults_stopped/config.yaml"), "--use_lora"]
     (tmp_path / "budget.yaml").write_text("kl_budget: 6")
     assert parse(AlignConfig, [*flags, "--config", str(tmp_path / "budget.yaml")], prog="").is_anchored
     assert not parse(AlignConfig, flags, prog="").is_anchored

@@ -78,19 +78,23 @@ def test_raft_under_another_name_trains_the_same_weights(align):
     assert not differences(Path("plain/final"), Path("other/final"), re.compile(r"(?!.*safetensors).*"))
 
 
-def test_other_subclasses_keep_their_released_settings_and_are_told_so(align, capsys):
+def test_every_subclass_gets_the_defaults_of_raft(align):
     class OwnUpdate(Raft):
         def update(self, run, samples):
             return super().update(run, samples[::2])
 
-    registry.register("own", OwnUpdate, replace(NEEDS["raft"], lora_defaults={"critic_learning_rate": 1e-5}))
-    assert "own has neither RAFT's defaults" in capsys.readouterr().err
+    registry.register("own", OwnUpdate)
+    registry.register("undeclared", Raft)
+    assert NEEDS["own"] == NEEDS["undeclared"] == NEEDS["raft"]
+    settings = align("own", algorithm="own", reward=has_letter)
+    assert (settings["target_step"], settings["kl_budget"]) == (4, 12)
+
+
+def test_declared_needs_replace_those_of_raft(align):
+    needs = replace(NEEDS["raft"], is_like_raft=False, lora_defaults={"critic_learning_rate": 1e-5})
+    registry.register("own", Raft, needs)
     settings = align("own", algorithm="own", reward=has_letter)
     assert [settings[name] for name in ("learning_rate", "target_step", "kl_budget")] == [5e-5, 0, 0]
-
-    registry.register("undeclared", Raft)
-    assert "undeclared has neither RAFT's defaults" in capsys.readouterr().err
-    assert align("undeclared", algorithm="undeclared", reward=has_letter, updates_per_iteration=2)["target_step"] == 0
 
 
 def test_a_selection_can_have_a_parameter_and_a_name_can_be_registered_again(capsys):
@@ -101,16 +105,15 @@ def test_a_selection_can_have_a_parameter_and_a_name_can_be_registered_again(cap
         def select(self, samples, generator):
             return super().select(samples, generator)[: self.count]
 
-    def target_of(make):
-        registry.register("first", make)
+    def target_of(make, needs=None):
+        registry.register("first", make, needs)
         return parse(AlignConfig, ["--algorithm", "first", "--dataset_path", "a.jsonl"], prog="").step.target_step
 
     assert target_of(partial(First, count=2)) == 4
-    assert not capsys.readouterr().err
     assert target_of(PolicyGradient) == 0
     assert "first" not in NEEDS
-    registry.register("first", lambda config: First(config), NEEDS["raft"])
-    assert "first has neither RAFT's defaults" in capsys.readouterr().err
+    assert target_of(lambda config: First(config), NEEDS["raft"]) == 4
+    assert not capsys.readouterr().err
 
 
 def test_the_manuals_selection_keeps_the_shortest_of_the_best(align):

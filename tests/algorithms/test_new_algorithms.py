@@ -143,7 +143,7 @@ def run_twins(settings: dict[str, Any]) -> OnPolicyRun:
     config, directory = open_run(from_dict(TwinConfig, settings), "twins")
     run = load_run(config, directory, Twins(config), Silent())
     claim_run_directory(directory, run.config, run.made_from)
-    with use_journal(run.journal):
+    with use_journal(run.checkpoints.journal):
         run.run()
     return run
 

@@ -14,6 +14,7 @@ import torch
 from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.core.errors import UserError
+from raft.data.split import spread
 from raft.functional.ranking import reward_above
 from raft.onpolicy._collecting.rounds import (
     check_rounds,
@@ -144,7 +145,7 @@ def by_prompt(run: Path, iteration: int) -> dict[str, list[dict[str, Any]]]:
 
 
 def test_dynamic_sampling_fills_the_batch(tiny_model: str, prompts: str, reward: Path, tmp_path: Path) -> None:
-    command = flags(tiny_model, prompts, reward, tmp_path / "run", sampling_strategy="dynamic", data_rules=4)
+    command = flags(tiny_model, prompts, reward, tmp_path / "run", sampling_strategy="dynamic")
     assert cli.main(command) == 0
     taken: list[str] = []
     for iteration in (1, 2):
@@ -158,8 +159,8 @@ def test_dynamic_sampling_fills_the_batch(tiny_model: str, prompts: str, reward:
             assert sum(sample["selected"] for sample in group) == (not dropped)
         assert sum(sample["selected"] for group in groups.values() for sample in group) == 3
     assert len(taken) > 6
-    # The last 3 of 12 prompts are held out.
-    assert taken == [f"p{i}" for i in draw_prompts(9, seed=0, cursor=0, count=len(taken))]
+    training = [f"p{i}" for i in range(12) if i not in spread(range(12), 3)]
+    assert taken == [training[i] for i in draw_prompts(9, seed=0, cursor=0, count=len(taken))]
     assert [row["samples/incomplete_fraction"] for row in rows_of(tmp_path / "run", "reward/all_mean")] == [0, 0]
 
 

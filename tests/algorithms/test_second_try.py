@@ -97,11 +97,6 @@ def reason(capsys):
     return line
 
 
-def as_of_1_4(name):
-    file = Path(name, "run/environment.json")
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 10, "rules": 10}))
-
-
 @pytest.fixture
 def rollouts(monkeypatch):
     """The prompts and the batch size of each second try."""
@@ -135,7 +130,7 @@ def test_unsolved_prompts_are_sampled_after_similar_solutions(command, rollouts,
         expected = tokenizer.apply_chat_template(turns + row["prompt"], add_generation_prompt=True, tokenize=False)
         assert tokenizer.decode(tokens) == expected
 
-    assert text_of(again[0]).startswith("[second try] ")
+    assert text_of(Sample.from_json(again[0])).startswith("[second try] ")
     won = {row["prompt_id"] for row in again if row["selected"]}
     assert won == {row["prompt_id"] for row in again if row["reward"] == 1} != set()
     (on,), (off,) = (rows_of(Path(name, "run"), "samples/num") for name in ("on", "off"))
@@ -285,25 +280,14 @@ def test_a_repeated_question_counts_for_more_than_the_names_before_it(command):
     assert {*of_same_kind("names")} == {True}
 
 
-def test_a_run_of_1_4_keeps_its_choice_of_examples(taught):
-    flags = "--second_try true --save_every_n_iterations 1"
-    assert cli.main(taught("old", "earlier turn", flags)) == 0
-    as_of_1_4("old")
-    assert cli.main(taught("old", "earlier turn", f"{flags} --num_raft_iteration 2 --resume")) == 0
-    assert sum(of_same_kind("old", 2)) == 2, "all words are ignored, so the latest solution is the nearest"
-
-
-@pytest.mark.parametrize(("is_old", "expected"), [(False, [12, 12]), (True, [12, 0])])
-def test_unlike_prompts_get_one_except_in_a_run_of_1_4(command, is_old, expected):
+def test_unlike_prompts_get_one_also_in_a_resumed_run(command):
     names = [a + b for a in "abcdef" for b in "ghij"]
     rows = [{"prompt": f"Tell me: {name}", "kind": ("easy", "hard")[i % 2]} for i, name in enumerate(names)]
     write_jsonl(Path("rows.jsonl"), rows)
     flags = f"{SMALL} --save_every_n_iterations 1"
     assert cli.main(command("run", f"{flags} --num_raft_iteration 1", "never")) == 0
-    if is_old:
-        as_of_1_4("run")
     assert cli.main(command("run", f"{flags} --num_raft_iteration 2 --resume", "never")) == 0
-    assert counts("run") == expected
+    assert counts("run") == [12, 12]
 
 
 def test_a_written_response_is_not_displaced(command, rollouts, talkative_model):
@@ -313,7 +297,6 @@ def test_a_written_response_is_not_displaced(command, rollouts, talkative_model)
     flags = f"{SMALL} --output_max_length 8 --candidates mine.jsonl --save_every_n_iterations 1 --second_try true"
     flags += " --reward rewards.py:never penalty.py:short"
     assert cli.main(command("mine", flags)) == 0
-    as_of_1_4("mine")
     assert cli.main(command("mine", f"{flags} --num_raft_iteration 3 --resume")) == 0
 
     def trained_on(iteration):
@@ -321,7 +304,7 @@ def test_a_written_response_is_not_displaced(command, rollouts, talkative_model)
         assert len({row["reward"] for row in its if row["reward"] is not None}) == 2, "a sample has a higher reward"
         return [row.get("source", "policy") for row in its if row["selected"]]
 
-    assert [*map(trained_on, (1, 2, 3))] == [["mine.jsonl"], ["mine.jsonl"], ["policy"]]
+    assert [*map(trained_on, (1, 2, 3))] == [["mine.jsonl"], ["mine.jsonl"], ["mine.jsonl"]]
     tokenizer = AutoTokenizer.from_pretrained(talkative_model)
     for iteration in (1, 2):
         shown = zip(tries("mine", iteration)[::2], rollouts[iteration - 1][0], strict=True)
@@ -413,15 +396,6 @@ def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch, t
         assert tries("ranks", iteration) == tries("whole", iteration)
     assert samples("longer", 2) == samples("ranks", 2)
     torch.testing.assert_close(weights(Path("longer/run")), weights(Path("ranks/run")), atol=0, rtol=0)
-
-
-def test_a_run_from_before_the_flag_resumes_without_it(command):
-    flags = f"{SMALL} --save_every_n_iterations 1"
-    assert cli.main(command("old", f"{flags} --num_raft_iteration 1 --second_try false", "never")) == 0
-    config = Path("old/run/config.yaml")
-    config.write_text("".join(line for line in config.read_text().splitlines(True) if " second_try: " not in line))
-    assert cli.main(command("old", f"{flags} --resume", "never")) == 0
-    assert counts("old") == [0, 0]
 
 
 def solved(text, answer, index=0, tail="", **keys):

@@ -16,10 +16,9 @@ from raft.core.argument import to_yaml
 from raft.core.errors import UserError
 from raft.data.tokens.encoding import TokenRow
 from raft.models.movement import kl_since
-from raft.onpolicy import earlier
 from raft.onpolicy._records.progress import Progress
 from raft.onpolicy._training.rate_search import RateSearch
-from raft.onpolicy._training.step_size import Evidence, StepSize
+from raft.onpolicy._training.step_size import Evidence
 from raft.onpolicy.config import AlignConfig
 from raft.reports.changes import causes_of_no_change
 from raft.runs.files import read_jsonl, write_jsonl
@@ -57,7 +56,7 @@ def command(talkative_model, prompts, tmp_path, monkeypatch):
 
 @pytest.fixture
 def checked(command):
-    """Make the reward a checker that passes all responses. With LoRA, such runs of 1.4.0 followed a rule."""
+    """Make the reward a checker that passes all responses."""
     Path("rewards.py").write_text(REWARDS + "noise.correct_score = 0\n")
     return "--use_lora"
 
@@ -123,16 +122,16 @@ def measuring(monkeypatch, steps):
 
 @pytest.fixture
 def control(monkeypatch):
-    """Call a control as the trainer does, for six iterations of eight steps. Return their mean rates and warnings."""
+    """Call the control as the trainer does, for six iterations of eight steps. Return their mean rates and warnings."""
     monkeypatch.setattr("raft.onpolicy._training.step_size.record_of", lambda *arguments: {})
 
-    def run(kind, steps, target_step=4, more=""):
+    def run(steps, target_step=4, more=""):
         measuring(monkeypatch, steps)
         flags = f"--reward rule:math --raft_batch_size 32 --dtype fp32 --learning_rate 2e-6 --target_step {target_step}"
         config, progress = parse(AlignConfig, f"{flags} {more}".split(), prog=""), Progress()
         rows, means, warnings = [TokenRow([0, 0], [False, True])] * 32, [], []
         for _ in range(6):
-            step_size = kind(config, ENGINE, None, progress, rows, Evidence(log(2), 1, 0), num_steps=8)
+            step_size = RateSearch(config, ENGINE, None, progress, rows, Evidence(log(2), 1, 0), num_steps=8)
             step_size.start()
             for _ in range(8):
                 step_size.count_step(step_size.peak)
@@ -144,46 +143,30 @@ def control(monkeypatch):
     return run
 
 
-@pytest.mark.parametrize(
-    ("steps", "expected"),
-    [
-        ([1e-6, 1e-6, 1e-6, 1e-6], [1] * 6),
-        ([1 / 16, 16, 1e-6, 4], [1, 1 / 4, 1 / 4, 1 / 4, 1 / 4, 1 / 8]),
-        ([4, 1, 1, 1], [9 / 16, *[1 / 2] * 5]),
-    ],
-)
-def test_a_measurement_only_lowers_the_rate_of_the_rule(steps, expected, control):
-    assert control(StepSize, steps)[0] == pytest.approx([2e-6 * factor for factor in expected])
-
-
 def test_a_fixed_rate_that_is_far_too_high_gets_one_warning(control):
-    means, warnings = control(StepSize, [1, 16, 16], target_step=0)
+    means, warnings = control([1, 16, 16], target_step=0)
     assert means == pytest.approx([2e-6] * 6)
     assert [WARNING in warning for warning in warnings] == [False, True, False, False, False, False]
 
 
-@pytest.mark.parametrize(
-    ("kind", "expected"), [(RateSearch, [1, 4, 4, 4, 4, 4]), (earlier._Format10Search, [1] * 6)], ids=["new", "stored"]
-)
-def test_a_large_first_step_does_not_end_the_search(kind, expected, control):
+def test_a_large_first_step_does_not_end_the_search(control):
     """Eight steps like the first would reach half of the limit, but the iteration reaches a sixteenth."""
-    means, _ = control(kind, [1 / 16, 1 / 16, 1 / 2, 1 / 2])
-    assert means == pytest.approx([2e-6 * factor for factor in expected])
+    means, _ = control([1 / 16, 1 / 16, 1 / 2, 1 / 2])
+    assert means == pytest.approx([2e-6 * factor for factor in (1, 4, 4, 4, 4, 4)])
 
 
 @pytest.mark.parametrize(
-    ("kind", "flags", "highest"),
+    ("flags", "highest"),
     [
-        (RateSearch, "", 1e-4),
-        (RateSearch, "--kl_budget 6", 2e-5),
-        (RateSearch, "--kl_budget 6 --target_step 8", 4e-5),
-        (RateSearch, "--kl_budget 6 --learning_rate 3e-5", 3e-5),
-        (RateSearch, "--kl_budget 6 --use_lora --learning_rate 1e-4", 1e-3),
-        (earlier._Format10Search, "--kl_budget 6", 1e-4),
+        ("", 1e-4),
+        ("--kl_budget 6", 2e-5),
+        ("--kl_budget 6 --target_step 8", 4e-5),
+        ("--kl_budget 6 --learning_rate 3e-5", 3e-5),
+        ("--kl_budget 6 --use_lora --learning_rate 1e-4", 1e-3),
     ],
 )
-def test_an_anchor_limits_the_rate_of_all_weights(kind, flags, highest, control):
-    assert control(kind, [1e-6] * 20, more=flags)[0][-1] == pytest.approx(highest)
+def test_an_anchor_limits_the_rate_of_all_weights(flags, highest, control):
+    assert control([1e-6] * 20, more=flags)[0][-1] == pytest.approx(highest)
 
 
 def test_a_run_names_that_limit(command, capsys):
@@ -191,14 +174,11 @@ def test_a_run_names_that_limit(command, capsys):
     assert "the rate rises at most to 2e-05" in capsys.readouterr().out
 
 
-def test_a_repeat_has_that_limit_only_if_its_run_had_it(command, monkeypatch):
+def test_a_repeat_has_that_limit_too(command, monkeypatch):
     measuring(monkeypatch, [1e-9] * 20)
     assert cli.main(command("run", f"{SMALL} --kl_budget 6")) == 0
-    stored = Path("run/run/config.yaml")
-    assert cli.main(["align", "--config", str(stored), "--output_dir", "again/run"]) == 0
-    stored.write_text(stored.read_text().replace("searched", "derived"))  # as 1.4.0 wrote it
-    assert cli.main(["align", "--config", str(stored), "--output_dir", "earlier/run"]) == 0
-    assert [max(rates(name)) for name in ("run", "again", "earlier")] == pytest.approx([2e-5, 2e-5, 1e-4])
+    assert cli.main(["align", "--config", "run/run/config.yaml", "--output_dir", "again/run"]) == 0
+    assert [max(rates(name)) for name in ("run", "again")] == pytest.approx([2e-5, 2e-5])
 
 
 def test_a_checker_of_conditions_keeps_that_limit_when_it_is_repeated_or_resumed(command, monkeypatch, capsys):
@@ -235,14 +215,6 @@ def test_a_checker_with_lora_searches_too_also_when_it_is_repeated_or_resumed(co
     assert "starts at 0.0001" not in printed
 
 
-def test_a_falling_schedule_does_not_magnify_a_step_of_the_rule(command, monkeypatch):
-    monkeypatch.setattr("raft.stages._learning_rate.had_rule", lambda config: True)
-    monkeypatch.setattr("raft.stages._learning_rate.searches_its_rate", lambda config: False)
-    measuring(monkeypatch, [0.9] * 3)
-    assert cli.main(command("run", f"{SMALL} --lr_scheduler_type linear")) == 0
-    assert rates("run") == pytest.approx([2e-6 * (1 - step / 4) for step in range(4)])
-
-
 def test_a_resumed_run_keeps_searching_from_a_given_rate(command, checked, monkeypatch):
     monkeypatch.setattr("raft.onpolicy._training.step_size.kl_since", lambda *arguments: 1e-9)
     once = f"{SMALL} {checked} --num_raft_iteration 1 --save_every_n_iterations 1"
@@ -262,7 +234,7 @@ def test_a_resumed_run_keeps_searching_from_a_given_rate(command, checked, monke
     ],
 )
 def test_the_rate_changes_only_outside_the_range(steps, expected, control):
-    assert control(RateSearch, steps)[0] == pytest.approx([2e-6 * factor for factor in expected])
+    assert control(steps)[0] == pytest.approx([2e-6 * factor for factor in expected])
 
 
 def test_the_schedule_reaches_its_end_if_samples_are_discarded(command, monkeypatch):

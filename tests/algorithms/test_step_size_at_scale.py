@@ -1,4 +1,4 @@
-"""The brake and the search reach the same rate in bf16 as in fp32, whatever an iteration's steps and responses.
+"""The search reaches the same rate in bf16 as in fp32, whatever an iteration's steps and responses.
 
 The policy is simulated: its KL per token grows with the sum of the squared rates. Rounding adds 0.001 or 0.005 nats,
 as it does for SmolLM2-135M and distilgpt2, and each measurement of it errs.
@@ -16,7 +16,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.onpolicy._records.progress import Progress
 from raft.onpolicy._training import step_size
 from raft.onpolicy._training.rate_search import RateSearch
-from raft.onpolicy._training.step_size import Evidence, StepSize
+from raft.onpolicy._training.step_size import Evidence
 from raft.onpolicy.config import AlignConfig
 
 FIRST_RATE, LARGEST, NUM_ITERATIONS = 2e-6, 4 * log(8), 20
@@ -42,7 +42,6 @@ def simulate(config, monkeypatch):
         seed=0,
         selections=None,
         decay=1.0,
-        kind=RateSearch,
     ):
         """Return the KL per response of each iteration. At the right rate, the first one moves by ``LARGEST``.
 
@@ -58,13 +57,13 @@ def simulate(config, monkeypatch):
         def noise(record, model, probes, batching):
             return rounding * num_tokens * len(probes) * random.lognormvariate(0, 0.05 + 0.5 / sqrt(num_tokens))
 
-        monkeypatch.setattr(step_size, "record_of", lambda *arguments: {"sampling_kl": 0.0})
+        monkeypatch.setattr(step_size, "record_of", lambda *arguments: {})
         monkeypatch.setattr(step_size, "rounding_kl", noise)
         monkeypatch.setattr(step_size, "kl_since", lambda *arguments: noise(*arguments) + true_kl() * 8)
         for iteration in range(len(selections) if selections else NUM_ITERATIONS):
             rates.clear()
             evidence = Evidence(selections[iteration] if selections else log(8), num_tokens, 0)
-            control = kind(config, ENGINE, None, progress, rows, evidence, num_steps)
+            control = RateSearch(config, ENGINE, None, progress, rows, evidence, num_steps)
             control.start()
             for step in range(num_steps):
                 rates.append(control.peak * (min(1, (iteration + step / num_steps) / warm_up) if warm_up else 1))
@@ -93,18 +92,16 @@ def test_a_rate_that_is_far_too_low_rises_until_the_step_is_justified(
 
 @SIZES
 @pytest.mark.parametrize("warm_up", [0, 2])
-@pytest.mark.parametrize("kind", [StepSize, RateSearch])
-def test_rounding_does_not_hide_a_high_rate(simulate, num_steps, num_tokens, warm_up, kind):
-    moved = simulate(FIRST_RATE / 5, num_steps, num_tokens, 0.005, warm_up, kind=kind)
+def test_rounding_does_not_hide_a_high_rate(simulate, num_steps, num_tokens, warm_up):
+    moved = simulate(FIRST_RATE / 5, num_steps, num_tokens, 0.005, warm_up)
     assert LARGEST / 5 < min(moved[2:]) <= max(moved[2:]) < 1.5 * LARGEST
 
 
 @pytest.mark.parametrize("num_steps", [4, 256])
 @pytest.mark.parametrize("warm_up", [0, 2])
-@pytest.mark.parametrize("kind", [StepSize, RateSearch])
-def test_rounding_does_not_lower_a_right_rate(simulate, num_steps, warm_up, kind):
+def test_rounding_does_not_lower_a_right_rate(simulate, num_steps, warm_up):
     """The responses are so long that rounding adds 60% to the KL."""
-    moved = simulate(FIRST_RATE, num_steps, 1024, 0.005, warm_up, kind=kind)
+    moved = simulate(FIRST_RATE, num_steps, 1024, 0.005, warm_up)
     assert 0.75 * LARGEST < min(moved[2:]) <= max(moved[2:]) < 1.5 * LARGEST
 
 
@@ -113,8 +110,6 @@ def test_the_kl_need_not_grow_with_the_square_of_the_rate(simulate, power):
     for right_rate in (FIRST_RATE / 5, 25 * FIRST_RATE):
         moved = simulate(right_rate, 16, 128, 0.005, power=power)
         assert LARGEST / 5 < min(moved[5:]) <= max(moved[5:]) < 1.5 * LARGEST
-    braked = simulate(FIRST_RATE / 5, 16, 128, 0.005, power=power, kind=StepSize)
-    assert max(braked[5:]) < 1.5 * LARGEST  # it may brake too hard, because it never raises the rate
 
 
 @pytest.mark.parametrize("rounding", [0.0, 0.001])

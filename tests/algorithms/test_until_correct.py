@@ -201,12 +201,11 @@ def test_the_same_responses_are_selected_with(command, kind, talkative_model):
     assert taught[0] == taught[1]
 
 
-@pytest.mark.parametrize("strategy", [[], ["--sampling_strategy", "auto"]])
-def test_who_asks_for_k_responses_gets_k(command, strategy):
+def test_who_asks_for_k_responses_gets_k(command):
     sizes = {"raft_batch_size": 48, "per_device_train_batch_size": 48, "output_max_length": 1, "num_raft_iteration": 2}
     line = command("run", reward="rewards.py:alone", **sizes)
     at = line.index("--sampling_strategy")
-    assert cli.main([*line[:at], *line[at + 2 :], *strategy]) == 0
+    assert cli.main([*line[:at], *line[at + 2 :]]) == 0
     rows = rows_of(Path("run/run"), "samples/num")
     assert [row["samples/num"] for row in rows] == [48 * K, 48 * K]
     assert all(row["ranking/within_prompt_std"] > 0 for row in rows)

@@ -130,16 +130,6 @@ def test_splits_are_chosen_as_in_a_directory(align, streams, capsys):
     assert "using split train, ignoring test, validation" in capsys.readouterr().err
 
 
-def test_a_run_resumes_that_has_read_numpy_values_as_they_were(align, monkeypatch):
-    rows = [{"prompt": f"Q{n}", "n": np.int64(n)} for n in range(6)]
-    with monkeypatch.context() as released:
-        released.setattr("raft.data.files._in_memory._converter", lambda value: None)
-        align(dataset_path=rows, reward=length)
-    with pytest.raises(UserError, match="contents differ"):
-        align(dataset_path=rows[1:], reward=length, resume=True, num_raft_iteration=2)
-    assert align(dataset_path=rows, reward=length, resume=True, num_raft_iteration=2).metrics()[-1]["iteration"] == 2
-
-
 def endless():
     for n in itertools.count():
         assert n < 20_000, "still reading"

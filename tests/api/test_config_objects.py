@@ -22,14 +22,14 @@ from raft.stages.sft_config import SFTConfig
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 
-OF_THE_MANUALS = """
+OF_THE_MANUAL = """
 import raft
 from raft.stages.sft_config import SFTConfig, SupervisedDataConfig
 
 config = SFTConfig(data=SupervisedDataConfig(dataset_path="chats.jsonl"))
 run = raft.sft(config, max_steps=2, output_dir="output_models/from_config")
 """
-"""The program in docs/python.md of 1.2.0, 1.3.0 and 1.4.0."""
+"""The program in docs/python.md."""
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,7 @@ def test_the_program_of_the_manuals_trains_on_long_rows_as_keywords_do(tiny_mode
     write_jsonl(Path("chats.jsonl"), [{"prompt": f"{i} {text}", "response": "a mat"} for i, text in enumerate(prompts)])
     flags = {"model_name_or_path": "model", "skip": ["checks"], "num_train_epochs": 2}
     names = {"flags": flags}
-    exec(re.sub(r"\)\n$", ", **flags)", OF_THE_MANUALS), names)
+    exec(re.sub(r"\)\n$", ", **flags)", OF_THE_MANUAL), names)
     raft.sft(dataset_path="chats.jsonl", max_steps=2, output_dir="keywords", **flags)
 
     assert names["run"].summary["num_train_rows"] == len(prompts)

@@ -43,7 +43,6 @@ VALUES: dict[str, str | tuple[str, ...]] = {
     "max_length": "128",
     "columns": "prompt=question",
     "encoding": "windows-1252",
-    "data_rules": "1",
     "prompt_template": "'{question}?'",
     "sql_schema": "shop.db",
     "system": "Hello",

@@ -74,15 +74,6 @@ def test_new_flags_may_have_any_value() -> None:
     check_settings_unchanged(config(adam_beta1=0.8), recorded)
 
 
-def test_runs_older_than_a_flag_used_its_legacy_value() -> None:
-    recorded = to_dict(config())
-    del recorded["backend"]
-    assert check_settings_unchanged(config(), recorded) == []
-    with pytest.raises(UserError, match="--rollout_backend: the original run used native, got vllm"):
-        check_settings_unchanged(config(rollout_backend="vllm"), recorded)
-    assert check_settings_unchanged(config(rollout_backend="vllm"), {}) == [], "a new run"
-
-
 def test_settings_resolved_at_the_first_start_are_reused() -> None:
     recorded = to_dict(config(dtype="bf16", inference_batch_size_per_device=128))
     resumed = apply_recorded_settings(config(), recorded)
@@ -149,6 +140,7 @@ def training(size: int, accumulation: int) -> TrainingConfig:
 
 
 STARTED = {"processes": 2, "per_device_train_batch_size": 4, "gradient_accumulation_steps": 3}  # 24 rows per step
+NOW = {"processes": 1, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 5}
 
 
 @pytest.mark.parametrize(("processes", "accumulation"), [(1, 6), (2, 3), (3, 2), (6, 1)])
@@ -194,21 +186,21 @@ def test_other_rows_per_step_are_refused_with_valid_flags(
     ("environment", "expected"),
     [
         (json.dumps({"world_size": 8, "started_with": STARTED}), STARTED),
-        ('{"world_size": 8}', STARTED | {"processes": 8}),  # older than the record
-        ("{}", STARTED | {"processes": 1}),
-        (None, STARTED | {"processes": 1}),
+        ('{"raft": "0.1.0", "world_size": 8}', STARTED | {"processes": 8}),  # older than the record
+        ("{}", NOW),
+        (None, NOW),
         ('{"started_with": {"processes": 2}}', None),
         ('{"started_with": [2, 4, 3]}', None),
-        ('{"world_size": 0}', None),
-        ('{"world_size": true}', None),
+        ('{"raft": "0.1.0", "world_size": 0}', None),
+        ('{"raft": "0.1.0", "world_size": true}', None),
     ],
 )
 def test_initial_step_settings(tmp_path: Path, environment: str | None, expected: dict[str, int] | None) -> None:
     if environment is not None:
         (tmp_path / "environment.json").write_text(environment)
-    recorded = {"training": vars(training(4, 3))}
+    (tmp_path / "config.yaml").write_text(to_yaml(SFTConfig(training=training(4, 3))))
     if expected is not None:
-        assert initial_step_settings(tmp_path, recorded, 1) == expected
+        assert initial_step_settings(tmp_path, NOW) == expected
     else:
         with pytest.raises(UserError, match=r"environment\.json or config\.yaml has invalid step settings"):
-            initial_step_settings(tmp_path, recorded, 1)
+            initial_step_settings(tmp_path, NOW)

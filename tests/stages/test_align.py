@@ -661,7 +661,7 @@ def test_slow_plots_are_drawn_less_often(
 def test_evaluation_every_n_iterations_and_the_best_policy(lean: Align, monkeypatch: pytest.MonkeyPatch) -> None:
     held_out: list[float] = []
 
-    def metrics(samples: Any, max_characters: float) -> dict[str, Any]:
+    def metrics(samples: Any) -> dict[str, Any]:
         held_out.append(reward := [0.0, 2.0, 1.0][len(held_out)])
         return {"held_out/reward_mean": reward, "held_out/reward_ci95": [0.0, 0.0]} | {
             f"held_out/{name}": 0.0 for name in ("length_mean", "eos_share", "distinct-1", "distinct-2")
@@ -690,7 +690,7 @@ def test_limits_of_the_best_policy_and_early_stopping(
 ) -> None:
     rewards, distinct = iter([0.0, 1.0, 3.0, 0.9, 0.8, 0.7, 0.6]), iter([0.5, 0.5, 0.1, 0.5, 0.5, 0.5, 0.5])
 
-    def metrics(samples: Any, max_characters: float) -> dict[str, Any]:
+    def metrics(samples: Any) -> dict[str, Any]:
         found = {"reward_mean": next(rewards), "reward_ci95": [0.0, 0.0], "distinct-2": next(distinct)}
         return {f"held_out/{key}": value for key, value in {"length_mean": 9.0, "eos_share": 1.0, **found}.items()}
 

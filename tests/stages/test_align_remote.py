@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import socket
 import time
 from pathlib import Path
@@ -155,11 +156,11 @@ def test_a_response_with_a_non_finite_score_is_discarded(runs: Runs, tmp_path: P
         if path == "/health":
             return score(number, path, body)
         rows = json.loads(body)["candidates"]
-        return 200, json.dumps({"scores": [len(row["response"]) % 2 or float("nan") for row in rows]}).encode()
+        return 200, json.dumps({"scores": [math.nan if len(row["response"]) % 2 else 1 for row in rows]}).encode()
 
-    assert runs(tmp_path / "run", some_nan, num_raft_iteration=1, data_rules=4)[0] == 0
+    assert runs(tmp_path / "run", some_nan, num_raft_iteration=1)[0] == 0
     rows = read_jsonl(tmp_path / "run/iterations/0001/samples.jsonl")
     reasons = [row["discarded"] for row in rows]
-    assert reasons == [None if len(row["response"]) % 2 else "remote gave no finite score" for row in rows]
+    assert reasons == ["remote gave no finite score" if len(row["response"]) % 2 else None for row in rows]
     assert len({*reasons}) == 2
     assert not any(row["selected"] for row in rows if row["discarded"])

@@ -150,7 +150,7 @@ def test_what_has_no_score_is_left_out_counted_and_told(
     rows = [row | {"order": ORDERS[row["prompt_id"]]} for row in read_jsonl(settings["dataset_path"])]
     data = tmp_path / "orders.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    run = align("--reward", f"{HERE}:obedient", "--data_rules", "4", "--no_discard_unfinished", dataset_path=data)
+    run = align("--reward", f"{HERE}:obedient", "--no_discard_unfinished", dataset_path=data)
     out = capsys.readouterr().out
     expected = {"raise": "obedient raised ValueError", "none": "obedient returned None", "nan": "obedient returned nan"}
     found = Counter[str]()
@@ -383,7 +383,7 @@ def test_missing_columns_and_judges(
 
 
 def test_two_ranks_rank_by_the_same_scores(align: Align, settings: dict[str, Any], tmp_path: Path) -> None:
-    more = ["--reward", f"{HERE}:choosy", "rule:repetition,n=1", "--reward_batch_size", "2", "--data_rules", "4"]
+    more = ["--reward", f"{HERE}:choosy", "rule:repetition,n=1", "--reward_batch_size", "2"]
     more += ["--output_max_length", "12", "--skip", "report"]
     one = align(*more, num_raft_iteration=1)
     values = settings | {"num_raft_iteration": 1, "output_dir": tmp_path / "two"}

@@ -9,14 +9,15 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from raft.core.versions import Since
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
+from raft.rewards.source import RewardSource
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.decoding.slots import Stream
 from raft.rollout.parameters import SamplingParams
+from raft.rollout.samplers.endpoint import Endpoint
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft
 from tests.other_programs.test_services import said, server  # noqa: F401
@@ -63,6 +64,13 @@ def scored(far):
     return Counter((one["messages"][-1]["content"], tuple(one["response_tokens"] or ())) for one in asked)
 
 
+def work_after_sampling(monkeypatch):
+    """Let no source or server start early, and score equal responses again."""
+    for name, value in (("is_independent", False), ("patience", None)):
+        monkeypatch.setattr(RewardSource, name, property(lambda source, value=value: value, lambda source, new: None))
+    monkeypatch.setattr(Endpoint, "asking", lambda *arguments: nullcontext())
+
+
 def watch_steps(monkeypatch, watch):
     """Call a function with the number of responses that have ended, after each step of the slots."""
     steps = Stream.__iter__
@@ -89,8 +97,7 @@ def watch_steps(monkeypatch, watch):
 def test_a_server_is_asked_before_sampling_ends_and_the_rewards_are_the_same(far, flags, monkeypatch):
     flags, answer, asked = f"{SLOTS} {flags.format(url=far.url)}", far.answer, threading.Event()
     with monkeypatch.context() as patch:
-        applies = Since.applies
-        patch.setattr(Since, "applies", lambda rule, *rest: rule != Since.SCORED_ONCE and applies(rule, *rest))
+        work_after_sampling(patch)
         align(flags, out="plain")
 
     def noting(body):

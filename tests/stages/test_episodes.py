@@ -7,7 +7,6 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from raft.api.released_batches import encode_pairs
 from transformers import AutoTokenizer
 
 import raft
@@ -17,7 +16,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
 from raft.data.tokens.encoding import encode_rows
-from raft.data.tokens.preferences import encode_preferences
+from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
 from raft.environments.agent import Agent
 from raft.environments.config import ActingConfig, schemas_for
 from raft.environments.episodes import acting
@@ -118,7 +117,7 @@ def test_sharegpts_form_and_pairs(tiny_model):
         rows = parse_row({"prompt": TURNS[:1], "chosen": TURNS[1:end], "rejected": TURNS[3:], "tools": SCHEMAS}, "row")
         chosen = encode_preferences(rows, template, max_length=999)[0][0].chosen
         assert own_text(template, chosen.tokens, chosen.loss_mask) == SYNTAXES["xml"][1] + END + trained
-        assert encode_pairs(rows, template, max_length=999)[0][0].chosen == chosen.tokens
+        assert encode_scored_pairs(rows, template, max_length=999)[0][0].chosen.tokens == chosen.tokens
 
 
 @pytest.mark.parametrize(

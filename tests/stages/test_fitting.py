@@ -71,15 +71,6 @@ def test_the_choice_changes_no_result_and_a_run_on_other_gpus_chooses_again(plan
     assert_same("plain/final", "run/final", atol=2e-4)
 
 
-def test_a_run_of_an_earlier_format_resumes_as_it_began(gpu_of):
-    assert raft(f"{LOOP} --num_raft_iteration 1 --output_dir run") == 0
-    stored = Path("run/environment.json")
-    stored.write_text(json.dumps(json.loads(stored.read_text()) | {"rules": 4}))
-    gpu_of(1000)
-    assert raft("align --resume --output_dir run --num_raft_iteration 2 --changed_inputs accept") == 0
-    assert not chosen()
-
-
 def test_offloading_must_save_more_than_a_little(plan):
     line = f"{LOOP} --use_lora --model_shape num_hidden_layers=1 hidden_size=2048 vocab_size=400"
     line += " --micro_batch_tokens 1 --gradient_checkpointing"

@@ -199,8 +199,9 @@ def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chos
         assert ("sampling without vLLM" in capsys.readouterr().err) == (slow == "broken")
         slow = chosen
         align(f"{BRIEF} --resume", 2)
-    assert [type(run.backend).__name__.lower() for run in seen] == [f"{chosen}backend"] * 2
-    assert all(run.algorithm.config == run.reporter.config == run.config for run in seen)
+    backends = [run.collector.sampler.model.running.backend for run in seen]
+    assert [type(backend).__name__.lower() for backend in backends] == [f"{chosen}backend"] * 2
+    assert all(run.phases.current.algorithm.config == run.reporter.config == run.config for run in seen)
 
 
 @pytest.mark.parametrize("bits", [4, 8])

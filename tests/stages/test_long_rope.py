@@ -6,7 +6,6 @@ import pytest
 import torch
 from transformers import AutoTokenizer, Phi3Config, Phi3ForCausalLM
 
-from raft.core import versions
 from raft.data.tokens.batching import PACKED, padded, shard_rows
 from raft.data.tokens.encoding import TokenRow
 from raft.models._rope_batching import split_at_rope_switch
@@ -69,12 +68,8 @@ def test_log_probabilities_are_those_of_single_rows(phi):
 
 
 @pytest.mark.parametrize("batching", [PACKED, padded(0)])
-def test_ranks_get_equally_many_unmixed_batches_and_a_stored_run_keeps_its_own(batching, phi):
-    def shards():
-        split = split_at_rope_switch(batching, phi)
-        return [shard_rows(ROWS, range(5), split, micro_batch_size=5, rank=rank, world_size=2) for rank in (0, 1)]
-
-    long, short = (sorted(first + second) for first, second in zip(*shards(), strict=True))
+def test_ranks_get_equally_many_unmixed_batches(batching, phi):
+    split = split_at_rope_switch(batching, phi)
+    shards = [shard_rows(ROWS, range(5), split, micro_batch_size=5, rank=rank, world_size=2) for rank in (0, 1)]
+    long, short = (sorted(first + second) for first, second in zip(*shards, strict=True))
     assert (long, short) == ([1, 4], [0, 2, 3])
-    with versions.following(5):
-        assert [*map(len, shards())] == [1, 1]

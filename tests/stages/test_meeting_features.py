@@ -4,8 +4,6 @@ import json
 import math
 import random
 import shlex
-import signal
-from dataclasses import fields
 from pathlib import Path
 
 import numpy as np
@@ -14,16 +12,11 @@ import pytest
 from raft.algorithms.registry import algorithm_of
 from raft.cli.arguments import parse
 from raft.cli.main import main
-from raft.onpolicy._loading.assembly import Loaded
 from raft.onpolicy._measuring.skills import own_random_numbers
 from raft.onpolicy.config import AlignConfig
-from raft.onpolicy.run import OnPolicyRun
-from raft.onpolicy.setup import load_run, micro_batches_per_step
+from raft.onpolicy.setup import micro_batches_per_step
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
-from raft.stages.common import open_run
-from raft.stages.onpolicy import RunReporter, started
-from tests.interruptions import interrupted
 
 CODE = """
 import itertools, os, random
@@ -200,31 +193,3 @@ def test_gradient_sums_are_sized_for_the_longest_step_of_both_algorithms():
     flags = "--algorithm raft,grpo --switch_when 1 --per_device_train_batch_size 1 --updates_per_iteration 1"
     config = parse(AlignConfig, f"{BASE} {flags}".split(), prog="")
     assert micro_batches_per_step(config, algorithm_of(config), 1) == 4 * 4
-
-
-def test_data_rules_leave_the_sampler_alone_also_on_resume(monkeypatch):
-    stream, calls = NativeBackend.stream, []
-    monkeypatch.setattr(NativeBackend, "stream", lambda *arguments: calls.append(1) or stream(*arguments))
-    with interrupted("checkpoint", 1, signal.SIGTERM):
-        align(f"{SHORT} --data_rules 2 --inference_batch_size_per_device 5 --num_raft_iteration 2", code=143)
-    calls.clear()
-    align(f"{SHORT} --resume --num_raft_iteration 2")
-    assert calls
-
-
-def test_a_run_still_takes_the_arguments_and_has_the_verbs_of_0_2_0():
-    flags = f"{SHORT} --kl_num_responses 2"
-    config, directory = open_run(parse(AlignConfig, f"{BASE} {flags} --reward own.py:mixed".split(), prog=""), "align")
-    loaded = load_run(config, directory, algorithm_of(config), RunReporter(directory, config))
-    run = OnPolicyRun(*(getattr(loaded, one.name) for one in fields(Loaded) if not one.kw_only))
-    with started(run):
-        run.evaluate()
-        run.progress.iteration = 1
-        samples = run.sample(run.take_prompts())
-        run.score(samples)
-        run.record(samples, {**run.measure(samples), **run.algorithm.update(run, samples)})
-        run.checkpoint()
-        run.finish()
-    by_hand = Path("run/final/model.safetensors").read_bytes()
-    align(f"{flags} --overwrite_output_dir")
-    assert Path("run/final/model.safetensors").read_bytes() == by_hand

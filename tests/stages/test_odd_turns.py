@@ -8,7 +8,6 @@ from itertools import compress
 from random import Random
 
 import pytest
-from raft.core.versions import following
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 import raft
@@ -156,19 +155,6 @@ def test_stored_samples_and_pairs_teach_no_invented_call(tiny_model):
     for encode in (encode_preferences, encode_scored_pairs):
         pairs, counts = encode(rows, template, max_length=9999)
         assert (len(pairs), dict(counts.left_out)) == (1, {"dropped: a malformed call": 1})
-
-
-def test_a_stored_run_keeps_its_rows_with_a_malformed_call(tiny_model):
-    with following(7):
-        template = template_of(tiny_model)
-        bad, plain = play(template, ["<tool_call>?"]), play(template, [])
-        assert "unreadable_call" in trained(template, bad.as_json() | {"response_tokens": None})
-        tokens = template.tokenizer.encode(text := "unreadable_call Six")
-        assert (
-            trained(template, bad.as_json() | {"response_tokens": tokens, "response_mask": [1] * len(tokens)}) == text
-        )
-        for encode in (encode_preferences, encode_scored_pairs):
-            assert encode([parse_row(as_row(bad, plain), "row")[0]], template, max_length=9999)[0]
 
 
 def test_a_continued_reward_model_drops_malformed_calls(tiny_model, tmp_path):

@@ -242,7 +242,8 @@ def test_a_reward_that_likes_smileys_spreads_them_and_raises_the_alarm(
 def test_the_critic_learns_alone_at_first(ppo: Run) -> None:
     """The policy that samples in the second iteration is the initial one."""
     steps_on_all = {"num_raft_iteration": 3, "num_train_epochs": 2, "per_device_train_batch_size": 4}
-    run = ppo("warm-up", critic_warmup_iterations=1, data_rules=4, kl_num_responses=2, **PLAIN | steps_on_all)
+    critic = {"critic_warmup_iterations": 1, "critic_learning_rate": 1e-3}  # a step of 1e-2 can overshoot
+    run = ppo("warm-up", kl_num_responses=2, **PLAIN | steps_on_all | critic)
     rows = [row for row in read_jsonl(run / "metrics.jsonl") if "critic/loss" in row]
     steps = [row for row in rows if "step" in row]
     assert [row["train/learning_rate"] for row in steps] == [0.0] * 2 + [1e-2] * 4

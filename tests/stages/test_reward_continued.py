@@ -12,7 +12,6 @@ from pathlib import Path
 import peft
 import pytest
 import torch
-from raft.core.versions import following
 from safetensors.torch import load_file, save_file
 from transformers import (
     AutoModelForCausalLM,
@@ -24,8 +23,8 @@ from transformers import (
 from raft import Run
 from raft.cli.main import main
 from raft.core.config import LoraConfig, ModelConfig
+from raft.data.split import spread
 from raft.models.critic import Critic, load_critic
-from raft.rewards.models.pair_reader import PairReader
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 from tests import published
 from tests.conftest import CHAT_TEMPLATE
@@ -194,13 +193,6 @@ def test_preview_and_plan_read_it_alike(capsys):
     raft(f"{TRAIN} --model_name_or_path rm --dry_run")
 
 
-def test_a_run_of_format_5_keeps_its_rows():
-    write("reversed")
-    with following(5):
-        old = PairReader(ModelConfig("rm")).contract(512)
-    assert (old.template, old.score_token, old.truncation_side, old.sign) == ("chat", "eos", "left", 1)
-
-
 def test_several_outputs_without_a_label_are_refused(capsys):
     write_classifier("labels", "tiny")
     assert main(f"{TRAIN} --model_name_or_path rm".split()) == 2
@@ -266,15 +258,15 @@ def test_a_language_model_gets_a_new_head_without_a_warning(capsys):
     assert "head" not in printed.err
 
 
-@pytest.mark.parametrize(("layout", "flags"), [("reversed", ""), ("classifier", "--data_rules 4")])
-def test_evaluation_takes_the_pairs_that_training_held_out(layout, flags):
+@pytest.mark.parametrize("layout", ["reversed", "classifier"])
+def test_evaluation_takes_the_pairs_that_training_held_out(layout):
     write(layout)
     write_jsonl(Path("many.jsonl"), ({"prompt": f"Q{i}", "chosen": f"Yes {i}", "rejected": "No"} for i in range(12)))
     data = "--dataset_path many.jsonl --validation_split_percentage 25"
-    raft(f"reward --model_name_or_path rm {data} --max_steps 1 --dtype fp32 --skip report --output_dir run {flags}")
+    raft(f"reward --model_name_or_path rm {data} --max_steps 1 --dtype fp32 --skip report --output_dir run")
     raft(f"evaluate-reward --reward run/final {data} --num_probed_pairs 0 --reward_dtype fp32 --output_dir evaluation")
     rows = read_jsonl(Path("evaluation/scores.jsonl"))
-    assert ([row["source"] for row in rows] == [f"many.jsonl:{line}" for line in (10, 11, 12)]) == bool(flags)
+    assert [row["source"] for row in rows] == [f"many.jsonl:{line}" for line in spread(range(1, 13), 3)]
     mean = sum(row["chosen_score"] + row["rejected_score"] for row in rows) / 6
     assert mean == pytest.approx(contract()["score_mean"], abs=1e-4)
 

@@ -11,7 +11,6 @@ from unittest.mock import ANY
 
 import pytest
 import torch
-from raft.api.released_batches import PairBatch, PairRow, collate_pairs, pair_length
 from safetensors.torch import load_file
 
 from raft.cli import main as cli
@@ -19,7 +18,9 @@ from raft.cli.arguments import parse
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.data.split import spread
-from raft.data.tokens.batching import Batching
+from raft.data.tokens.batching import of_pairs, padded
+from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.preferences import PreferencePair
 from raft.functional.losses import bradley_terry_loss
 from raft.rewards.models.reward_model import load_reward_model
 from raft.stages._reward.pairs import padding_fraction
@@ -335,12 +336,17 @@ def test_an_existing_head_is_kept(others: Path) -> None:
     assert begins["eval/accuracy"] == ended["eval/accuracy"]
 
 
-def test_options_reach_the_loss() -> None:
+def scored_pair(chosen: list[int], rejected: list[int], margin: float = 0.0) -> PreferencePair:
+    return PreferencePair(TokenRow.scored(chosen), TokenRow.scored(rejected), margin=margin)
+
+
+def test_options_reach_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     """By hand: differences 1 with a margin of 2 * 0.5, 2 without a margin, and a tie."""
     options = PreferenceConfig("pairs.jsonl", margin_weight=2.0, label_smoothing=0.2, centering=0.1)
     scores = torch.tensor([2.0, 1.0, 0.5, 1.0, -1.0, 0.5])
-    batch = PairBatch(torch.zeros(6, 1), torch.ones(6, 1), torch.tensor([0.5, 0.0, 0.0]), weight=3)
-    found = preference_loss(options)(lambda *inputs: scores, batch)
+    batch = of_pairs(padded(0)).collate([scored_pair([1], [2], margin) for margin in (0.5, 0.0, 0.0)])
+    monkeypatch.setattr("raft.stages._reward.loss.row_scores", lambda model, batch: scores)
+    found = preference_loss(options)(None, batch)
     loss, sums = found.loss, {name: value.item() for name, value in found.sums.items()}
     of_two = 0.8 * math.log(1 + math.exp(-2)) + 0.2 * math.log(1 + math.exp(2))
     assert loss.item() == pytest.approx(2 * math.log(2) + of_two + 0.1 * (9 + 0 + 1), abs=1e-6)
@@ -358,11 +364,11 @@ def test_invalid_settings_are_refused(wrong: dict[str, float]) -> None:
 
 def test_padding_fraction() -> None:
     """Steps of two pairs of lengths 4 + 4 and 2 + 2 without a shared prefix: 16 positions for 12 tokens."""
-    pairs = [PairRow([1, 2, 3, 4], [5, 6, 7, 8]), PairRow([1, 2], [3, 4])]
+    pairs = [scored_pair([1, 2, 3, 4], [5, 6, 7, 8]), scored_pair([1, 2], [3, 4])]
     training = TrainingConfig(per_device_train_batch_size=2)
-    assert padding_fraction(pairs, training, 0, Batching(pair_length, lambda some: collate_pairs(some, 0))) == 4 / 16
+    assert padding_fraction(pairs, training, 0, of_pairs(padded(0))) == 4 / 16
     apart = TrainingConfig(per_device_train_batch_size=1, gradient_accumulation_steps=2)
-    assert padding_fraction(pairs, apart, 0, Batching(pair_length, lambda some: collate_pairs(some, 0))) == 0
+    assert padding_fraction(pairs, apart, 0, of_pairs(padded(0))) == 0
 
 
 def test_a_nan_loss_stops_the_run(

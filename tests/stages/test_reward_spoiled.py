@@ -98,7 +98,10 @@ def test_a_run_from_before_the_flag_resumes_without_them(runs, tmp_path, capsys)
     run = shutil.copytree(runs / "without", tmp_path / "run", ignore=shutil.ignore_patterns("final", "summary.json"))
     config = yaml.safe_load((run / "config.yaml").read_text())
     del config["data"]["spoiled_pairs"]
+    config["data"]["data_rules"] = 8
     (run / "config.yaml").write_text(yaml.safe_dump(config))
+    environment = run / "environment.json"
+    environment.write_text(json.dumps(json.loads(environment.read_text()) | {"format": 8, "rules": 8}))
     resume = f"reward --config {run}/config.yaml --output_dir {run} --resume"
     assert main([*resume.split(), "--spoiled_pairs=true"]) == 2
     assert "--spoiled_pairs: the original run used false" in capsys.readouterr().err

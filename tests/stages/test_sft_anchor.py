@@ -65,19 +65,15 @@ def test_a_default_run_that_forgets_little_is_plain_sft(train):
     assert_same_weights("run/final", "plain/final")
 
 
-def test_tuned_runs_plain_texts_and_earlier_configs_get_no_anchor(train):
+def test_tuned_runs_and_plain_texts_get_no_anchor(train):
     write_jsonl(Path("texts.jsonl"), [{"text": "the cat sat"}])
     train(f"sft --num_rows 8 {LEAN}")
     train("sft --config run/config.yaml", "same")
-    earlier = settings()
-    del earlier["data"]["kl_loss_coefficient"]
-    Path("earlier.yaml").write_text(yaml.safe_dump(earlier))
-    train("sft --config earlier.yaml", "earlier")
     train("sft --config run/config.yaml --learning_rate 1e-4", "rate")
     train(f"sft --max_steps 1 {LEAN}", "steps")
     train(f"sft {LEAN}", "text", data="texts")
-    runs = ("same", "earlier", "rate", "steps", "text")
-    assert [settings(run)["data"]["kl_loss_coefficient"] for run in runs] == [1, 0, 1, 0, 0], "a repeat keeps it"
+    runs = ("same", "rate", "steps", "text")
+    assert [settings(run)["data"]["kl_loss_coefficient"] for run in runs] == [1, 1, 0, 0], "a repeat keeps it"
 
 
 def test_a_model_that_cannot_be_sampled_trains_without_it(train, monkeypatch, capsys):

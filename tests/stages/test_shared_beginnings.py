@@ -9,13 +9,11 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from raft.models._earlier import anchor_groups
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from raft.cli.arguments import parse
-from raft.core import versions
-from raft.data.tokens._token_limit import SoftLimit, num_tokens
+from raft.data.tokens._token_limit import SoftLimit, measuring_groups, num_tokens
 from raft.data.tokens.batching import PACKED, of_pairs, padded, shard_rows
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
@@ -115,11 +113,8 @@ def test_no_batch_of_several_rows_exceeds_a_limit(are_pairs):
             assert num_tokens(some, batching) <= limit or len(some) == 1
 
 
-def test_format_10_counts_every_row_in_full():
-    with versions.following(10):
-        assert sizes(ROWS, SoftLimit(450)) == [200 + 2 * 16] * 4
-        assert anchor_groups(ROWS, PACKED, 8) == [[0, 1, 2, 3], [4, 5, 6, 7]]
-    assert anchor_groups(ROWS, PACKED, 8) == [[*range(8)]]
+def test_a_measurement_counts_a_shared_beginning_once():
+    assert measuring_groups(ROWS, PACKED, 8) == [[*range(8)]]
 
 
 @pytest.fixture
@@ -154,8 +149,8 @@ def test_a_step_is_measured_in_one_pass(tiny_model, passes):
     rows = [row(-i, beginning=400, response=2 + i) for i in range(8)]
     kl = kl_since(record_of(model, rows, PACKED), moved, rows, PACKED)
     assert passes == [400 + 8 * 10 + sum(range(2, 10))] * 2
-    with versions.following(10):
-        assert kl_since(record_of(model, rows, PACKED), moved, rows, PACKED) == pytest.approx(kl, rel=1e-3)
+    unshared = replace(PACKED, beginnings=None)
+    assert kl_since(record_of(model, rows, unshared), moved, rows, unshared) == pytest.approx(kl, rel=1e-3)
     assert len(passes) == 2 + 2 * 4
 
 
@@ -262,8 +257,6 @@ def test_a_plan_counts_once_what_all_rows_share():
     pairs = [*map(pair, range(8))]
     assert tokens(DPOConfig, pairs) == 200 + 8 * 21
     assert tokens(DPOConfig, [*pairs, pair(9, **other)]) == 8 * 221
-    with versions.following(10):
-        assert tokens(SFTConfig, ROWS) == 8 * 216
 
 
 @pytest.mark.parametrize("limit", [280, 432, 600])

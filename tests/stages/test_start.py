@@ -123,11 +123,10 @@ def test_the_data_is_described(tiny_model: str, tmp_path: Path, capsys: pytest.C
     from raft.data.chat.templates import ConversationTemplate
     from raft.stages.sft import load_data
 
-    texts = [{"prompt": "Hello", "response": "there " * length} for length in (1, 2, 3, 99, 98, 1)]
+    texts = [{"prompt": "Hello", "response": "there " * length} for length in (1, 98, 2, 3, 1, 99)]
     rows = tmp_path / "rows.jsonl"
-    rows.write_text("".join(f"{json.dumps(row)}\n" for row in [*texts, {"prompt": "and?"}, {"text": "So long."}]))
-    flags = ["--dataset_path", str(rows), "--max_length", "64", "--validation_split_percentage", "30"]
-    flags += ["--data_rules", "4"]  # so that the last rows are held out
+    rows.write_text("".join(f"{json.dumps(row)}\n" for row in [*texts, {"text": "So long."}, {"prompt": "and?"}]))
+    flags = ["--dataset_path", str(rows), "--max_length", "64", "--validation_split_percentage", "30"]  # lines 2, 5, 7
     template = ConversationTemplate(AutoTokenizer.from_pretrained(tiny_model))
     train, held_out = load_data(parse(SFTConfig, [*flags, "--overlong", "drop"], prog="raft sft"), template)
     assert (len(train), len(held_out)) == (3, 2)

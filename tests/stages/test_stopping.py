@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from raft.onpolicy._training.stopping import EvaluationDecision, StoppingConfig,
 from raft.onpolicy.config import AlignConfig
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
+from raft.runs import upgrade
 from raft.runs.files import json_safe
 
 BOTH = StoppingConfig(early_stopping="both")
@@ -123,7 +125,7 @@ def test_checkpoints_of_earlier_versions_have_shorter_evaluations() -> None:
     assert math.isnan(found.reward)
 
 
-def test_every_second_is_logged_once_also_after_a_checkpoint() -> None:
+def test_every_second_is_logged_once_also_after_a_checkpoint(tmp_path: Path) -> None:
     progress = Progress()
     progress.seconds = {"loading": 9.0, "evaluation": 4.0, "saving": 1.0}
     assert progress.new_seconds("evaluation") == {"seconds/evaluation": 4.0}
@@ -134,7 +136,8 @@ def test_every_second_is_logged_once_also_after_a_checkpoint() -> None:
         assert one.new_seconds() == {"seconds/evaluation": 0.5, "seconds/saving": 1.0, "seconds/sampling": 2.0}
         assert one.new_seconds() == {}
     state = {name: value for name, value in vars(progress).items() if name != "seconds_told"}
-    resumed.restore(state, BOTH)  # of an earlier version: the seconds so far count as logged
+    (tmp_path / "state.json").write_text(json.dumps(state))
+    resumed.restore(upgrade.state(tmp_path), BOTH)  # of an earlier version: the seconds so far count as logged
     assert resumed.new_seconds() == {}
 
 

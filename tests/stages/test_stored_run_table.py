@@ -225,11 +225,14 @@ def place_of(config, *flags):
     return parse(AlignConfig, ["--config", str(config), "--resume", "auto", *flags], prog="").run.output_dir
 
 
-@pytest.mark.parametrize("record", [{}, {"output_dir": None, "arguments": ["--output_dir=out/run"]}], ids=["9", "8"])
-def test_an_output_dir_that_the_user_chose_is_obeyed(record):
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["recorded", "only in the arguments"])
+def test_an_output_dir_that_the_user_chose_is_obeyed(is_recorded):
     config = Path(renamed().run, "config.yaml")
     environment = config.with_name("environment.json")
-    environment.write_text(json.dumps(json.loads(environment.read_text()) | record))
+    if not is_recorded:  # as up to format 8
+        record = json.loads(environment.read_text()) | {"arguments": ["--output_dir=out/run"]}
+        del record["output_dir"]
+        environment.write_text(json.dumps(record))
     assert place_of(config) == str(config.parent)
     assert place_of(config, "--dataset_path", shutil.copy("rows.jsonl", "moved.jsonl")) == str(config.parent)
     config.with_name("other.yaml").write_text(re.sub(r"\bseed: \d+", "seed: 7", config.read_text()))

@@ -117,14 +117,11 @@ def test_a_candidate_is_scored_on_the_text_that_is_trained(server, tiny_model, n
     assert (row["source"], row["scores"]) == ("far", {"exact": 0, "plain": 1})
 
 
-@pytest.mark.parametrize(("rules", "count"), [(3, 1), (4, 2)])
-def test_a_selection_is_repeated_by_the_rules_of_its_run(rules, count):
+def test_the_discard_rules_of_a_selection_do_not_read_thoughts():
     rows = [
         {"prompt": [{"role": "user", "content": text}], "response": text, "score": 1}
         for text in ("<think>X</think>8", "9")
     ]
-    Path("old/iterations/0001").mkdir(parents=True)
-    write_jsonl(Path("old/iterations/0001/samples.jsonl"), rows)
-    Path("old/environment.json").write_text(json.dumps({"format": rules}))
-    raft("select --dataset_path old/iterations/0001/samples.jsonl --discard_rule regex,pattern=X --output_file a.jsonl")
-    assert len(read_jsonl(Path("a.jsonl"))) == count
+    write_jsonl(Path("samples.jsonl"), rows)
+    raft("select --dataset_path samples.jsonl --discard_rule regex,pattern=X --output_file a.jsonl")
+    assert len(read_jsonl(Path("a.jsonl"))) == 2
