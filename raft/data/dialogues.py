@@ -242,7 +242,7 @@ def parse_message(value: object, source: str, field: str) -> Message:
     content_key = "content" if value.get("content") is not None or "value" not in value else "value"
     if with_tool := _tool_message(value, role_key, content_key, source, field):
         return with_tool
-    check_no_reasoning(value, source, field, expected="a string, from the assistant")
+    check_no_reasoning(value, source, field)
     for key in (role_key, content_key):
         if key not in value:
             keys = ", ".join(map(quote, list(value)[:20])) or "none"
@@ -345,11 +345,11 @@ def take_flags(messages: list[Message]) -> tuple[list[Message], frozenset[int]]:
     return [{key: value for key, value in message.items() if key != _NO_LOSS} for message in messages], off
 
 
-def check_no_reasoning(message: dict[str, Any], source: str, field: str, expected: str) -> None:
+def check_no_reasoning(message: dict[str, Any], source: str, field: str) -> None:
     """Raise UserError for reasoning that is not part of the content by now, since it would be lost."""
     for key in ("reasoning_content", "reasoning", "thinking"):
         if not is_blank(message.get(key)):
-            raise_field_error(source, f"{field}.{key}", describe_value(message[key]), expected)
+            raise_field_error(source, f"{field}.{key}", describe_value(message[key]), "a string, from the assistant")
 
 
 def parse_role(value: object, source: str, field: str) -> str:

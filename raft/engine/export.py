@@ -252,7 +252,7 @@ def _unwrap(module: nn.Module) -> Any:
 
 
 def try_saving(module: nn.Module, tokenizer: Any, directory: Path, *, where: str) -> list[str]:
-    """Write everything that :func:`save_pretrained` will write to ``directory``, with a single number as weights.
+    """Write everything that :func:`export_module` will write to ``directory``, with a single number as weights.
 
     This takes a few hundredths of a second, and finds errors at the start of a run instead of at its end.
 

@@ -16,7 +16,7 @@ from raft.core import distributed, signals
 from raft.core.config import TrainingConfig
 from raft.core.memory import free_after_oom
 from raft.data.tokens._token_limit import SoftLimit
-from raft.data.tokens.batching import Batching, as_batch, plan_epoch
+from raft.data.tokens.batching import Batching, plan_epoch
 from raft.engine._second_loss import SecondLoss
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
@@ -110,7 +110,7 @@ def _retry_on_oom(take_step: Callable[[], Sums], trained: Trained) -> Sums:
         try:
             return take_step()
         except BatchOutOfMemory as error:
-            num_tokens = as_batch(error.batch).input_ids.numel()
+            num_tokens = error.batch.input_ids.numel()
             limit = limits["max_tokens"] or math.inf
             is_single_row = num_tokens > limit and not isinstance(limit, SoftLimit)  # several rows keep a hard limit
             if is_single_row or num_tokens == 1 or distributed.world_size() > 1:

@@ -11,7 +11,7 @@ import torch
 
 from raft.core.memory import halve_on_oom
 from raft.core.preference_config import PreferenceLossConfig
-from raft.data.tokens.batching import PACKED, Batch, Batching, as_batch, of_pairs, padded
+from raft.data.tokens.batching import PACKED, Batch, Batching, of_pairs, padded
 from raft.data.tokens.preferences import PreferencePair
 from raft.engine._by_row import ItemisedSums
 from raft.engine.build import reads_trees
@@ -26,7 +26,6 @@ from raft.runs.journal import flatten_units, map_units
 
 def pair_logprobs(model: Any, batch: Batch) -> PairLogprobs:
     """Log-probabilities of both responses of each pair, with those of the reference policy if the batch has them."""
-    batch = as_batch(batch)
     logprobs = read_in_chunks(model, batch, lambda logits, part: PLAIN.logprobs(logits, part)[..., None])[..., 0]
     reference = batch.of_pairs.get("reference")
     sums, lengths = (batch.sum_by_row(values).chunk(2) for values in (logprobs, torch.ones_like(logprobs)))

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from raft.core.config import TrainingConfig
-from raft.data.tokens.batching import Batch, as_batch
+from raft.data.tokens.batching import Batch
 from raft.engine.settings import deepspeed_config, sums_in_fp32
 from raft.engine.sums import LossSums
 from raft.functional.engine_memory import BUCKET, EngineBytes, engine_bytes
@@ -172,9 +172,8 @@ class RunParts:
     measured: int = 0
 
 
-def score(module: Any, batch: Any) -> LossSums:
+def score(module: Any, batch: Batch) -> LossSums:
     """Score a batch, as a reward model or critic does."""
-    batch = as_batch(batch)
     return LossSums((row_scores(module, batch) if batch.tree else module(batch.input_ids, batch.attention_mask)).sum())
 
 

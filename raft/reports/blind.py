@@ -31,9 +31,7 @@ def draw(items: Sequence[T], count: int | None, seed: int) -> list[T]:
     return [items[i] for i in np.random.default_rng(seed).permutation(len(items))[:count]]
 
 
-def write_sheet(
-    path: Path, responses: Mapping[str, Sequence[Sample]], seed: int, models: Sequence[str] = ()
-) -> Path:
+def write_sheet(path: Path, responses: Mapping[str, Sequence[Sample]], seed: int, models: Sequence[str] = ()) -> Path:
     """Write the sheet, with an empty column for verdicts, and its key.
 
     Args:

@@ -42,9 +42,7 @@ def _asked(sample: Sample) -> str:
     return repr(sample.prompt.messages or sample.sample_id)
 
 
-def held_out_changes(
-    before: Iterable[Sample], after: Iterable[Sample], group_by: str
-) -> dict[str, dict[str, Change]]:
+def held_out_changes(before: Iterable[Sample], after: Iterable[Sample], group_by: str) -> dict[str, dict[str, Change]]:
     """Compare the first and the last held-out evaluation.
 
     Args:

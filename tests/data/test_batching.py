@@ -119,22 +119,6 @@ def test_pairs_with_a_shared_prefix() -> None:
     assert [*map(of_pairs(padded(PAD)).length, pairs)] == [7, 2]
 
 
-@pytest.mark.parametrize(
-    ("chosen", "rejected", "num_shared"),
-    [
-        ([1, 2, 9], [1, 3, 9], 1),
-        ([1, 9], [1, 2, 9], 1),
-        ([9], [9], 0),  # the last token of each is scored
-        ([1, 2, 9], [1, 2, 9], 2),
-        ([9, 9], [9, 9, 9, 9], 1),
-        ([4, 2], [1, 2], 0),
-    ],
-)
-def test_length_of_the_shared_prefix(chosen: list[int], rejected: list[int], num_shared: int) -> None:
-    assert scored_pair(chosen, rejected).num_shared == num_shared
-    assert scored_pair(rejected, chosen).num_shared == num_shared
-
-
 def test_padding() -> None:
     ids, mask = pad_right([[1, 2, 3], [4]], 9)
     assert (ids.tolist(), mask.tolist()) == ([[1, 2, 3], [4, 9, 9]], [[1, 1, 1], [1, 0, 0]])

@@ -243,7 +243,7 @@ def test_truncated_pairs_keep_the_same_part_of_the_prompt(template: Conversation
     limit = len(whole.rejected.tokens) - 5
     ((short,), _) = encode_scored_pairs([row], template, max_length=limit)
     assert (short.chosen.tokens, short.rejected.tokens) == (whole.chosen.tokens[5:], whole.rejected.tokens[5:])
-    assert (len(short.rejected.tokens), short.num_shared) == (limit, whole.num_shared - 5)
+    assert len(short.rejected.tokens) == limit
 
 
 def test_number_of_targets() -> None:

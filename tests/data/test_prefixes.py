@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft.data.tokens.prefix_tree import PrefixBatch, common_prefix_length, plan_batches
+from raft.data.tokens.prefix_tree import common_prefix_length, plan_batches
 
 # Two prompts (7, 7, 7, 7 and 8, 8) with two responses each, by hand.
 ROWS = [[7, 7, 7, 7, 1], [8, 8, 3, 2], [7, 7, 7, 7, 2, 3], [8, 8, 1]]
@@ -29,19 +29,13 @@ def test_common_prefix_length(rows: list[list[int]], length: int) -> None:
 def test_groups_stay_together_and_start_with_the_longest_prompt() -> None:
     """Plain: two batches of 2 x 6 and 2 x 4 positions, 20 in all. Shared: 4 + 2 x 2 and 2 + 2 x 2, 14."""
     plan = plan_batches(ROWS, GROUPS, batch_size=2)
-    assert plan.batches == [[2, 0], [1, 3]]
-    assert plan.shared == [4, 2, 4, 2]
-    assert plan.continued(ROWS, GROUPS, [2, 0]) == PrefixBatch([[7, 7, 7, 7]], [0, 0], [[2, 3], [1]])
-    assert plan.continued(ROWS, GROUPS, [0, 1, 2]) == PrefixBatch(
-        [[7, 7, 7, 7], [8, 8]], [0, 1, 0], [[1], [3, 2], [2, 3]]
-    )
+    assert plan == [[2, 0], [1, 3]]
 
 
 def test_a_group_may_span_several_batches() -> None:
     rows = [[1, 1, 1, 1, 1, n] for n in range(5)]
     plan = plan_batches(rows, ["one"] * 5, batch_size=2)
-    assert plan.batches == [[0, 1], [2, 3], [4]]
-    assert plan.continued(rows, ["one"] * 5, [4]) == PrefixBatch([[1, 1, 1, 1, 1]], [0], [[4]])
+    assert plan == [[0, 1], [2, 3], [4]]
 
 
 @pytest.mark.parametrize(
@@ -55,11 +49,9 @@ def test_a_group_may_span_several_batches() -> None:
 )
 def test_without_sharing_rows_are_sorted_by_length(rows: list[list[int]], groups: list[str]) -> None:
     plan = plan_batches(rows, groups, batch_size=2)
-    assert plan.shared is None
-    lengths = [[len(rows[row]) for row in batch] for batch in plan.batches]
+    lengths = [[len(rows[row]) for row in batch] for batch in plan]
     assert [length for batch in lengths for length in batch] == sorted(map(len, rows), reverse=True)
 
 
 def test_sharing_can_be_disabled() -> None:
-    assert plan_batches(ROWS, GROUPS, batch_size=2, sharing=False).batches == [[2, 0], [1, 3]]
-    assert plan_batches(ROWS, GROUPS, batch_size=2, sharing=False).shared is None
+    assert plan_batches(ROWS, GROUPS, batch_size=2, sharing=False) == [[2, 0], [1, 3]]

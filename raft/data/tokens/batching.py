@@ -274,11 +274,6 @@ def of_pairs(batching: Batching) -> Batching:
     return Batching(length, collate_both, order, count_tokens, has_long_row, beginnings)
 
 
-def as_batch(batch: Any) -> Batch:
-    """Return a batch, or convert one of ``raft.api.released_batches``."""
-    return batch if isinstance(batch, Batch) else batch.plain
-
-
 def pad_right(sequences: Sequence[Sequence[int]], pad_token_id: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Return token IDs and attention mask, both (B, L), padded on the right."""
     length = max(map(len, sequences))

@@ -26,7 +26,6 @@ from raft.data.tokens.encoding import (
     encode_scored,
     is_rejected,
 )
-from raft.data.tokens.prefix_tree import common_prefix_length
 
 
 @dataclass(frozen=True)
@@ -74,11 +73,6 @@ class PreferencePair:
         """The values that a loss needs besides the rows, by name."""
         values = {"reference": self.reference_logprobs, "margin": self.margin}
         return {name: value for name, value in values.items() if value is not None}
-
-    @property
-    def num_shared(self) -> int:
-        """Length of the shared prefix, never including the last token of either row, where a score is read."""
-        return common_prefix_length([self.chosen.tokens[:-1], self.rejected.tokens[:-1]])
 
     @property
     def prompt_length(self) -> int:

@@ -86,40 +86,13 @@ def paths_of(tree: Sequence[Segment]) -> list[list[int]]:
     return paths
 
 
-MAX_COST_FRACTION = 0.9  # of the positions without sharing: a smaller saving does not justify a second pass
-
-
-@dataclass(frozen=True)
-class PrefixBatch:
-    """R sequences, split into P shared prefixes and R continuations (both non-empty); ``owners``: each row's prefix."""
-
-    prefixes: list[list[int]]
-    owners: list[int]
-    tails: list[list[int]]
-
-
-@dataclass(frozen=True)
-class BatchPlan:
-    """Row indices of each batch; ``shared``: the number of tokens that each row shares with its group, if any."""
-
-    batches: list[list[int]]
-    shared: list[int] | None = None
-
-    def continued(self, rows: Sequence[Sequence[int]], groups: Sequence[Hashable], batch: Sequence[int]) -> PrefixBatch:
-        """Split some rows of a batch into prefixes and tails."""
-        assert self.shared is not None, "this plan shares no prefixes"
-        owners = {group: i for i, group in enumerate(dict.fromkeys(groups[row] for row in batch))}
-        prefixes: list[list[int]] = [[]] * len(owners)
-        for row in batch:
-            prefixes[owners[groups[row]]] = list(rows[row][: self.shared[row]])
-        tails = [list(rows[row][self.shared[row] :]) for row in batch]
-        return PrefixBatch(prefixes, [owners[groups[row]] for row in batch], tails)
+MAX_COST_FRACTION = 0.9  # of the positions without sharing
 
 
 def plan_batches(
     rows: Sequence[Sequence[int]], groups: Sequence[Hashable], *, batch_size: int, sharing: bool = True
-) -> BatchPlan:
-    """Divide rows into batches with little padding; share the prefix of each group if that saves enough work.
+) -> list[list[int]]:
+    """Divide rows into batches with little padding; keep each group together if sharing its prefix saves enough work.
 
     Args:
         groups: R labels; rows of a group should start alike, as responses to the same prompt do.
@@ -127,7 +100,7 @@ def plan_batches(
     """
     plain = _by_length(rows, batch_size)
     if not sharing or len(set(groups)) == len(rows):
-        return BatchPlan(plain)
+        return plain
     members: dict[Hashable, list[int]] = {}
     for row, group in enumerate(groups):
         members.setdefault(group, []).append(row)
@@ -137,7 +110,7 @@ def plan_batches(
         for row in group_rows:
             shared[row] = length
     if min(shared) == 0:
-        return BatchPlan(plain)
+        return plain
     tail = [len(row) - length for row, length in zip(rows, shared, strict=True)]
     order = sorted(members.values(), key=lambda group: (-shared[group[0]], group[0]))
     ordered = [row for group in order for row in sorted(group, key=lambda row: (-tail[row], row))]
@@ -148,7 +121,7 @@ def plan_batches(
         for batch in shared_batches
     )
     saves_enough = work <= MAX_COST_FRACTION * sum(len(batch) * max(len(rows[row]) for row in batch) for batch in plain)
-    return BatchPlan(shared_batches, shared) if saves_enough else BatchPlan(plain)
+    return shared_batches if saves_enough else plain
 
 
 def common_prefix_length(sequences: Sequence[Any]) -> int:

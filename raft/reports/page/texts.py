@@ -30,11 +30,6 @@ class Group:
     def __init__(self, prompt: Prompt, prompt_id: str, rows: Iterable[Sample] = ()) -> None:
         self.prompt, self.prompt_id, self.samples = prompt, prompt_id, [*rows]
 
-    @property
-    def rows(self) -> list[dict[str, Any]]:
-        """The samples as they are stored."""
-        return [sample.as_json() for sample in self.samples]
-
     @cached_property
     def texts(self) -> list[tuple[str, int]]:
         """Each response as the page shows it, and the number of characters that are omitted."""

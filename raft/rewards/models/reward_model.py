@@ -122,7 +122,7 @@ class RewardModel(RewardSource):
         distinct = {id(candidate.messages): candidate.messages for candidate in candidates}
         texts = {key: json.dumps(messages) for key, messages in distinct.items()}
         prompts = [texts[id(candidate.messages)] for candidate in candidates]
-        return plan_batches(rows, prompts, batch_size=batch_size, sharing=self.shares_prompts).batches
+        return plan_batches(rows, prompts, batch_size=batch_size, sharing=self.shares_prompts)
 
     def identify(self, spec: RewardSpec, scale: Scale | None) -> str | None:
         """Digest the contract, the weights and the scale, wherever the model is stored."""

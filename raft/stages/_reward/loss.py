@@ -6,9 +6,7 @@ from typing import Any
 
 import torch
 
-from raft.data.tokens.batching import (
-    Batch,
-)
+from raft.data.tokens.batching import Batch
 from raft.engine._by_row import ItemisedSums
 from raft.engine.sums import LossFn, LossSums
 from raft.functional.losses import bradley_terry_loss
@@ -31,11 +29,8 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
             centering=config.centering,
         )
 
-    def loss_fn(model: Any, batch: Any) -> LossSums:
-        if isinstance(batch, Batch):
-            scores, margins = row_scores(model, batch), batch.of_pairs["margin"]
-        else:  # of raft.api.released_batches
-            scores, margins = model(batch.input_ids, batch.attention_mask, batch.segments), batch.margins
+    def loss_fn(model: Any, batch: Batch) -> LossSums:
+        scores, margins = row_scores(model, batch), batch.of_pairs["margin"]
         scores, spoiled = (sign * scores).tensor_split([2 * len(margins)])
         chosen, rejected = scores.chunk(2)
         loss = of_pairs(chosen, rejected, margins)
