@@ -30,6 +30,11 @@ def trained_names() -> frozenset[str]:
     return _NAMES.get()
 
 
+def was_trained(name: str) -> bool:
+    """Whether a weight is among the stored ones. Reward models and critics store theirs under ``model.``."""
+    return not _NAMES.get().isdisjoint((name, f"model.{name}"))
+
+
 def lacks(part: str) -> bool:
     """Whether there are stored weights, and none of their names has this part."""
     names = _NAMES.get()
@@ -50,19 +55,24 @@ def fit_adapter(settings: Any, fused: Collection[str]) -> None:
     paths = [name.partition(".lora_A.")[0] for name in _NAMES.get() if ".lora_A." in name]
     if not paths:
         return
-    modules = [path.removeprefix("base_model.model.").replace(".base_layer", "") for path in paths]
-    if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, module) for module in modules):
+    modules = [path.partition("base_model.model.")[2].replace(".base_layer", "") for path in paths]
+    wanted = settings.target_parameters or ()
+    layers = [module for module in modules if not any(_owns(module, weight) for weight in wanted)]
+    if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, layer) for layer in layers):
         settings.exclude_modules = None
     if isinstance(rows := settings.trainable_token_indices, dict):
         trained_rows = {layer: tokens for layer, tokens in rows.items() if not lacks(f"{layer}.token_adapter.")}
         settings.trainable_token_indices = trained_rows or None
-    wanted = settings.target_parameters or ()
     settings.target_parameters = [weight for weight in wanted if _is_adapted(weight, wanted, modules, fused)] or None
+
+
+def _owns(module: str, weight: str) -> bool:
+    return f".{module}".endswith(f".{weight.rpartition('.')[0]}")
 
 
 def _is_adapted(weight: str, wanted: Collection[str], modules: list[str], fused: Collection[str]) -> bool:
     """peft names an adapter on a bare weight only after its module, so count the adapters on that module."""
     owner = weight.rpartition(".")[0]
-    num_stored = max((modules.count(path) for path in modules if f".{path}".endswith(f".{owner}")), default=0)
+    num_stored = max((modules.count(path) for path in modules if _owns(path, weight)), default=0)
     num_wanted = sum(other.rpartition(".")[0] == owner for other in wanted)
     return num_stored >= num_wanted or (num_stored > 0 and weight in fused)

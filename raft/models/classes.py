@@ -10,7 +10,7 @@ import transformers
 from transformers.modeling_layers import GenericForSequenceClassification
 
 from raft.internals.of_transformers import from_config, share_weight_names
-from raft.models._as_trained import lacks, trained_names
+from raft.models._as_trained import lacks, trained_names, was_trained
 
 OTHER_HEADS = {
     "ctrl": "CTRLForSequenceClassification",
@@ -112,6 +112,6 @@ def text_trainable(model: Any) -> Any:
     """Freeze the parameters that text never reaches: weight decay would shrink them, and Adam would store moments."""
     others = tuple(f"{name}." for name in other_modalities(model))
     for name, parameter in model.named_parameters():
-        if f"{name}.".startswith(others) and name not in trained_names():
+        if f"{name}.".startswith(others) and not was_trained(name):
             parameter.requires_grad_(False)
     return model

@@ -41,6 +41,7 @@ _OPTION = r",(?:prompt|schema|database|rubric|base|contract|tokenizer)=([^,]+)"
 _CODE = r"^([^,]+\.py)(?=:\w+(?:,|$)|$)"
 _TOOLS = r"(?:^|,)([^,]+\.py)(?=(?::\w+)?(?:,|$))"
 _MODEL = "model_name_or_path"
+_COPYING_SECONDS = 60  # a run and its inputs that were copied together differ a little in their times
 _MAX_BYTES = 1 << 24  # that are read from each end of an input
 
 
@@ -78,10 +79,16 @@ def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 
 def has_other_contents(name: str, stored: Any, value: Any, run: Path) -> bool:
-    """Whether a flag is known to name other contents than a run had."""
+    """Whether a flag names other contents than a run had. Without a record of them, the times of its files decide."""
     inputs = [_Input.of(path, run) for _, path in _paths_in({name: stored})]
-    are_known = bool(inputs) and all(one and (one.digest or one.model) for one in inputs)
-    return are_known and not names_same_inputs(name, stored, value, run)
+    if inputs and all(one and (one.digest or one.model) for one in inputs):
+        return not names_same_inputs(name, stored, value, run)
+    paths = [Path(path) for _, path in _paths_in({name: value}) if os.path.exists(path)]
+    if not paths:  # rows in memory or from the hub cannot be checked at all
+        return value is not None and name.endswith("dataset_path")
+    files = [file for path in paths for file in (entries(path, "*") if path.is_dir() else [path]) if file.is_file()]
+    last_start = (run / upgrade.ENVIRONMENT).stat().st_mtime
+    return any(file.stat().st_mtime > last_start + _COPYING_SECONDS for file in files)
 
 
 def relocated(

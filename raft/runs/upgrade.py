@@ -44,7 +44,7 @@ _MOVED_MODULES = {
     "raft.rollout.calculator": "raft.examples.calculator",
     "raft.rewards.summary": "raft.examples.summary",
 }
-_MARKED = ("query?", "text?")  # today, these stay out of the prompt without a flag
+_MARKED = ("query?", "text?", "input?")  # today, their roles need no flag
 _CODE_FLAGS = ("reward", "judge", "discard_rule", "tools", "environment", "reply")
 
 _LATER_FLAGS: dict[tuple[str, str], tuple[str, Any]] = {  # the commands that have it, and the value before it existed
@@ -98,7 +98,7 @@ def _respelled(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
     if flat.get("sampling_strategy") == "auto":
         values["sampling_strategy"] = "fixed"
     if isinstance(columns := flat.get("reference_columns"), list):  # format 5 marked those that a function read
-        values["reference_columns"] = ["input" if name == "input?" else name for name in columns if name not in _MARKED]
+        values["reference_columns"] = [name for name in columns if name not in _MARKED]
     if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
         values["reward_model_or_path"] = f"{PREFIX}helpful"
     if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_of_run(flat):
@@ -164,12 +164,14 @@ class Kept:
         split: how it holds out rows. With ``end``, it also evaluates the first of them, and not a spread.
         calls_as_tags: whether a template without tools writes its calls as tags, such as ``<calc>2 * 3</calc>``.
         rendering: for the contract of the reward model that it trains.
+        reads_by_flags: whether its flags alone decide that contract, even if it started from a reward model.
         sampler_names: the names in its records and its journal, by the value of ``--candidates``.
     """
 
     split: Split | None = None
     calls_as_tags: bool = False
     rendering: Mapping[str, Any] = field(default_factory=dict)
+    reads_by_flags: bool = False
     sampler_names: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -181,7 +183,8 @@ def environment(run: Path, flag: str = "") -> dict[str, Any]:
     if stored.keys() >= {"output_dir", "first_paths", "started_with", "exports_template"} or "raft" not in stored:
         return stored
     flat = flattened(settings_of_run(_config_of(run)))
-    words = [part for word in stored.get("arguments") or () for part in str(word).split("=", 1)]
+    arguments = stored["arguments"] if isinstance(stored.get("arguments"), list) else []
+    words = [part for word in arguments for part in str(word).split("=", 1)]
     batch = {name: flat.get(name) for name in ("per_device_train_batch_size", "gradient_accumulation_steps")}
     implied = {
         "output_dir": dict(pairwise(words)).get("--output_dir"),
@@ -202,6 +205,11 @@ def _stored_environment(run: Path) -> dict[str, Any]:
     with suppress(UserError, OSError):  # a damaged run must not keep its model from loading
         return json_file.read_object(run / ENVIRONMENT)
     return {}
+
+
+def _group_of(run: Path, key: str) -> dict[str, Any]:
+    group = _stored_environment(run).get(key)
+    return group if isinstance(group, dict) else {}
 
 
 def _format_of_run(run: Path) -> int:
@@ -237,8 +245,7 @@ def announcement(run: Path) -> str | None:
 def kept(run: Path) -> Kept:
     """Return what a run keeps from the version that started it; nothing for a run of this version."""
     if (version := _format_of_run(run)) == FORMAT:
-        record = _stored_environment(run).get("kept")
-        record = record if isinstance(record, dict) else {}
+        record = _group_of(run, "kept")
         return Kept(**{one.name: record[one.name] for one in fields(Kept) if one.name in record})
     flat = flattened(_config_of(run))
     samplers = [str(text) for text in flat.get("candidates") or ()] if version <= 10 else []
@@ -246,6 +253,7 @@ def kept(run: Path) -> Kept:
         split=_split_of(_format_of_data(run)),
         calls_as_tags=version <= 10,
         rendering=_rendering_of(version) if _command_of(flat) == "reward" else {},
+        reads_by_flags=version <= 5 and _command_of(flat) == "reward",
         sampler_names={text: re.split("[/:=]", text.rstrip("/"))[-1] for text in samplers if text.startswith("llm:")},
     )
 
@@ -275,8 +283,7 @@ def stale_digests(run: Path) -> list[str]:
             return not Path(located(source[1]), "reward_model.json").is_file()
         return bool(_DATA_FLAG.fullmatch(flag))
 
-    inputs = _stored_environment(run).get("inputs")
-    return [*filter(is_stale, inputs)] if isinstance(inputs, dict) else []
+    return [*filter(is_stale, _group_of(run, "inputs"))]
 
 
 def path_entry(path: str, run: Path) -> dict[str, str] | None:
@@ -325,8 +332,11 @@ def _keep_samples(run: Path, iteration: int) -> None:
     k = round(1 / fraction) if fraction else flat.get("num_samples_per_prompt") or 8
     per_prompt = 1 if flat.get("collection_strategy") == "top" else k
     rows, ids = [row for _, row in json_file.read_lines(stored)], list[Any]()
+    num_first = k * flat["raft_batch_size"]
+    if len(rows) < num_first or not all("prompt_id" in row for row in rows):
+        raise UserError(f"--resume: {stored} is damaged: expected {num_first} samples or more, each with a prompt_id.")
     for number, row in enumerate(rows):  # later rounds and candidates follow the first b * k responses
-        is_in_first_round = number < k * flat["raft_batch_size"]
+        is_in_first_round = number < num_first
         is_new_prompt = number % per_prompt == 0 if is_in_first_round else row["prompt_id"] not in ids
         if is_new_prompt:
             ids.append(row["prompt_id"])
@@ -438,7 +448,7 @@ def has_learned_tags(model: Path, run: Path | None) -> bool:
     files = entries(run, "iterations/*/samples.jsonl")[:1]
     for path in map(str.strip, str(flat.get("dataset_path")).split(",")):
         with suppress(UserError):
-            entry = (_stored_environment(run).get("paths") or {}).get(path) or path_entry(path, run) or {}
+            entry = _group_of(run, "paths").get(path) or path_entry(path, run) or {}
             nearby = run / entry.get("from_run", "")
             files.append(nearby if nearby.is_file() else Path(located(path)))
     return any(_KEYS_OF_TOOLS.search(_start_of(file)) for file in files)

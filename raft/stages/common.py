@@ -333,7 +333,7 @@ def _renewed_digests(
         has_other_path = _moved.relocated({name: stored}, run.path)[name] != value
         has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
         if not (has_other_path or has_other_rows or _moved.has_other_contents(name, stored, value, run.path)):
-            warn_once(f"{flag} is now read in another way. The run has no record to check that it is unchanged")
+            warn_once(f"{flag} is now read in another way. It counts as unchanged: none of its files is newer")
             renewed[flag] = now[flag]
     return renewed
 

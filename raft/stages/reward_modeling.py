@@ -73,7 +73,7 @@ def main(config: RewardModelingConfig) -> Path:
         The run directory.
     """
     config, run = open_run(config, "reward")
-    reader = pair_reader(config, rendering=run.kept.rendering)
+    reader = pair_reader(config, kept=run.kept)
     tokenizer, config = reader.tokenizer, _with_its_length(config, reader)
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
@@ -89,7 +89,8 @@ def main(config: RewardModelingConfig) -> Path:
     contract = new_contract(config, reader, classifier, run.kept.split)  # early, since some templates fail
     contract = spoiled_pairs.with_trained_probes(contract, spoiled)
     separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
-    _announce_reading(reader, contract, config.model)
+    if not run.kept.reads_by_flags:
+        _announce_reading(reader, contract, config.model)
     total_steps = count_steps(len(train), config.training)
     config = with_learning_rate(config, run, num_pairs=len(train))
     with as_in_checkpoint(run, "model"):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -41,15 +40,13 @@ from raft.rewards.models.compatibility import check_tokenizer_matches_classifier
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.usage import score_place, scoring_example
-from raft.runs.upgrade import Split
+from raft.runs.upgrade import Kept, Split
 from raft.stages.reward_config import RewardModelingConfig
 
 
-def pair_reader(
-    config: RewardModelingConfig, *, needs_weights: bool = True, rendering: Mapping[str, Any] | None = None
-) -> PairReader:
+def pair_reader(config: RewardModelingConfig, *, needs_weights: bool = True, kept: Kept | None = None) -> PairReader:
     """Load the tokenizer; raise UserError for an encoder under ZeRO-3, which DeBERTa's layers do not support."""
-    reader = PairReader(config.model, needs_weights=needs_weights, rendering=rendering)
+    reader = PairReader(config.model, needs_weights=needs_weights, kept=kept)
     if reader.pools and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3:
         raise UserError("--deepspeed: got ZeRO-3, expected ZeRO-2 or lower for an encoder. Use raft:zero2.")
     return reader

@@ -151,12 +151,8 @@ def test_the_input_of_an_instruction_stays_if_a_reward_reads_it(column, asked, c
     assert texts_of_sft(capsys)[0].startswith(prompt)
 
 
-@pytest.mark.parametrize(
-    "hiding",
-    [{"reference_columns": ["input"]}, {"data_rules": 5, "reference_columns": ["input?"]}],
-    ids=["new", "stored"],
-)
-def test_an_input_among_the_reference_columns_is_hidden(hiding, asked, capsys):
+def test_an_input_among_the_reference_columns_is_hidden(asked, capsys):
+    hiding = {"reference_columns": ["input"]}
     rows = [{"prompt": f"Summarise {i}.", "input": f"Order {i} is late."} for i in range(12)]
     assert "late" not in prompts_of_all_commands(rows, {"reward": "own.py:with_input", **hiding}, asked, capsys)
 

@@ -13,11 +13,13 @@ from pathlib import Path
 
 import pytest
 import yaml
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
+import raft as api
 from raft.cli.arguments import parse
 from raft.cli.main import main
 from raft.core import hub
+from raft.core.errors import UserError
 from raft.core.shared_files import flattened
 from raft.onpolicy.config import AlignConfig
 from raft.runs.files import read_jsonl, write_jsonl
@@ -241,6 +243,38 @@ def test_an_upgrade_does_not_excuse_changed_data(enter, version, run):
     assert contents(run) == contents(RELEASES / FORMATS[version] / run)
 
 
+@pytest.mark.parametrize(
+    ("version", "run", "file"),
+    [(4, "sft_split_stopped", "chats.jsonl"), (3, "align_classifier_stopped", "classifier/model.safetensors")],
+)
+def test_a_run_without_a_record_of_its_files_refuses_newer_ones(enter, version, run, file):
+    enter(version)
+    if file.endswith(".jsonl"):
+        write_jsonl(Path(file), read_jsonl(Path(file))[::-1])
+    else:
+        save_file({name: -value for name, value in load_file(file).items()}, file, {"format": "pt"})
+    later = Path(run, "environment.json").stat().st_mtime + 3600
+    os.utime(file, (later, later))
+    assert "contents differ" in raft(resume_line(run), 2)
+
+
+def test_an_upgrade_does_not_excuse_other_rows_in_memory(enter):
+    enter(4)
+    rows, flags = read_jsonl(Path("chats.jsonl")), {"output_dir": "run", "save_steps": 1, "skip": ["checks", "report"]}
+    api.sft(model_name_or_path="tiny", dataset_path=rows[:4], max_steps=1, **flags)
+    file = Path("run/environment.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 10, "rules": 10}))
+    with pytest.raises(UserError, match="contents differ"):
+        api.sft(dataset_path=rows[4:], resume=True, **flags)
+
+
+def test_samples_that_were_cut_short_are_not_taken_for_an_iteration(enter):
+    enter(2)
+    file = Path("align_stopped/iterations/0002/samples.jsonl")
+    write_jsonl(file, read_jsonl(file)[:5])
+    assert f"{file} is damaged" in raft(resume_line("align_stopped"), 2)
+
+
 def test_moved_models_are_recognised_by_their_contents(enter, tiny_reward_model, talkative_model):
     enter(2)
     Path("models").mkdir()
@@ -271,6 +305,12 @@ def test_only_a_resumed_run_of_the_first_format_gets_its_included_prompts(tmp_pa
     (tmp_path / "config.yaml").write_text(text.replace(" prompts.jsonl", " data/prompts/train.jsonl"))
     for flags, count in ((f"--resume --output_dir {tmp_path}", 384), (f"--config {tmp_path}/config.yaml", 174)):
         assert len(read_jsonl(Path(parse(AlignConfig, flags.split(), prog="").raft.dataset_path))) == count
+
+
+def test_the_marks_of_format_5_hide_no_column(tmp_path):
+    stored = settings(RELEASES / FORMATS[5] / "align_complete") | {"reference_columns": ["input?", "answer", "text?"]}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
+    assert parse(AlignConfig, ["--config", f"{tmp_path}/config.yaml"], prog="").reading.reference_columns == ["answer"]
 
 
 def test_a_later_format_is_refused(enter):
@@ -375,6 +415,37 @@ def test_a_run_keeps_the_layers_that_it_has_trained(enter, run):
     raft(f"sft --resume --output_dir {run} --max_steps 4")
     assert weights_of(f"{run}/final").keys() == final.keys()
     assert losses(run) == pytest.approx(expected["losses"], abs=1e-3)
+
+
+@pytest.mark.parametrize("run", make.HEADS)
+def test_a_reward_run_keeps_its_layers_and_the_token_that_it_scores(enter, run):
+    enter("layouts")
+    names, expected = weights_of(f"{run}/final").keys(), scores("rows_plain.jsonl", f"{run}/final")
+    Path(run, "summary.json").unlink()  # or the export would copy the contract of final/
+    raft(f"export {run} --output_dir exported")
+    assert weights_of("exported").keys() == names
+    assert scores("rows_plain.jsonl", "exported") == pytest.approx(expected, abs=1e-4)
+    raft(f"reward --resume --output_dir {run} --max_steps 4")
+    assert weights_of(f"{run}/final").keys() == names
+    assert json.loads(Path(run, "final/reward_model.json").read_text())["score_token"] == "eos"
+
+
+def test_an_export_gives_an_old_quantised_adapter_its_base(enter):
+    enter("layouts")
+    raft("export sft_8_4bit --output_dir exported")
+    raft("merge --adapter exported --output_dir merged")
+    base, merged = weights_of("models/llama"), weights_of("merged")
+    assert merged["model.layers.0.mlp.up_proj.weight"] != base["model.layers.0.mlp.up_proj.weight"], "it has no adapter"
+    assert merged["model.norm.weight"] == base["model.norm.weight"]
+
+
+def test_an_adapter_on_a_router_does_not_count_as_an_old_layout(enter):
+    enter("layouts")
+    make.make_model("phimoe", "PhimoeConfig", {"num_local_experts": 4})
+    raft(f"{make.SFT} --model_name_or_path models/phimoe --dataset_path chats.jsonl {make.ALL} router --output_dir run")
+    raft("export run --output_dir exported")
+    assert weights_of("exported") == weights_of("run/final")
+    raft("sft --resume --output_dir run --max_steps 4")
 
 
 @pytest.mark.slow

@@ -112,7 +112,7 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
     recorded = {group: saved.settings.get(group, {}) for group in ("data", "reading", "lora", "training", "run")}
     config = replace(with_settings(RewardModelingConfig(), **recorded), model=source)
     unsharded, kept = with_settings(config, training={"deepspeed": None}), upgrade.kept(saved.run)
-    reader = PairReader(source, rendering=kept.rendering)
+    reader = PairReader(source, kept=kept)
     classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)
     contract = reward_setup.new_contract(config, reader, classifier, kept.split)
     if (counts := saved.run / spoiled_pairs.FILE).is_file():
@@ -175,6 +175,8 @@ class Saved:
         cast(module, DTYPES[source.dtype])
         weights = self.weights
         trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+        if unused := [name for name in weights if ".lora_" in name and name not in trained]:
+            raise UserError(f"{self.checkpoint} does not fit {source.model_name_or_path}, which lacks {unused[0]}.")
         for name, parameter in trained.items():
             if name not in weights or weights[name].shape != parameter.shape:
                 raise UserError(f"{self.checkpoint} does not fit {source.model_name_or_path}: it lacks {name}.")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,6 +22,7 @@ from raft.models.pretrained import is_adapter, is_encoder, load_tokenizer
 from raft.rewards.models._reading import SavedRewardModel, tokenizer_of
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import WHOLE, ContractTokenizer, with_rendering
+from raft.runs.upgrade import Kept
 
 _OF_OLD_WEIGHTS = (
     "body_dtype",
@@ -44,7 +45,7 @@ class PairReader:
 
     Args:
         needs_weights: False if the caller will load no weights, so that none are downloaded.
-        rendering: the field of a new head's contract, if a stored run has one.
+        kept: how a stored run reads its pairs.
 
     Attributes:
         saved: the reward model that training continues; None if the head is new.
@@ -52,20 +53,18 @@ class PairReader:
         num_labels: of the classifier; None: as in its config.json.
     """
 
-    def __init__(
-        self, model: ModelConfig, *, needs_weights: bool = True, rendering: Mapping[str, Any] | None = None
-    ) -> None:
-        self.pools = is_encoder(model)
-        self.saved = SavedRewardModel.find(model, needs_weights=needs_weights)
+    def __init__(self, model: ModelConfig, *, needs_weights: bool = True, kept: Kept | None = None) -> None:
+        self.pools, kept = is_encoder(model), kept or Kept()
+        self.saved = None if kept.reads_by_flags else SavedRewardModel.find(model, needs_weights=needs_weights)
         self.num_labels: int | None = 1
         if self.saved is None:
-            details = Rendering.of(rendering := rendering or {})
+            details = Rendering.of(kept.rendering)
             self.tokenizer = load_tokenizer(model, needs_eos=not self.pools, checks=details.checks_tokenizer)
             self.form: str = "pair" if self.pools and model.template == "auto" else model.template
             template = "raw" if self.form == "pair" else model.template
             self.template = ConversationTemplate(self.tokenizer, template, rendering=details)
             score_token = "pooled" if self.pools else "eos"
-            self.reading = RewardContract(self.form, score_token=score_token, label=0, rendering=rendering)
+            self.reading = RewardContract(self.form, score_token=score_token, label=0, rendering=kept.rendering)
             return
         if self.saved.has_label:
             self.num_labels = num_labels(name) if is_adapter(name := model.model_name_or_path) else None

@@ -43,6 +43,11 @@ LAYERS = {  # name: format, base and flags
     "sft_9_zero3_tokens": (9, "unlearned", f"{QV} {ZERO_3} --dataset_path tags.jsonl"),
     "sft_10_zero3_head": (10, "own_head", ZERO_3),
 }
+HEADS = {  # runs of raft reward with their checkpoints. name: format, base and flags
+    "head_2_vision": (2, "gemma3", ALL),
+    "head_2_vision_full": (2, "gemma3", "--use_lora false"),
+    "head_5_continued": (5, "classifier", QV),
+}
 REWARD = f"reward {COMMON} {QV} --learning_rate 0.01 --max_steps 2 --validation_split_percentage 0"
 REWARDS = {  # name: format, base and the kind of data
     "reward_2_sentencepiece": (2, "sentencepiece", "plain"),
@@ -207,6 +212,15 @@ def make_model(name, kind="LlamaConfig", text=None, whole=None, tokenizer=None, 
     tokenizer.save_pretrained(f"models/{name}")
 
 
+def make_classifier():
+    import torch
+    from transformers import AutoModelForSequenceClassification
+
+    torch.manual_seed(0)
+    AutoModelForSequenceClassification.from_pretrained("models/llama", num_labels=1).save_pretrained("models/classifier")
+    make_tokenizer().save_pretrained("models/classifier")
+
+
 def unlearn(model):
     for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
         layer.weight[[2, -2, -1]] = layer.weight.mean(0)  # the end token and both added tokens
@@ -245,6 +259,7 @@ def make_inputs():
     qwen = vision | {"depth": 1, "num_heads": 2, "out_hidden_size": 16, "num_position_embeddings": 4}
     whole = {"vision_config": qwen, "tie_word_embeddings": True}
     make_model("qwen3_5", "Qwen3_5Config", {"layer_types": ["full_attention"]}, whole)
+    make_classifier()
     asked = [said("user", f"Name a {thing}.") for thing in THINGS]
     teach("talker", [{"messages": [asked[i % 4], said("assistant", word)]} for i, word in enumerate(WORDS)])
     turns = [[asked[i], call(f"{i}+3"), said("tool", "3"), said("assistant", word)] for i, word in enumerate(WORDS)]
@@ -311,6 +326,12 @@ def sft_command(name):
 def make_layers(name):
     run(sft_command(name), name)
     record(name, losses=run(f"{sft_command(name)} --max_steps 4", "scratch"))
+
+
+def make_head(name):
+    _, base, flags = HEADS[name]
+    command = f"reward {SFT.removeprefix('sft')} --model_name_or_path models/{base} {flags}"
+    run(f"{command} --dataset_path pairs_plain.jsonl --validation_split_percentage 0", name)
 
 
 def make_reward(name):
@@ -399,6 +420,7 @@ def expect_paid(name):
 
 
 GROUPS = [(REWARDS, make_reward, expect_reward), (PAID, make_paid, expect_paid), (LAYERS, make_layers, expect_layers)]
+GROUPS += [(HEADS, make_head, lambda name: None)]
 
 
 def main(part):
