@@ -41,7 +41,7 @@ _OPTION = r",(?:prompt|schema|database|rubric|base|contract|tokenizer)=([^,]+)"
 _CODE = r"^([^,]+\.py)(?=:\w+(?:,|$)|$)"
 _TOOLS = r"(?:^|,)([^,]+\.py)(?=(?::\w+)?(?:,|$))"
 _MODEL = "model_name_or_path"
-_COPYING_SECONDS = 60  # a run and its inputs that were copied together differ a little in their times
+_COPYING_SECONDS = 2  # a run and its inputs that were copied together differ a little in their times
 _MAX_BYTES = 1 << 24  # that are read from each end of an input
 
 
@@ -79,16 +79,23 @@ def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 
 def has_other_contents(name: str, stored: Any, value: Any, run: Path) -> bool:
-    """Whether a flag names other contents than a run had. Without a record of them, the times of its files decide."""
-    inputs = [_Input.of(path, run) for _, path in _paths_in({name: stored})]
-    if inputs and all(one and (one.digest or one.model) for one in inputs):
-        return not names_same_inputs(name, stored, value, run)
-    paths = [Path(path) for _, path in _paths_in({name: value}) if os.path.exists(path)]
-    if not paths:  # rows in memory or from the hub cannot be checked at all
-        return value is not None and name.endswith("dataset_path")
-    files = [file for path in paths for file in (entries(path, "*") if path.is_dir() else [path]) if file.is_file()]
-    last_start = (run / upgrade.ENVIRONMENT).stat().st_mtime
-    return any(file.stat().st_mtime > last_start + _COPYING_SECONDS for file in files)
+    """Whether a flag names other contents than a run had. Where it has no record, the times of the files decide."""
+    old, new = ([path for _, path in _paths_in({name: one})] for one in (stored, value))
+    if name.endswith("dataset_path") and not all(map(os.path.exists, new)):
+        return True  # rows in memory or from the hub cannot be checked at all
+
+    def differs(before: str, now: str) -> bool:
+        one = _Input.of(before, run)
+        return not one.is_at(now) if one and (one.digest or one.model) else _is_newer(Path(now), run)
+
+    return len(old) != len(new) or any(map(differs, old, new))
+
+
+def _is_newer(path: Path, run: Path) -> bool:
+    """Whether a file, or one in a folder, was written after the run last started, and checked its inputs."""
+    last_start = (run / upgrade.ENVIRONMENT).stat().st_mtime + _COPYING_SECONDS
+    files = entries(path, "*") if os.path.isdir(path) else [path]
+    return any(os.path.isfile(file) and file.stat().st_mtime > last_start for file in files)
 
 
 def relocated(

@@ -288,11 +288,14 @@ def stale_digests(run: Path) -> list[str]:
 
 def path_entry(path: str, run: Path) -> dict[str, str] | None:
     """Work out where an input lies from a run that has no ``paths``, as up to format 7. Its contents are unknown."""
-    if (os.path.isabs(path) and os.path.exists(path)) or not re.search("[./]", path):  # a word may name anything
+    if os.path.isabs(path) and os.path.exists(path):
         return None
     output = flattened(load_yaml(run / "config.yaml")).get("output_dir")
-    is_comparable = output and isinstance(output, str) and os.path.isabs(output) == os.path.isabs(path)
-    return {"from_run": os.path.relpath(path, output)} if is_comparable else None
+    if not (output and isinstance(output, str) and os.path.isabs(output) == os.path.isabs(path)):
+        return None
+    from_run = os.path.relpath(path, output)
+    is_path = re.search("[./]", path) or os.path.isfile(run / from_run / "config.json")  # a word may name anything
+    return {"from_run": from_run} if is_path else None
 
 
 # ------------------------------------------------------------------ checkpoints
@@ -309,9 +312,10 @@ def free_checkpoints(run: Path) -> None:
     """
     if _format_of_data(run) >= 11:
         return
+    if _format_of_run(run) <= 3:
+        names = [path.name.partition("-")[0] for path in entries(run / "checkpoints", "*[0-9]")]
+        _keep_samples(run, 1 + max(map(int, filter(str.isdecimal, names)), default=0))
     for file in entries(run / "checkpoints", f"*-*[0-9]/{_MANIFEST}"):
-        if _format_of_run(run) <= 3:
-            _keep_samples(run, 1 + int(file.parent.name.partition("-")[0]))
         with suppress(UserError):  # loading reports a corrupt checkpoint
             if isinstance(files := json_file.read_object(file).get("files"), dict):
                 own = {name: entry for name, entry in files.items() if not name.startswith("../")}
@@ -334,7 +338,7 @@ def _keep_samples(run: Path, iteration: int) -> None:
     rows, ids = [row for _, row in json_file.read_lines(stored)], list[Any]()
     num_first = k * flat["raft_batch_size"]
     if len(rows) < num_first or not all("prompt_id" in row for row in rows):
-        raise UserError(f"--resume: {stored} is damaged: expected {num_first} samples or more, each with a prompt_id.")
+        return  # the file is damaged, so the iteration samples again
     for number, row in enumerate(rows):  # later rounds and candidates follow the first b * k responses
         is_in_first_round = number < num_first
         is_new_prompt = number % per_prompt == 0 if is_in_first_round else row["prompt_id"] not in ids

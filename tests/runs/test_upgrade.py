@@ -43,13 +43,20 @@ def raft(line, code=0):
     return errors.getvalue() + output.getvalue()
 
 
+def copy_of(version, folder):
+    """Copy stored runs, and make them newer than their inputs again: git keeps no times."""
+    shutil.copytree(RELEASES / FORMATS.get(version, version), folder, dirs_exist_ok=True)
+    for file in folder.glob("*/environment.json"):
+        file.touch()
+    return folder
+
+
 @pytest.fixture
 def enter(tmp_path, monkeypatch, no_curves):
     """Change into a copy of the folder of a format, or of ``layouts``."""
 
     def copy(version):
-        shutil.copytree(RELEASES / FORMATS.get(version, version), tmp_path, dirs_exist_ok=True)
-        monkeypatch.chdir(tmp_path)
+        monkeypatch.chdir(copy_of(version, tmp_path))
 
     return copy
 
@@ -65,7 +72,7 @@ def continued(tmp_path_factory):
 
     @cache
     def resume(version, run):
-        folder = shutil.copytree(RELEASES / FORMATS[version], tmp_path_factory.mktemp("release"), dirs_exist_ok=True)
+        folder = copy_of(version, tmp_path_factory.mktemp("release"))
         with working_directory(folder):
             return folder / run, raft(resume_line(run))
 
@@ -214,9 +221,14 @@ def test_a_job_can_repeat_its_first_command(enter, continued, version, run):
     assert weights_of(f"{run}/final") == weights_of(continued(version, run)[0] / "final")
 
 
-@pytest.mark.parametrize("run", [name for name in LAYOUTS if name.startswith("align")])
-def test_no_answer_is_paid_for_twice(enter, tmp_path, monkeypatch, run):
+@pytest.mark.parametrize(
+    ("run", "was_killed"),
+    [*((name, False) for name in make.PAID), ("align_2_judge", True), ("align_8_judge", True)],
+)
+def test_no_answer_is_paid_for_twice(enter, tmp_path, monkeypatch, run, was_killed):
     enter("layouts")
+    if was_killed:
+        shutil.rmtree(f"{run}/checkpoints/000001-000005")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     (stopped,) = (path for path in Path(run, "iterations").iterdir() if not (path / "metrics.json").exists())
     asked, before = Counter(), responses(stopped / "samples.jsonl")
@@ -272,7 +284,16 @@ def test_samples_that_were_cut_short_are_not_taken_for_an_iteration(enter):
     enter(2)
     file = Path("align_stopped/iterations/0002/samples.jsonl")
     write_jsonl(file, read_jsonl(file)[:5])
-    assert f"{file} is damaged" in raft(resume_line("align_stopped"), 2)
+    raft(resume_line("align_stopped"))
+    assert len(read_jsonl(file)) == len(read_jsonl(Path("align_stopped/iterations/0001/samples.jsonl")))
+
+
+def test_a_base_with_a_bare_name_is_found_from_another_folder(enter, monkeypatch):
+    enter(7)
+    Path("elsewhere").mkdir()
+    monkeypatch.chdir("elsewhere")
+    raft("export ../align_complete --output_dir exported")
+    assert weights_of("exported") == weights_of("../align_complete/final")
 
 
 def test_moved_models_are_recognised_by_their_contents(enter, tiny_reward_model, talkative_model):
