@@ -79,23 +79,20 @@ def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 
 def has_other_contents(name: str, stored: Any, value: Any, run: Path) -> bool:
-    """Whether a flag names other contents than a run had. Where it has no record, the times of the files decide."""
+    """Whether a flag is known to name other contents than a run had."""
     old, new = ([path for _, path in _paths_in({name: one})] for one in (stored, value))
-    if name.endswith("dataset_path") and not all(map(os.path.exists, new)):
-        return True  # rows in memory or from the hub cannot be checked at all
-
-    def differs(before: str, now: str) -> bool:
-        one = _Input.of(before, run)
-        return not one.is_at(now) if one and (one.digest or one.model) else _is_newer(Path(now), run)
-
-    return len(old) != len(new) or any(map(differs, old, new))
+    inputs = zip((_Input.of(path, run) for path in old), new, strict=False)
+    return len(old) != len(new) or any(one and (one.digest or one.model) and not one.is_at(at) for one, at in inputs)
 
 
-def _is_newer(path: Path, run: Path) -> bool:
-    """Whether a file, or one in a folder, was written after the run last started, and checked its inputs."""
+def is_untouched(name: str, value: Any, run: Path) -> bool:
+    """Whether no file of a flag was written after the run last started. Rows in memory or on the hub have no time."""
+    paths = [Path(path) for _, path in _paths_in({name: value})]
+    if name.endswith("dataset_path") and not all(map(os.path.exists, paths)):
+        return False
     last_start = (run / upgrade.ENVIRONMENT).stat().st_mtime + _COPYING_SECONDS
-    files = entries(path, "*") if os.path.isdir(path) else [path]
-    return any(os.path.isfile(file) and file.stat().st_mtime > last_start for file in files)
+    files = (file for path in paths for file in (entries(path, "*") if os.path.isdir(path) else [path]))
+    return all(file.stat().st_mtime <= last_start for file in filter(os.path.isfile, files))
 
 
 def relocated(

@@ -44,7 +44,8 @@ _MOVED_MODULES = {
     "raft.rollout.calculator": "raft.examples.calculator",
     "raft.rewards.summary": "raft.examples.summary",
 }
-_MARKED = ("query?", "text?", "input?")  # today, their roles need no flag
+_MARKED = ("query?", "text?")  # today, these stay out of the prompt without a flag
+_OTHER_PROMPT = re.compile(rb'"(prompt|question|problem|query|messages|conversations)"\s*:')
 _CODE_FLAGS = ("reward", "judge", "discard_rule", "tools", "environment", "reply")
 
 _LATER_FLAGS: dict[tuple[str, str], tuple[str, Any]] = {  # the commands that have it, and the value before it existed
@@ -98,7 +99,8 @@ def _respelled(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
     if flat.get("sampling_strategy") == "auto":
         values["sampling_strategy"] = "fixed"
     if isinstance(columns := flat.get("reference_columns"), list):  # format 5 marked those that a function read
-        values["reference_columns"] = [name for name in columns if name not in _MARKED]
+        dropped = (*_MARKED, "input?") if "input?" in columns and _is_input_the_prompt(flat) else _MARKED
+        values["reference_columns"] = ["input" if one == "input?" else one for one in columns if one not in dropped]
     if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
         values["reward_model_or_path"] = f"{PREFIX}helpful"
     if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_of_run(flat):
@@ -106,6 +108,15 @@ def _respelled(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
         if ("save_every_minutes" not in recorded) if recorded else version <= 10:
             values["save_every_minutes"] = None
     return values
+
+
+def _is_input_the_prompt(flat: Mapping[str, Any]) -> bool:
+    """Whether format 5 showed ``input``: alone, or after ``instruction``. The start of a JSON file tells that.
+
+    In doubt the column stays hidden, since a refusal is better than a leak.
+    """
+    start = _start_of(Path(str(flat.get("dataset_path")).partition(",")[0]))
+    return b'"input"' in start and not _OTHER_PROMPT.search(start)
 
 
 def _with_moved_modules(value: Any) -> Any:
@@ -314,7 +325,9 @@ def free_checkpoints(run: Path) -> None:
         return
     if _format_of_run(run) <= 3:
         names = [path.name.partition("-")[0] for path in entries(run / "checkpoints", "*[0-9]")]
-        _keep_samples(run, 1 + max(map(int, filter(str.isdecimal, names)), default=0))
+        num_saved = max(map(int, filter(str.isdecimal, names)), default=0)
+        for iteration in range(num_saved + 1, len(entries(run / "iterations", "*[0-9]")) + 1):
+            _keep_samples(run, iteration)
     for file in entries(run / "checkpoints", f"*-*[0-9]/{_MANIFEST}"):
         with suppress(UserError):  # loading reports a corrupt checkpoint
             if isinstance(files := json_file.read_object(file).get("files"), dict):
@@ -328,7 +341,7 @@ def collected_file(run: Path, iteration: int) -> Path:
 
 
 def _keep_samples(run: Path, iteration: int) -> None:
-    """Put the samples of an unfinished iteration into the journal, whose own units are of no use up to format 3."""
+    """Put the samples of an unsaved iteration into the journal, whose own units are of no use up to format 3."""
     stored, flat = run / f"iterations/{iteration:04d}/samples.jsonl", flattened(_config_of(run))
     if not stored.is_file():
         return
@@ -453,7 +466,7 @@ def has_learned_tags(model: Path, run: Path | None) -> bool:
     for path in map(str.strip, str(flat.get("dataset_path")).split(",")):
         with suppress(UserError):
             entry = _group_of(run, "paths").get(path) or path_entry(path, run) or {}
-            nearby = run / entry.get("from_run", "")
+            nearby = run / str(entry.get("from_run", "") if isinstance(entry, dict) else "")
             files.append(nearby if nearby.is_file() else Path(located(path)))
     return any(_KEYS_OF_TOOLS.search(_start_of(file)) for file in files)
 

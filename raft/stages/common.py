@@ -320,21 +320,31 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, made_from: Mappi
 def _renewed_digests(
     run: RunDirectory, config: StageConfig, now: Mapping[str, str], before: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return today's digests of the inputs that an upgraded run reads in another way, unless they have changed too."""
+    """Return today's digests of the inputs that an upgraded run reads in another way, unless they have changed too.
+
+    Raises:
+        UserError: if that cannot be told, without ``--changed_inputs accept``.
+    """
     renewed: dict[str, str] = {}
-    for flag in (run.moved_inputs.get(flag, flag) for flag in upgrade.stale_digests(run.path)):
-        if now.get(flag) in (None, before[flag]):
+    for old_flag in upgrade.stale_digests(run.path):
+        if now.get(flag := run.moved_inputs.get(old_flag, old_flag)) in (None, before[flag]):
             continue
-        name = flag.removeprefix("--").partition(" ")[0]
+        name, _, source = flag.removeprefix("--").partition(" ")
         stored, value = located(_stored_run.settings_of(run.path).get(name)), settings_of(config).get(name)
-        if _moved.names_same_inputs(name, stored, value, run.path):
-            renewed[flag] = now[flag]
-            continue
-        has_other_path = _moved.relocated({name: stored}, run.path)[name] != value
-        has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
-        if not (has_other_path or has_other_rows or _moved.has_other_contents(name, stored, value, run.path)):
-            warn_once(f"{flag} is now read in another way. It counts as unchanged: none of its files is newer")
-            renewed[flag] = now[flag]
+        if source:  # one of several rewards
+            stored, value = [old_flag.partition(" ")[2]], [source]
+        if not _moved.names_same_inputs(name, stored, value, run.path):
+            has_other_path = _moved.relocated({name: stored}, run.path)[name] != value
+            has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
+            if has_other_path or has_other_rows or _moved.has_other_contents(name, stored, value, run.path):
+                continue
+            if not (run.accepts_changed_inputs or _moved.is_untouched(name, value, run.path)):
+                raise UserError(
+                    f"{flag}: either its contents differ from the original run, or this version reads them in another "
+                    "way. Restore them. If they are unchanged, continue with --changed_inputs accept."
+                )
+            warn_once(f"{flag} is now read in another way, and counts as unchanged")
+        renewed[flag] = now[flag]
     return renewed
 
 

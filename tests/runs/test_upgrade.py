@@ -270,6 +270,15 @@ def test_a_run_without_a_record_of_its_files_refuses_newer_ones(enter, version, 
     assert "contents differ" in raft(resume_line(run), 2)
 
 
+def test_a_user_can_confirm_that_a_newer_file_is_unchanged_and_loses_no_work(enter, continued):
+    enter(4)
+    run = "align_reference_stopped"
+    os.utime(f"{run}/environment.json", (0, 0))
+    assert "If they are unchanged" in raft(resume_line(run), 2)
+    assert "(+" in raft(f"{resume_line(run)} --changed_inputs accept"), "it continues inside the iteration"
+    assert weights_of(f"{run}/final") == weights_of(continued(4, run)[0] / "final")
+
+
 def test_an_upgrade_does_not_excuse_other_rows_in_memory(enter):
     enter(4)
     rows, flags = read_jsonl(Path("chats.jsonl")), {"output_dir": "run", "save_steps": 1, "skip": ["checks", "report"]}
@@ -328,10 +337,12 @@ def test_only_a_resumed_run_of_the_first_format_gets_its_included_prompts(tmp_pa
         assert len(read_jsonl(Path(parse(AlignConfig, flags.split(), prog="").raft.dataset_path))) == count
 
 
-def test_the_marks_of_format_5_hide_no_column(tmp_path):
-    stored = settings(RELEASES / FORMATS[5] / "align_complete") | {"reference_columns": ["input?", "answer", "text?"]}
-    (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
-    assert parse(AlignConfig, ["--config", f"{tmp_path}/config.yaml"], prog="").reading.reference_columns == ["answer"]
+@pytest.mark.parametrize(("other", "hidden"), [("output", []), ("instruction", []), ("question", ["input"])])
+def test_a_marked_input_of_format_5_is_hidden_unless_it_is_the_prompt(tmp_path, other, hidden):
+    write_jsonl(tmp_path / "rows.jsonl", [{other: "Hi", "input": "Ho"}])
+    changes = {"reference_columns": ["input?", "text?"], "dataset_path": f"{tmp_path}/rows.jsonl"}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(settings(RELEASES / FORMATS[5] / "align_complete") | changes))
+    assert parse(AlignConfig, ["--config", f"{tmp_path}/config.yaml"], prog="").reading.reference_columns == hidden
 
 
 def test_a_later_format_is_refused(enter):
