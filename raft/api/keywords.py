@@ -101,7 +101,7 @@ class _Run(TypedDict, total=False):
     output_dir: Text | None
     overwrite_output_dir: bool
     resume: Literal["false", "true", "auto"] | bool
-    changed_inputs: Literal["refuse", "accept"]
+    changed_inputs: Literal["refuse", "accept", "unchanged"]
     report_to: Literal["tensorboard", "wandb", "trackio"] | Sequence[Literal["tensorboard", "wandb", "trackio"]]
     seed: int
     ddp_timeout: int

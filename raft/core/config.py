@@ -220,9 +220,10 @@ class RunConfig:
         bare="true",
         on_resume="free",
     )
-    changed_inputs: Literal["refuse", "accept"] = argument(
+    changed_inputs: Literal["refuse", "accept", "unchanged"] = argument(
         "refuse",
-        "If data, models or reward functions have changed since the run that is resumed. accept: continue with them.",
+        "If data, models or reward functions have changed since the run that is resumed. accept: continue with them. "
+        "unchanged: confirm those that a run of an earlier version cannot check.",
         on_resume="free",
     )
     report_to: list[Literal["tensorboard", "wandb", "trackio"]] = argument(

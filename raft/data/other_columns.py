@@ -52,6 +52,11 @@ class Reading(Protocol):
     def references(self, row: Mapping[str, Any]) -> list[str]: ...
 
 
+def _unless_prompt(reading: Reading) -> list[str]:
+    """A stored config may have the reference ``input?``: that column can be the prompt, but never joins one."""
+    return ["input"] if "input?" in reading.reference_columns else []
+
+
 class OtherColumns:
     """The columns of one data set that are neither prompt nor reply, and what became of them.
 
@@ -96,7 +101,8 @@ class OtherColumns:
         if others and row.messages:
             _refuse_media(row, others)
             if not template:
-                row, in_prompt = self._with_needed_columns(row, others, origins, references)
+                hidden = [*references, *_unless_prompt(reading)]
+                row, in_prompt = self._with_needed_columns(row, others, origins, hidden)
                 others = {name: value for name, value in others.items() if name not in in_prompt}
         self._record_label(row, others)
         added_by_raft = _own_keys(raw)

@@ -86,6 +86,7 @@ class RunDirectory:
         self.exports_template = False  # whether the run's models get --template as their chat template
         self.shared_by_prompts: dict[str, Any] = {}  # such as a system message, which the run's models take along
         self.accepts_changed_inputs = False  # when resumed
+        self.confirms_inputs = False  # whether those that it cannot check are unchanged, by the user's word
         self.moved_inputs: dict[str, str] = {}  # old key of a digest -> new one
         self.kept = upgrade.Kept()  # from the version that started the run
         self.has_other_prompts = False  # whether a resumed run holds out other texts than it has evaluated

@@ -45,7 +45,6 @@ _MOVED_MODULES = {
     "raft.rewards.summary": "raft.examples.summary",
 }
 _MARKED = ("query?", "text?")  # today, these stay out of the prompt without a flag
-_OTHER_PROMPT = re.compile(rb'"(prompt|question|problem|query|messages|conversations)"\s*:')
 _CODE_FLAGS = ("reward", "judge", "discard_rule", "tools", "environment", "reply")
 
 _LATER_FLAGS: dict[tuple[str, str], tuple[str, Any]] = {  # the commands that have it, and the value before it existed
@@ -99,8 +98,7 @@ def _respelled(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
     if flat.get("sampling_strategy") == "auto":
         values["sampling_strategy"] = "fixed"
     if isinstance(columns := flat.get("reference_columns"), list):  # format 5 marked those that a function read
-        dropped = (*_MARKED, "input?") if "input?" in columns and _is_input_the_prompt(flat) else _MARKED
-        values["reference_columns"] = ["input" if one == "input?" else one for one in columns if one not in dropped]
+        values["reference_columns"] = [name for name in columns if name not in _MARKED]
     if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
         values["reward_model_or_path"] = f"{PREFIX}helpful"
     if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_of_run(flat):
@@ -108,15 +106,6 @@ def _respelled(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
         if ("save_every_minutes" not in recorded) if recorded else version <= 10:
             values["save_every_minutes"] = None
     return values
-
-
-def _is_input_the_prompt(flat: Mapping[str, Any]) -> bool:
-    """Whether format 5 showed ``input``: alone, or after ``instruction``. The start of a JSON file tells that.
-
-    In doubt the column stays hidden, since a refusal is better than a leak.
-    """
-    start = _start_of(Path(str(flat.get("dataset_path")).partition(",")[0]))
-    return b'"input"' in start and not _OTHER_PROMPT.search(start)
 
 
 def _with_moved_modules(value: Any) -> Any:

@@ -104,6 +104,7 @@ def _open_directory(path: str, config: StageConfig) -> RunDirectory:
     run.resumes = flags.resume == "true" or distributed.broadcast(flags.resume == "auto" and run.has_run)
     from_rank_0(lambda: run.check(resume=run.resumes, overwrite=flags.overwrite_output_dir))
     run.accepts_changed_inputs = flags.changed_inputs == "accept"
+    run.confirms_inputs = flags.changed_inputs == "unchanged"
     return run
 
 
@@ -323,7 +324,7 @@ def _renewed_digests(
     """Return today's digests of the inputs that an upgraded run reads in another way, unless they have changed too.
 
     Raises:
-        UserError: if that cannot be told, without ``--changed_inputs accept``.
+        UserError: if that cannot be told, and ``--changed_inputs`` does not say it.
     """
     renewed: dict[str, str] = {}
     for old_flag in upgrade.stale_digests(run.path):
@@ -338,10 +339,12 @@ def _renewed_digests(
             has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
             if has_other_path or has_other_rows or _moved.has_other_contents(name, stored, value, run.path):
                 continue
-            if not (run.accepts_changed_inputs or _moved.is_untouched(name, value, run.path)):
+            if not (_moved.is_untouched(name, value, run.path) or run.confirms_inputs):
+                if run.accepts_changed_inputs:
+                    continue
                 raise UserError(
                     f"{flag}: either its contents differ from the original run, or this version reads them in another "
-                    "way. Restore them. If they are unchanged, continue with --changed_inputs accept."
+                    "way. Say which: --changed_inputs accept, or --changed_inputs unchanged."
                 )
             warn_once(f"{flag} is now read in another way, and counts as unchanged")
         renewed[flag] = now[flag]

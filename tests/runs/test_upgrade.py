@@ -268,14 +268,15 @@ def test_a_run_without_a_record_of_its_files_refuses_newer_ones(enter, version, 
     later = Path(run, "environment.json").stat().st_mtime + 3600
     os.utime(file, (later, later))
     assert "contents differ" in raft(resume_line(run), 2)
+    assert "counts as unchanged" not in raft(f"{resume_line(run)} --changed_inputs accept")
 
 
 def test_a_user_can_confirm_that_a_newer_file_is_unchanged_and_loses_no_work(enter, continued):
     enter(4)
     run = "align_reference_stopped"
     os.utime(f"{run}/environment.json", (0, 0))
-    assert "If they are unchanged" in raft(resume_line(run), 2)
-    assert "(+" in raft(f"{resume_line(run)} --changed_inputs accept"), "it continues inside the iteration"
+    assert "Say which" in raft(resume_line(run), 2)
+    assert "(+" in raft(f"{resume_line(run)} --changed_inputs unchanged"), "it continues inside the iteration"
     assert weights_of(f"{run}/final") == weights_of(continued(4, run)[0] / "final")
 
 
@@ -337,12 +338,17 @@ def test_only_a_resumed_run_of_the_first_format_gets_its_included_prompts(tmp_pa
         assert len(read_jsonl(Path(parse(AlignConfig, flags.split(), prog="").raft.dataset_path))) == count
 
 
-@pytest.mark.parametrize(("other", "hidden"), [("output", []), ("instruction", []), ("question", ["input"])])
-def test_a_marked_input_of_format_5_is_hidden_unless_it_is_the_prompt(tmp_path, other, hidden):
-    write_jsonl(tmp_path / "rows.jsonl", [{other: "Hi", "input": "Ho"}])
-    changes = {"reference_columns": ["input?", "text?"], "dataset_path": f"{tmp_path}/rows.jsonl"}
-    (tmp_path / "config.yaml").write_text(yaml.safe_dump(settings(RELEASES / FORMATS[5] / "align_complete") | changes))
-    assert parse(AlignConfig, ["--config", f"{tmp_path}/config.yaml"], prog="").reading.reference_columns == hidden
+@pytest.mark.parametrize(
+    ("others", "is_shown"), [("id,output", True), ("instruction,output", True), ("question,response", False)]
+)
+def test_a_marked_input_of_format_5_is_hidden_unless_it_is_the_prompt(enter, others, is_shown):
+    enter(5)
+    Path("rows.csv").write_text(f"input,{others}\nSECRET,Hi,Ho\n")
+    stored = yaml.safe_load(Path("sft_lora/config.yaml").read_text())
+    stored["reading"]["reference_columns"] = ["input?", "text?"]
+    Path("config.yaml").write_text(yaml.safe_dump(stored))
+    printed = raft("sft --config config.yaml --dataset_path rows.csv --validation_split_percentage 0 --output_dir run")
+    assert ("not added to the prompt, because a reward reads it: input" not in printed) == is_shown
 
 
 def test_a_later_format_is_refused(enter):
