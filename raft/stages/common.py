@@ -326,7 +326,7 @@ def _renewed_digests(
     Raises:
         UserError: if that cannot be told, and ``--changed_inputs`` does not say it.
     """
-    renewed: dict[str, str] = {}
+    renewed, unknown = dict[str, str](), list[str]()
     for old_flag in upgrade.stale_digests(run.path):
         if now.get(flag := run.moved_inputs.get(old_flag, old_flag)) in (None, before[flag]):
             continue
@@ -339,15 +339,18 @@ def _renewed_digests(
             has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
             if has_other_path or has_other_rows or _moved.has_other_contents(name, stored, value, run.path):
                 continue
-            if not (_moved.is_untouched(name, value, run.path) or run.confirms_inputs):
-                if run.accepts_changed_inputs:
-                    continue
-                raise UserError(
-                    f"{flag}: either its contents differ from the original run, or this version reads them in another "
-                    "way. Say which: --changed_inputs accept, or --changed_inputs unchanged."
-                )
+            if run.accepts_changed_inputs:
+                continue
+            if not (run.confirms_inputs or _moved.is_untouched(name, value, run.path)):
+                unknown.append(flag)
+                continue
             warn_once(f"{flag} is now read in another way, and counts as unchanged")
         renewed[flag] = now[flag]
+    if unknown:
+        raise UserError(
+            f"{', '.join(unknown)}: either the contents differ from the original run, or this version reads them in "
+            "another way. Say which: --changed_inputs unchanged if nothing has changed, else --changed_inputs accept."
+        )
     return renewed
 
 
