@@ -428,7 +428,7 @@ def test_released_models_are_recognised_outside_their_runs(card):
         is_before_1_0_0 = int(run.split("_")[1]) <= 5  # the name has the format
     else:
         is_before_1_0_0 = release not in ("896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353", "74bf0028")
-    is_earlier = is_before_1_0_0 and not run.startswith("reward")
+    is_earlier = is_before_1_0_0 and not (card.parent / "reward_model.json").is_file()
     assert _seen.seen_by("copy").tolist() == [_seen.UNRECORDED, _seen.FIVE_PERCENT][: 1 + is_earlier]
 
 
