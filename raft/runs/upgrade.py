@@ -158,7 +158,7 @@ def _command_of(flat: Mapping[str, Any]) -> str:
 
 @dataclass(frozen=True)
 class Kept:
-    """What a run keeps from the version that started it. ``environment.json`` has it once the run has been resumed.
+    """Behaviour inherited from the version that started a run. A resume stores it in ``environment.json``.
 
     Attributes:
         split: how it holds out rows. With ``end``, it also evaluates the first of them, and not a spread.

@@ -324,7 +324,7 @@ def _renewed_digests(
     """Return today's digests of the inputs that an upgraded run reads in another way, unless they have changed too.
 
     Raises:
-        UserError: if that cannot be told, and ``--changed_inputs`` does not say it.
+        UserError: if an input cannot be checked and ``--changed_inputs`` is ``refuse``.
     """
     renewed, unknown = dict[str, str](), list[str]()
     for old_flag in upgrade.stale_digests(run.path):

@@ -283,6 +283,16 @@ def raft(command):
             close_all()
 
 
+def drop_scripts(directory):
+    """Remove the conversion scripts that DeepSpeed copies into a checkpoint. They are not our code."""
+    for script in sorted(Path(directory).glob("checkpoints/*/model/zero_to_*.py")):
+        file = script.parents[1] / "manifest.json"
+        manifest = json.loads(file.read_text())
+        del manifest["files"][f"model/{script.name}"]
+        file.write_text(json.dumps(manifest, indent=2) + "\n")
+        script.unlink()
+
+
 def run(command, directory, on_step=lambda: False, code=0):
     """Run a stage, and return its training losses. SIGTERM arrives in the step for which ``on_step`` is true."""
     from raft.runs.run_directory import RunDirectory
@@ -300,6 +310,7 @@ def run(command, directory, on_step=lambda: False, code=0):
         shutil.rmtree(directory, ignore_errors=True)
     with mock.patch.object(RunDirectory, "log", log_and_stop):
         assert raft(f"{command} --output_dir {directory}") == code
+    drop_scripts(directory)
     for picture in Path(directory).rglob("*.png"):
         picture.unlink()
     shutil.rmtree(Path(directory, "tensorboard"), ignore_errors=True)
