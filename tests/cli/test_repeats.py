@@ -1,4 +1,4 @@
-"""What a file or an object says is what runs, in every stage and whichever release wrote the file."""
+"""Every stage obeys the values in a config file or object, whichever release wrote it."""
 
 import importlib
 import json

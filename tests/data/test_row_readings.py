@@ -1,4 +1,4 @@
-"""How a row is read if its columns allow more than one reading."""
+"""Test the reading of rows whose columns are ambiguous."""
 
 import json
 

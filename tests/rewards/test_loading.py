@@ -1,4 +1,4 @@
-"""How each kind of source behaves once it is loaded from its ``--reward``."""
+"""Test each kind of source after loading it from `--reward`."""
 
 from pathlib import Path
 
