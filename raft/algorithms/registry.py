@@ -9,7 +9,7 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.online_dpo import OnlineDpo
 from raft.algorithms.policy_gradient import PolicyGradient
 from raft.algorithms.raft import Raft
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.functional.advantages import ESTIMATORS
 
 Make = Callable[[AlignConfig], Algorithm]
@@ -54,5 +54,5 @@ def _build_algorithm(config: AlignConfig) -> Algorithm:
     name = config.algorithm.algorithm
     if name not in _ALGORITHMS:
         names = ", ".join(_ALGORITHMS)
-        raise UserError(f'--algorithm: got "{name}", expected one of {names}.{nearest(name, _ALGORITHMS)}')
+        raise UserError(f'--algorithm: got "{name}", expected one of {names}.{did_you_mean(name, _ALGORITHMS)}')
     return _ALGORITHMS[name](config)

@@ -33,7 +33,7 @@ from raft.cli.flags import (
 )
 from raft.cli.help import help_text
 from raft.core.deciding import Default, Derived, Flags
-from raft.core.errors import UserError, closest, nearest
+from raft.core.errors import UserError, closest, did_you_mean
 from raft.core.model_identity import merging_with
 from raft.core.origins import (
     OF_A_START,
@@ -469,8 +469,10 @@ def _known_flag(schema: Schema, path: KeyPath, prefix: str) -> Flag:
         same_group = [name for name, candidate in schema.flags.items() if not group or candidate.group in group]
         alias = resolve_alias(underscored(key), schema.flags)
         joined = underscored("_".join(path))
-        hint = f' Use "{alias}": {WHERE}' if alias else nearest(joined if joined in schema.flags else key, same_group)
-        hint = hint or nearest(key, [*schema.flags, *schema.groups])
+        hint = (
+            f' Use "{alias}": {WHERE}' if alias else did_you_mean(joined if joined in schema.flags else key, same_group)
+        )
+        hint = hint or did_you_mean(key, [*schema.flags, *schema.groups])
         raise UserError(f'{prefix}unknown key "{".".join(path)}".{hint}')
     if group and flag.group not in group:
         raise UserError(f'{prefix}unknown key "{".".join(path)}". It belongs under "{flag.group}"')

@@ -10,7 +10,7 @@ from dataclasses import MISSING, dataclass, fields, is_dataclass
 from functools import cache
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.core.origins import ORIGINS_KEY
 from raft.core.shared_files import with_callers_paths
 
@@ -134,7 +134,7 @@ def _convert_one(flag: Flag, value: Any, where: str) -> Any:
     try:
         return _convert_scalar(flag.kind, value)
     except ValueError, OverflowError:
-        hint = nearest(value, flag.choices) if isinstance(value, str) else ""
+        hint = did_you_mean(value, flag.choices) if isinstance(value, str) else ""
         raise UserError(f"{where}: got {shown(value)}, expected {flag.expected}.{hint}") from None
 
 

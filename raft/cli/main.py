@@ -22,7 +22,7 @@ from raft.cli.inputs import check_inputs, forget_functions
 from raft.cli.rank_agreement import agreed_config
 from raft.core import environment, signals
 from raft.core.deciding import opened
-from raft.core.errors import AlreadyComplete, UserError, nearest, place
+from raft.core.errors import AlreadyComplete, UserError, did_you_mean, place
 from raft.core.internals.of_transformers import hub_kernels_off
 from raft.core.terminal import escape_unprintable, python_warnings_once, start_command, visible, without_passwords
 from raft.core.token_usage import showing_usage
@@ -139,7 +139,7 @@ def _find(name: str) -> Command:
     if name.lower() in ALGORITHMS:
         raise UserError(f'unknown command "{name}": use raft align --algorithm {name.lower()}.')
     names = [command.name for command in listed()]
-    raise UserError(f'unknown command "{name}", expected one of {", ".join(names)}.{nearest(name, names)}')
+    raise UserError(f'unknown command "{name}", expected one of {", ".join(names)}.{did_you_mean(name, names)}')
 
 
 def rewrite_dry_run(arguments: list[str]) -> list[str]:

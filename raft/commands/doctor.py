@@ -19,7 +19,7 @@ from raft.commands.doctor_report import Finding
 from raft.core import gpu
 from raft.core.argument import argument
 from raft.core.config import ModelConfig
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.core.hub import cache_problem
 from raft.core.memory import host_memory
 from raft.core.requirements import TESTED, declared, install_command, installer, read_requirements, unmet_requirements
@@ -54,7 +54,7 @@ class DoctorOptions:
         known = [name for name in read_requirements() if name] if self.extras else []
         for name in self.extras:
             if name not in known:
-                raise UserError(f"--extras: got {name}, expected one of {', '.join(known)}.{nearest(name, known)}")
+                raise UserError(f"--extras: got {name}, expected one of {', '.join(known)}.{did_you_mean(name, known)}")
 
 
 @dataclass(frozen=True)

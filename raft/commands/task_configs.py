@@ -18,7 +18,7 @@ from raft.commands.steps_config import SampledModel
 from raft.core.argument import argument
 from raft.core.config import Inputs, RunConfig, check_at_least, require
 from raft.core.deciding import Default, derive
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.core.origins import ORIGINS_KEY, Given, as_recorded, origin_of
 from raft.core.resources import located
 from raft.core.shared_files import flags_of, flattened, own_settings
@@ -495,7 +495,7 @@ class PlanConfig:
             return PlanConfig, list(arguments)
         name = arguments[0] if arguments else ""
         if name not in STAGES:
-            raise UserError(f'got "{name}", expected a stage: {", ".join(STAGES)}.{nearest(name, STAGES)}')
+            raise UserError(f'got "{name}", expected a stage: {", ".join(STAGES)}.{did_you_mean(name, STAGES)}')
         return with_options(STAGES[name]), list(arguments[1:])
 
 

@@ -51,7 +51,7 @@ def closest(name: str, choices: Iterable[str]) -> str | None:
     return by_lowercase[matches[0]] if matches else None
 
 
-def nearest(name: str, choices: Iterable[str]) -> str:
+def did_you_mean(name: str, choices: Iterable[str]) -> str:
     """Return ' Did you mean "x"?' for the most similar choice, or '' if none is similar."""
     match = closest(name, choices)
     return f' Did you mean "{match}"?' if match else ""

@@ -7,7 +7,7 @@ the paths. ``config.yaml`` and model cards hold the names, which are valid on ev
 from pathlib import Path
 from typing import Any
 
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 
 PREFIX = "raft:"
 GYM = "reasoning-gym:"  # prompts that raft.data.files.values generates
@@ -112,7 +112,9 @@ def located(value: Any, flag: str = PREFIX) -> Any:
 def _path(value: str, flag: str) -> str:
     name = value.removeprefix(PREFIX)
     if name not in FILES:
-        raise UserError(f"{flag}: got {value}, expected {PREFIX} and one of {', '.join(FILES)}.{nearest(name, FILES)}")
+        raise UserError(
+            f"{flag}: got {value}, expected {PREFIX} and one of {', '.join(FILES)}.{did_you_mean(name, FILES)}"
+        )
     path, cwd = ROOT / FILES[name], Path.cwd()
     return str(path.relative_to(cwd) if path.is_relative_to(cwd) else path)
 

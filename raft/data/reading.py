@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from raft.core.argument import argument
 from raft.core.config import require
-from raft.core.errors import UserError, brief, nearest
+from raft.core.errors import UserError, brief, did_you_mean
 from raft.data.cells import AS_JSON
 from raft.data.dialects import structured
 from raft.data.dialogues import OWN_PROMPT, user
@@ -168,11 +168,13 @@ class ReadingConfig:
             if missing := describe_missing(examples or {}, column):
                 detail, paths = missing
                 raise UserError(
-                    f"--columns: no row of {path} has the field {column}; {detail}.{nearest(column, paths)}"
+                    f"--columns: no row of {path} has the field {column}; {detail}.{did_you_mean(column, paths)}"
                 )
             names = sorted(map(str, present))
             detail = f"; found the columns {', '.join(names[:MAX_NAMED])}" if "." in column else ""
-            raise UserError(f"--columns: no row of {path} has the column {column}{detail}.{nearest(column, names)}")
+            raise UserError(
+                f"--columns: no row of {path} has the column {column}{detail}.{did_you_mean(column, names)}"
+            )
 
     def _values(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the columns and fields that ``columns`` names, unless they are null."""
@@ -309,7 +311,7 @@ def _text_of(row: Mapping[str, Any], path: str, source: str) -> str:
     if value is None and not is_null(row, path):
         detail, known_paths = describe_missing(row, path) or ("", [*map(str, row)])
         detail = detail or f"found the columns {', '.join(known_paths[:MAX_NAMED])}"
-        remedy = nearest(path, known_paths) or f" If the braces are text, double them: {{{{{path}}}}}."
+        remedy = did_you_mean(path, known_paths) or f" If the braces are text, double them: {{{{{path}}}}}."
         raise UserError(f"{source}: {TEMPLATE_FLAG} needs {{{path}}}, but {detail}.{remedy}")
     items = structured(value)  # a table has a list as text
     has_lines = isinstance(items, list) and bool(items) and all(isinstance(item, str) for item in items)

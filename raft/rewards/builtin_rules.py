@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.data.rows import Role
 from raft.rewards.answers.rules import Exact, Math
 from raft.rewards.code.rule import Code
@@ -76,7 +76,7 @@ RULES = {
 def load_rule(name: str, options: Mapping[str, str], flag: str) -> Rule:
     """Build a rule from its options as strings; raise UserError if its name or an option is invalid."""
     if name not in RULES:
-        raise UserError(f"{flag}: unknown rule {name}, expected one of {', '.join(RULES)}.{nearest(name, RULES)}")
+        raise UserError(f"{flag}: unknown rule {name}, expected one of {', '.join(RULES)}.{did_you_mean(name, RULES)}")
     return from_options(RULES[name].rule_class, f"rule:{name}", options, flag)
 
 
@@ -86,7 +86,9 @@ def from_options[R](kind: Callable[..., R], name: str, options: Mapping[str, str
     for option in options:
         if option not in fields_by_name:
             expected = ", ".join(fields_by_name) or "none"
-            raise UserError(f"{flag}: unknown option {option}, expected {expected}.{nearest(option, fields_by_name)}")
+            raise UserError(
+                f"{flag}: unknown option {option}, expected {expected}.{did_you_mean(option, fields_by_name)}"
+            )
     for option, field in fields_by_name.items():
         if field.default is MISSING and not options.get(option):
             raise UserError(f"{flag}: missing option {option}; write {name},{option}=...")

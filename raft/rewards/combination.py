@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.data.cells import truth_of
 
 COMBINATION_FLAG, JUDGE_FLAG = "--reward_combination", "--judge_gate"
@@ -38,7 +38,7 @@ class Condition:
             return scores[self.name] < self.below
         value = columns.get(self.name)
         if (truth := truth_of(value)) is None:
-            hint = nearest(self.name, columns.keys() - {self.name})
+            hint = did_you_mean(self.name, columns.keys() - {self.name})
             problem = f"column {self.name}: got {value}, expected true or false for every prompt."
             raise UserError(f"{flag}: {problem}{hint} Add the column, or name another source.")
         return truth
@@ -124,7 +124,7 @@ def parse_gate(text: str, sources: Sequence[str], flag: str = COMBINATION_FLAG) 
     for name in dict.fromkeys([*(source for source, _ in gate.cases), *gate.deciding]):
         if name not in sources:
             expected = f"expected one of {', '.join(sources)}" if sources else "and there are no sources"
-            raise UserError(f"{flag}: no source has the name {name}, {expected}.{nearest(name, sources)}")
+            raise UserError(f"{flag}: no source has the name {name}, {expected}.{did_you_mean(name, sources)}")
     return gate
 
 

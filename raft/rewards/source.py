@@ -11,7 +11,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.rewards.candidate import Candidate as Candidate
 from raft.rewards.candidate import HasPrompt
 from raft.rewards.scores import NoScore as NoScore
@@ -162,7 +162,9 @@ def check_needs(source: RewardSource, columns: Collection[str], flag: str) -> No
     for name, hint in as_source(source).needs.items():
         if name not in columns and name.partition(".")[0] not in columns:
             present = f"found {', '.join(sorted(columns))}" if columns else "they have no columns"
-            raise UserError(f"{flag}: no prompt has the column {name} ({hint}); {present}.{nearest(name, columns)}")
+            raise UserError(
+                f"{flag}: no prompt has the column {name} ({hint}); {present}.{did_you_mean(name, columns)}"
+            )
 
 
 def of_environment(environment_reward: Sequence[float | None] = ()) -> list[float | None]:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raft.cli.arguments import from_dict, help_text, parse
 from raft.core.argument import argument, to_dict, to_yaml
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.core.text_files import load_yaml
 from raft.stages.sft_config import SFTConfig
 
@@ -501,7 +501,7 @@ def test_help_fits_the_terminal(monkeypatch: pytest.MonkeyPatch, columns: int, w
     ],
 )
 def test_nearest(name: str, choices: list[str], hint: str) -> None:
-    assert nearest(name, choices) == hint
+    assert did_you_mean(name, choices) == hint
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from raft.algorithms.loop.unseen_prompts import (
     with_models_split,
 )
 from raft.core import distributed, text_files
-from raft.core.errors import UserError, brief, nearest
+from raft.core.errors import UserError, brief, did_you_mean
 from raft.core.origins import is_given
 from raft.core.resources import PREFIX, named
 from raft.data.chat.templates import ConversationTemplate
@@ -198,7 +198,7 @@ def check_columns(config: OnPolicyConfig, prompts: Sequence[Prompt], held_out: S
         gate.check_columns([prompt.extra for prompt in (*prompts, *held_out)])
     column, columns = config.held_out.group_by, {name for prompt in held_out for name in prompt.extra}
     if column and column not in columns:
-        raise UserError(f"--group_by: no held-out prompt has the column {column}.{nearest(column, columns)}")
+        raise UserError(f"--group_by: no held-out prompt has the column {column}.{did_you_mean(column, columns)}")
 
 
 def check_texts(config: OnPolicyConfig, engine: Engine, texts: Mapping[str, Sequence[TokenRow]]) -> None:

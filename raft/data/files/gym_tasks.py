@@ -12,7 +12,7 @@ from io import StringIO
 from itertools import islice
 from typing import Any
 
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.core.requirements import install_command
 from raft.core.resources import GYM
 from raft.core.terminal import warn_once
@@ -39,12 +39,16 @@ def registry() -> dict[str, tuple[Any, Any]]:
 def _parse_task_path(path: str) -> tuple[str, dict[str, Any]]:
     name, *items = (part.strip() for part in path.removeprefix(GYM).split(","))
     if name not in (tasks := sorted(registry().keys() - {"composite"})):
-        raise UserError(f"{path}: found the task {name}, expected one of {', '.join(tasks)}.{nearest(name, tasks)}")
+        raise UserError(
+            f"{path}: found the task {name}, expected one of {', '.join(tasks)}.{did_you_mean(name, tasks)}"
+        )
     keys = [*(item.name for item in fields(registry()[name][1])), "split"]
     options: dict[str, Any] = {"size": SIZE, "seed": 0, "split": "train"}
     for key, _, text in (item.partition("=") for item in items):
         if key not in keys:
-            raise UserError(f"{path}: found the option {key}, expected one of {', '.join(keys)}.{nearest(key, keys)}")
+            raise UserError(
+                f"{path}: found the option {key}, expected one of {', '.join(keys)}.{did_you_mean(key, keys)}"
+            )
         options[key] = text
         with suppress(ValueError, SyntaxError):  # it stays a text
             options[key] = literal_eval(text.capitalize() if text in ("true", "false") else text)

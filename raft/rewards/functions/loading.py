@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core.concurrency import completed
-from raft.core.errors import UserError, nearest
+from raft.core.errors import UserError, did_you_mean
 from raft.data.files import in_memory
 from raft.rewards.source import signature_of
 
@@ -52,7 +52,9 @@ def load_function(target: str, flag: str) -> Callable[..., Any]:
                 f"Save the function in a file, and pass it as FILE.py:{function_name}."
             )
         problem = "does not exist" if function is None else "is not a function"
-        raise UserError(f"{flag}: {function_name} {problem} in {module_name}.{nearest(function_name, function_names)}")
+        raise UserError(
+            f"{flag}: {function_name} {problem} in {module_name}.{did_you_mean(function_name, function_names)}"
+        )
     return function
 
 

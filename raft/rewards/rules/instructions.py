@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 import regex
 
-from raft.core.errors import UserError, brief, nearest
+from raft.core.errors import UserError, brief, did_you_mean
 from raft.core.requirements import install_libraries
 from raft.data.dialects import structured
 from raft.functional.words import alphanumeric_runs, foldings, fraction_of_word, has_phrase, is_unspaced, spaced
@@ -111,7 +111,7 @@ def instructions_of(candidate: Candidate) -> list[tuple[str, partial[bool | None
 
 def _bind_check(name: str, kwargs: object) -> partial[bool | None]:
     if name not in CHECKS:
-        raise ValueError(f"{IDS}: found {name}, expected one of {', '.join(CHECKS)}.{nearest(name, CHECKS)}")
+        raise ValueError(f"{IDS}: found {name}, expected one of {', '.join(CHECKS)}.{did_you_mean(name, CHECKS)}")
     if not isinstance(kwargs, Mapping):
         raise ValueError(f"{ARGUMENTS} of {name}: found {brief(kwargs)}, expected an object")
     check = CHECKS[name]

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raft.core.config import require
-from raft.core.errors import UserError, brief, nearest
+from raft.core.errors import UserError, brief, did_you_mean
 from raft.data.cells import messages_in
 from raft.data.dialogues import parse_content, parse_messages
 from raft.data.logged_messages import tidied
@@ -48,7 +48,7 @@ class Column(Sampler):
     def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
         """Return the largest number of responses to any prompt. Raise UserError if the column is missing or invalid."""
         name, columns = self.identity, {key for prompt in prompts for key in prompt.extra}
-        require(name in columns, f"{self.flag}: no prompt has the column {name}.{nearest(name, columns)}")
+        require(name in columns, f"{self.flag}: no prompt has the column {name}.{did_you_mean(name, columns)}")
         return max(1, *(len(self._responses(prompt)) for prompt in prompts))
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
