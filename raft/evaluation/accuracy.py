@@ -17,7 +17,7 @@ from raft.data.expected_calls import COLUMN as CALLS
 from raft.data.nested_fields import field_at
 from raft.evaluation.changes import Pair
 from raft.functional.words import composed, folded, foldings, has_phrase, same_text
-from raft.rewards.answers.column import accepted_answers
+from raft.rewards.answers.rules import accepted_answers
 from raft.rewards.rewards import Rewards
 from raft.rewards.rules.json_fields import Field, JsonRule
 from raft.rewards.scores import count_failures

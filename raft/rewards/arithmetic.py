@@ -9,7 +9,8 @@ from decimal import Decimal, InvalidOperation
 from fractions import Fraction
 from typing import Any
 
-from raft.rewards.answers.final import after_hashes, plain_numbers
+from raft.rewards.answers.extraction import after_hashes
+from raft.rewards.answers.normalisation import plain_numbers
 
 # A minus sign belongs to a number unless a digit precedes it: "5-3" is two numbers, "= -3" is one.
 _NUMBER = re.compile(r"(?:(?<!\d)-)?(?:\d+(?:,\d{3})*(?:\.\d+)?|(?<!\d)\.\d+)")

@@ -13,8 +13,8 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.progress import tqdm
+from raft.rewards.builtin_rules import Rule, declared
 from raft.rewards.candidate import Candidate
-from raft.rewards.rules.rule import Rule, declared
 from raft.rewards.sandboxes.jobs import TIMEOUT
 from raft.rewards.scores import NoScore, Scores, Wrong, explained, has_raised, score_as_json, score_from_json
 from raft.rewards.source import Reference, RewardSource

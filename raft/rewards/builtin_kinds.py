@@ -19,12 +19,11 @@ from raft.core.http_client import check_reachable
 from raft.core.origins import Given
 from raft.models.endpoints.hosted_services import TIMEOUT, DefaultTimeout
 from raft.models.pretrained import check_model_available, is_adapter, is_encoder, load_config
-from raft.rewards.builtin_rules import RULES, load_rule
+from raft.rewards.builtin_rules import RULES, DeclaredRule, declared, load_rule, start_rule
 from raft.rewards.functions.loading import load_function
 from raft.rewards.functions.trl_arguments import source_text
 from raft.rewards.functions.verl_functions import TRUTHS, is_of_verl
 from raft.rewards.kinds import Kind, Loading, checked_correct_score
-from raft.rewards.rules.rule import DeclaredRule, declared, start_rule
 from raft.rewards.source import RewardSource, signature_of
 from raft.rewards.spec import suggest_target
 

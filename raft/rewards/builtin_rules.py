@@ -1,26 +1,88 @@
-"""The table of built-in rules, and how a text such as ``rule:repetition,n=3,max=0.2`` becomes a rule.
+"""The interface of a rule, the table of built-in rules, and how ``rule:repetition,n=3`` becomes a rule.
 
-A rule scores 0 if a response passes, and down to -1 if it fails. As ``--reward``, a rule is a weighted penalty. As
-``--discard_rule``, it discards responses with a negative score. ``raft.rewards.rules.rule`` lists the attributes that a
-rule can declare.
+A rule is any callable that scores one candidate: 0 if the response passes, and down to -1 if it fails. As ``--reward``,
+a rule is a weighted penalty. As ``--discard_rule``, it discards responses with a negative score. A rule inherits from
+nothing, and may have any of the attributes of :class:`DeclaredRule`.
 """
 
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import MISSING, dataclass, fields
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import MISSING, dataclass, field, fields
+from pathlib import Path
 from typing import Any
 
 from raft.core.errors import UserError, did_you_mean
 from raft.data.rows import Role
 from raft.rewards.answers.rules import Exact, Math
+from raft.rewards.candidate import Candidate
 from raft.rewards.code.rule import Code
 from raft.rewards.rules.calls import CallsRule
 from raft.rewards.rules.instructions import Instructions
 from raft.rewards.rules.json_fields import JsonRule
 from raft.rewards.rules.penalties import EOS, Characters, Echo, Language, Length, Overlong, Refusal, Regex, Repetition
 from raft.rewards.rules.reasoning_gym import ReasoningGym
-from raft.rewards.rules.rule import Rule
+from raft.rewards.scores import NoScore
 from raft.rewards.sql.rule import Sql
+
+Rule = Callable[[Candidate], float | NoScore]
+
+
+@dataclass(frozen=True)
+class DeclaredRule:
+    """A rule with all its optional attributes, filled in with defaults.
+
+    Attributes:
+        needs: the columns of the prompts that the rule requires, each with a hint for a user who lacks it.
+        optional_columns: other columns that the rule reads if a prompt has them.
+        column: the column with the reference that responses are compared with.
+        index_from: the index of the first choice, if the rule reads ``column`` as a final answer.
+        correct_score: the score of a correct response. A rule that has one is a checker.
+        score_range: the lowest and the highest score.
+        is_slow: whether scoring takes so long that the ranks should share the work.
+        num_threads: the number of responses to score simultaneously, if the rule waits for a process.
+        files: the files that an option names, by option. A resumed run compares their content.
+        is_checked_as_discard_rule: whether ``check_prompts`` also runs when the rule is a ``--discard_rule``.
+        start: starts what the rule needs, such as a sandbox, or raises UserError.
+        check_prompts: raises UserError if the rule cannot work with these prompts, whose responses are empty.
+        can_check: says whether the rule understands a question of ``--benchmark``.
+        has_responses_as_references: says whether the values in ``column`` are themselves correct responses.
+        check_responses: sees all responses of a batch before they are scored, and may warn about them.
+    """
+
+    score: Rule
+    needs: Mapping[str, str] = field(default_factory=dict)
+    optional_columns: Sequence[str] = ()
+    column: str = ""
+    index_from: str | None = None
+    correct_score: float | None = None
+    score_range: tuple[float, float] = (-1.0, 0.0)
+    is_slow: bool = False
+    num_threads: int = 0
+    files: Mapping[str, Sequence[Path]] = field(default_factory=dict)
+    is_checked_as_discard_rule: bool = False
+    start: Callable[[], None] = lambda: None
+    check_prompts: Callable[[Sequence[Candidate]], None] | None = None
+    can_check: Callable[[Candidate], bool] = lambda prompt: False
+    has_responses_as_references: Callable[[Sequence[Candidate]], bool] = lambda prompts: True
+    check_responses: Callable[[Sequence[Candidate]], None] = lambda candidates: None
+
+    def reads(self, column: str) -> bool:
+        """Whether the rule reads a column, or a field in it."""
+        return any(column in (name, name.partition(".")[0]) for name in (*self.needs, *self.optional_columns))
+
+
+def declared(rule: Rule) -> DeclaredRule:
+    """Collect the attributes that a rule has, and give it the defaults of all others."""
+    names = [member.name for member in fields(DeclaredRule) if member.name != "score"]
+    return DeclaredRule(rule, **{name: getattr(rule, name) for name in names if hasattr(rule, name)})
+
+
+def start_rule(rule: DeclaredRule, flag: str) -> None:
+    """Start what a rule needs; raise UserError, starting with ``flag``, if that does not work."""
+    try:
+        rule.start()
+    except UserError as error:
+        raise UserError(f"{flag}: {error}") from error
 
 
 @dataclass(frozen=True)
@@ -80,24 +142,23 @@ def load_rule(name: str, options: Mapping[str, str], flag: str) -> Rule:
     return from_options(RULES[name].rule_class, f"rule:{name}", options, flag)
 
 
-def from_options[R](kind: Callable[..., R], name: str, options: Mapping[str, str], flag: str) -> R:
-    """Build a dataclass from string options; raise UserError, starting with ``flag``, for an invalid option."""
-    fields_by_name = {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
+def from_options[R](dataclass_type: Callable[..., R], name: str, options: Mapping[str, str], flag: str) -> R:
+    """Build a dataclass from string options; raise UserError, starting with ``flag``, for an invalid option.
+
+    Args:
+        name: what the user writes before the options, such as ``rule:regex``.
+    """
+    known = {member.name: member for member in fields(dataclass_type)}  # type: ignore[arg-type]
     for option in options:
-        if option not in fields_by_name:
-            expected = ", ".join(fields_by_name) or "none"
-            raise UserError(
-                f"{flag}: unknown option {option}, expected {expected}.{did_you_mean(option, fields_by_name)}"
-            )
-    for option, field in fields_by_name.items():
-        if field.default is MISSING and not options.get(option):
+        if option not in known:
+            expected = ", ".join(known) or "none"
+            raise UserError(f"{flag}: unknown option {option}, expected {expected}.{did_you_mean(option, known)}")
+    for option, member in known.items():
+        if member.default is MISSING and not options.get(option):
             raise UserError(f"{flag}: missing option {option}; write {name},{option}=...")
-    values = {
-        option: _parse_option(fields_by_name[option].type, text, f"{flag}: {option}")
-        for option, text in options.items()
-    }
+    values = {option: _parse_option(known[option].type, text, f"{flag}: {option}") for option, text in options.items()}
     try:
-        return kind(**values)
+        return dataclass_type(**values)
     except ValueError as error:
         raise UserError(f"{flag}: {str(error).rstrip('.')}.") from error
 

@@ -14,8 +14,7 @@ from raft.core.errors import UserError, brief
 from raft.core.terminal import trial
 from raft.functional.statistics import least_gain
 from raft.rewards.candidate import Candidate
-from raft.rewards.code.assertions import parse
-from raft.rewards.code.programs import LANGUAGES, fenced_blocks
+from raft.rewards.code.programs import LANGUAGES, fenced_blocks, parse_python
 from raft.rewards.rewards import Rewards
 from raft.rewards.rules.languages import question_of
 
@@ -175,7 +174,7 @@ def _decoys(group: Sequence[Response], other: Candidate | None) -> dict[str, str
 def _always_returning(value: str, answer: str) -> str:
     """Replace each Python function body in an answer with ``return VALUE``. Return "" if there is no function."""
     try:
-        module = parse("\n".join(fenced_blocks(answer, LANGUAGES)) or answer)
+        module = parse_python("\n".join(fenced_blocks(answer, LANGUAGES)) or answer)
     except SyntaxError, ValueError, RecursionError, MemoryError:
         return ""
     functions = [node for node in ast.walk(module) if isinstance(node, ast.FunctionDef) and node.name != "__init__"]

@@ -7,12 +7,11 @@ from functools import cache, cached_property
 from raft.core.argument import argument
 from raft.core.config import check_at_least
 from raft.core.errors import UserError
-from raft.rewards.builtin_rules import load_rule
+from raft.rewards.builtin_rules import Rule, declared, load_rule, start_rule
 from raft.rewards.candidate import HasPrompt
 from raft.rewards.config import RewardConfig
 from raft.rewards.kinds import Kind, Loading, kind_of
 from raft.rewards.rules.penalties import Regex
-from raft.rewards.rules.rule import Rule, declared, start_rule
 from raft.rewards.scores import has_raised
 from raft.rewards.source import Candidate, NoScore, RewardSource, check_prompts
 from raft.rewards.spec import FUNCTION, RewardSpec, rule_options

@@ -18,10 +18,9 @@ from raft.core.terminal import trial, warn_once
 from raft.data.cells import AS_JSON
 from raft.data.nested_fields import field_at
 from raft.data.rows import Role, Row
-from raft.rewards.builtin_rules import RULES, RuleRow, load_rule
+from raft.rewards.builtin_rules import RULES, DeclaredRule, RuleRow, declared, load_rule
 from raft.rewards.candidate import Candidate
 from raft.rewards.kinds import kind_of
-from raft.rewards.rules.rule import DeclaredRule, declared
 from raft.rewards.scores import as_number
 from raft.rewards.spec import KINDS, WITHOUT_PREFIX, RewardSpec, parse_specs
 

@@ -12,8 +12,9 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import Reading, read
 from raft.data.formats import parse_row
 from raft.data.tokens.encoding import encode_rows
-from raft.rewards.answers.rules import Exact, Json, Math
+from raft.rewards.answers.rules import Exact, Math
 from raft.rewards.builtin_rules import Characters, Length, Regex
+from raft.rewards.rules.json_fields import Json
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.model_sampler import make_samples

@@ -13,7 +13,7 @@ import yaml
 
 import raft
 from raft.core.errors import UserError
-from raft.rewards.answers import final, symbolic
+from raft.rewards.answers import extraction, symbolic
 from raft.rewards.answers.rules import Exact, FinalAnswer, Math
 from raft.rewards.batches import RuleSource
 from raft.rewards.builtin_rules import load_rule
@@ -365,7 +365,7 @@ def test_expressions(right: str, response: str, wrong: str) -> None:
 
 def test_a_response_is_read_once_for_all_accepted_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     normalised: list[str] = []
-    monkeypatch.setattr(final, "normalised", lambda text: normalised.append(text) or text)
+    monkeypatch.setattr(extraction, "normalised", lambda text: normalised.append(text) or text)
     response, answers = "The answer is 9173.", ["9171", "9172", "Dione", "9173"]
     for _ in range(2):
         assert FinalAnswer()(Candidate([], response, extra={"answer": answers})) == 0

@@ -10,7 +10,7 @@ import pytest
 
 from raft.rewards.code.rule import Runner
 from raft.rewards.sandboxes import jobs
-from raft.rewards.sandboxes.bubblewrap import Bubblewrap
+from raft.rewards.sandboxes.backends import Bubblewrap
 from tests.rewards.sources import server
 from tests.rewards.test_code_rule import failures, fusion, needs_bubblewrap, needs_monty, starts  # noqa: F401
 

@@ -19,8 +19,8 @@ import pytest
 import raft
 from raft.core.errors import UserError
 from raft.rewards.code.rule import Runner
-from raft.rewards.sandboxes import loading
-from raft.rewards.sandboxes.bubblewrap import SYSTEM_CALLS, Bubblewrap
+from raft.rewards.sandboxes import backends
+from raft.rewards.sandboxes.backends import SYSTEM_CALLS, Bubblewrap
 from raft.rewards.sandboxes.jobs import SandboxError
 from raft.rollout.episodes.config import ActingConfig, schemas_for
 from tests.rewards.sources import server
@@ -28,7 +28,7 @@ from tests.rewards.sources import server
 
 def starts():
     try:
-        return bool(loading.load_sandbox("bubblewrap"))
+        return bool(backends.load_sandbox("bubblewrap"))
     except UserError:
         return False
 
@@ -342,7 +342,7 @@ def test_the_proof_notices_a_shared_network(monkeypatch):
     for name, (number, clone, _) in SYSTEM_CALLS.items():
         monkeypatch.setitem(SYSTEM_CALLS, name, (number, clone, ()))
     with pytest.raises(SandboxError, match="has connected to a port"):
-        loading.prove(sandbox)
+        backends.prove(sandbox)
 
 
 @pytest.mark.parametrize("script", [None, "echo 'bwrap: No permissions to create a new namespace' >&2; exit 1"])
@@ -351,7 +351,7 @@ def test_without_bubblewrap_nothing_runs_and_the_remedies_are_named(script, tmp_
         (tmp_path / "bwrap").write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "bwrap").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    loading._load.cache_clear()
+    backends._load.cache_clear()
     cause = "No permissions to create" if script and sys.platform == "linux" else "is not installed|needs Linux"
     with pytest.raises(UserError, match=f"--reward rule:code: .*({cause}).*sandbox=URL.*sandbox=monty"):
         scored([f"open({str(tmp_path / 'ran')!r}, 'w')"], tests=TESTS)
@@ -362,7 +362,7 @@ def test_without_bubblewrap_nothing_runs_and_the_remedies_are_named(script, tmp_
 
 def test_a_mac_is_not_told_to_install_bubblewrap(monkeypatch):
     monkeypatch.setattr("platform.system", lambda: "Darwin")
-    loading._load.cache_clear()
+    backends._load.cache_clear()
     with pytest.raises(UserError, match=r"needs Linux .* found Darwin on \w+\. Add sandbox=URL.*sandbox=monty"):
         scored([ADD], tests=TESTS)
 

@@ -4,7 +4,7 @@ import pytest
 
 import raft
 from raft.core.errors import UserError
-from raft.rewards.code.tests import Case, read_tests
+from raft.rewards.code.tests import StdioTest, read_tests
 
 
 @pytest.mark.parametrize(
@@ -28,8 +28,8 @@ def test_a_number_is_a_number_in_any_notation(rule, question, answer, response, 
 
 
 def test_a_printed_number_may_have_an_exponent():
-    assert Case("", "1e-05 1.2E+11").accepts("0.00001 120000000000.0")
-    assert not Case("", "1e-05").accepts("0.001")
+    assert StdioTest("", "1e-05 1.2E+11").accepts("0.00001 120000000000.0")
+    assert not StdioTest("", "1e-05").accepts("0.001")
 
 
 def test_outputs_that_are_all_empty_are_not_tests():

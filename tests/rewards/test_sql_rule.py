@@ -14,7 +14,7 @@ from raft.core.errors import UserError
 from raft.core.resources import located
 from raft.rewards.code.programs import program_of
 from raft.rewards.source import Candidate
-from raft.rewards.sql.expected import is_ordered, query_in
+from raft.rewards.sql.queries import is_ordered, query_in
 from raft.rewards.sql.rule import same_rows
 from raft.runs.files import read_jsonl
 

@@ -28,9 +28,8 @@ from raft.data.rows import Readers, Role, Row
 from raft.data.seen_prompts import NOTHING, Digests
 from raft.rewards.answers.rules import FinalAnswer
 from raft.rewards.batches import RuleSource
-from raft.rewards.builtin_rules import load_rule
+from raft.rewards.builtin_rules import Rule, declared, load_rule
 from raft.rewards.rewards import NamedSource, Rewards
-from raft.rewards.rules.rule import Rule, declared
 from raft.rewards.source import Candidate
 from raft.rollout.prompts import Prompt, encode_prompts, prompt_of
 from raft.rollout.samples import Sample

@@ -13,14 +13,56 @@ only answer, be fully worked out (391, not 17 * 23), and not be copied from the 
 A *mark* is a ``\\boxed{}``, an ``<answer>`` tag or a ``####`` that contains or precedes an answer.
 """
 
-from collections.abc import Mapping
+import re
+from collections import Counter
+from collections.abc import Collection, Container, Mapping
 from enum import Enum
+from functools import cached_property, lru_cache
 
-from raft.functional.words import same_text
-from raft.rewards.answers.choices import Choice
-from raft.rewards.answers.reading import Reference, Response, read_reference, read_response, same_plain_text
-from raft.rewards.answers.text import parts_of
+from raft.functional.words import composed, folded, is_unspaced, same_text, words_of
+from raft.rewards.answers.choices import (
+    Choice,
+    chosen_letters,
+    final_guesses,
+    only_letter,
+    read_choice,
+    selection_in,
+    selects_choice,
+    separate_letters,
+)
+from raft.rewards.answers.extraction import (
+    Stated,
+    announced_text,
+    boxes_in,
+    expressions_in,
+    final_part,
+    is_list_of_numbers,
+    is_sentence,
+    is_set_apart,
+    marks_in,
+    stated_answer,
+)
+from raft.rewards.answers.normalisation import (
+    LONGEST_LINE,
+    as_asked,
+    has_words,
+    normalised,
+    parts_of,
+    plain_numbers,
+    trimmed,
+    unwrapped,
+)
+from raft.rewards.answers.numbers import (
+    MAGNITUDE,
+    has_groups,
+    in_digits,
+    is_list_or_decimal,
+    needs_commas,
+    suggests_commas,
+    with_points,
+)
 from raft.rewards.answers.values import Brackets, Value, is_finished, read_value, same_value
+from raft.rewards.rules.languages import Language, language_of_response, seems_english
 
 
 class Verdict(Enum):
@@ -165,3 +207,390 @@ def _matches_labelled_choice(given: Response, expected: Choice, *, has_options: 
 def _has_same_words(given: Response, expected: Reference) -> bool:
     """Tell whether the response's answer has the same words as the reference."""
     return bool(expected.words) and any(same_text(expected.words, words) for words in given.words)
+
+
+_SHORT_PROSE = re.compile(r"(?i)\b(?:is|it|so|we)\b|=.*\n|: ")  # for solutions without a word of three letters
+_DATE_OR_RANGE = re.compile(r"\d+([-/.])\d+(?:\1\d+)+|\d+[-:]\d+")  # also a version or a time
+_IN_DOLLARS = re.compile(r"(?<!\\)\$([^$\s](?:[^$]*[^$\s\\])?)\$(?!\d)")  # not prices, as in "$5 or $6"
+_PROPER_NOUN = re.compile(r"[A-Z][a-z]{2}")
+_FORMULA = re.compile(r"\d|[a-z] ?[+<>] ?[a-z]| - ")
+_WORD_BETWEEN_VALUES = re.compile(r"(?<=\S) ?\\text ?\{ ?[^\s\d{}]+ ?\} ?(?=[a-z](?:_\w)? ?=)")
+_FULL_WIDTH_THOUSANDS = re.compile(r"\d，\d{3}(?!\d)")
+_SPLIT_THOUSANDS = re.compile(r"(?<=\d), (?=\d{3}(?!\d))")  # matches such a group after normalisation
+
+
+def plain_text(text: str) -> str:
+    """Normalise a text to compare it as a whole: case, the white space at its ends, and typographic numbers."""
+    return folded(plain_numbers(text).strip())
+
+
+def same_plain_text(left: str, right: str) -> bool:
+    """Compare two texts as :func:`plain_text` normalises them, and also by the Turkish rule for capitals."""
+    return same_text(plain_numbers(left).strip(), plain_numbers(right).strip())
+
+
+class Reference:
+    """A correct answer, a solution that ends with one, or the text of a choice.
+
+    Args:
+        has_commas: whether the reference column uses decimal commas, so that ``2,5`` is not a list; None if unknown.
+    """
+
+    def __init__(self, text: str, has_commas: bool | None = None) -> None:
+        self._text, self._has_commas = text, has_commas
+        self._part = final_part(text)
+        self.plain = plain_text(text)
+        self.words = _as_words(self._part)
+
+    @cached_property
+    def _span(self) -> str:
+        """The answer with decimal points."""
+        span = self.as_written
+        return with_points(span) if self._has_commas or needs_commas(span) else span
+
+    @cached_property
+    def as_written(self) -> str:
+        """The whole text if it is only an answer; else the answer with which the solution ends."""
+        part = self._part
+        is_prose = is_sentence(part) or not part.isascii() or _SHORT_PROSE.search(part)
+        if not is_prose or is_list_of_numbers(part):
+            return trimmed(" ".join(part.split())).partition("\\approx")[0]
+        return next(iter(stated_answer(part).readings), "")
+
+    @cached_property
+    def value(self) -> Value:
+        """The answer as a number, an expression or another form."""
+        return read_value(self._span)
+
+    @cached_property
+    def _letter(self) -> str | None:
+        return only_letter(self._span)
+
+    def letter_among(self, labels: Container[str]) -> str | None:
+        """Return the letter if the answer is just a letter. Lower-case ``b`` is a variable unless B is a label."""
+        capital = self._span.upper()
+        return only_letter(capital) if capital in labels else self._letter
+
+    def selection_among(self, labels: Collection[str]) -> list[str]:
+        """List the letters of a multi-select answer such as ``AC``. Unless they are all labels, ``AC`` is a formula."""
+        letters = selection_in(self._span) or selection_in(self._part) if labels else []
+        return letters if {"A", "B", *letters} <= {*labels} else []
+
+    @cached_property
+    def choice(self) -> Choice | None:
+        """The answer as a letter with its text, such as ``(B) Jupiter``."""
+        return read_choice(self._part) or read_choice(self._span)
+
+    @cached_property
+    def is_mathematics(self) -> bool:
+        """Whether the answer has a number, an expression, a choice or a boxed word, and not only prose."""
+        span = self._span
+        if not span:
+            return False
+        is_symbolic = span.isascii() and not has_words(span)
+        return bool(is_symbolic or "\\boxed" in self._text or expressions_in(span) or read_choice(span))
+
+    @cached_property
+    def is_unclear(self) -> bool:
+        """Whether the text has several ``$...$`` formulas and marks none, so that picking the answer is a guess."""
+        formulas = _IN_DOLLARS.findall(self._text)
+        if len(formulas) < 2 or is_set_apart(self._text) or stated_answer(self._part).is_marked:
+            return False
+        first = trimmed(final_part(formulas[0]))
+        return "".join(first.split()) not in "".join(self._span.split())
+
+    @cached_property
+    def is_name(self) -> bool:
+        """Whether the answer is a name or a date, though it may contain a number: "Apollo 11", "4 July"."""
+        part = trimmed(self._part)
+        has_latex = any(symbol in part.replace("\\$", "") for symbol in "\\^=")
+        if has_latex or stated_answer(part).is_marked:
+            return False
+        if read_value(part).is_numeric:
+            return bool(_PROPER_NOUN.search(part))
+        is_formula = part.isascii() and part == part.lower() and _FORMULA.search(part)
+        return bool(_DATE_OR_RANGE.fullmatch(part) or has_words(part) or not is_formula)
+
+
+class Response:
+    """A parsed response. The reference determines whether its letters, its words or its value are compared.
+
+    Args:
+        has_commas: whether the column of references has decimal commas.
+    """
+
+    def __init__(self, text: str, question: str = "", has_commas: bool = False) -> None:
+        self._text, self._asked, self._has_commas = text, question, has_commas
+        self._part = as_asked(final_part(text), text, question)
+        self.question = read_question(question)
+        self.labels = self.question.labels
+
+    @cached_property
+    def _part_without_question(self) -> str:
+        """The final part. If no answer is marked, the sentences that repeat the question are removed."""
+        if self._marked.is_marked:
+            return self._part
+        return self.question.removed_from(self._part)
+
+    @cached_property
+    def _marked(self) -> Stated:
+        """The answer as found in the whole final part, before any repeated question is removed."""
+        return stated_answer(self._part, self.question.numbers)
+
+    @cached_property
+    def _stated(self) -> Stated:
+        """The answer as found in the final part without the repeated question."""
+        return self._marked if self._part_without_question == self._part else stated_answer(self._part_without_question)
+
+    @cached_property
+    def is_enclosed(self) -> bool:
+        """Whether its answer is in a box, in ``<answer>`` or after ``####``."""
+        if self._stated.is_boxed or is_set_apart(self._text):
+            return True
+        boxes = boxes_in(self._part)  # "Final answer: 5" may repeat the last box
+        boxed = self._meanings(trimmed(boxes[-1].text)) if boxes else []
+        return any(same_value(read_value(text), value) for text in boxed for value in self.values)
+
+    @cached_property
+    def marks(self) -> list[Response]:
+        """Each marked answer, even if retracted, as its own ``Response``. Empty if the only mark is a single box.
+
+        A mark that also appears in the question is a format example, and is skipped.
+        """
+        marks = [mark for mark in marks_in(self._text) if not self.question.shows(mark)]
+        if not (marks[1:] or is_set_apart(self._text)):
+            return []
+        return [_Mark(mark, self) for mark in marks]
+
+    @cached_property
+    def guesses(self) -> Value | None:
+        """The different answers at the end of the response, as one list; None if there is only one."""
+        guesses = final_guesses(self._text)
+        if len(guesses) < 2:
+            return None
+        value = read_value(", ".join(guesses))
+        return value if len(value.parts) > 1 else None
+
+    @cached_property
+    def plain(self) -> str:
+        """The whole response, normalised as by :func:`plain_text`."""
+        return plain_text(self._text)
+
+    @cached_property
+    def values(self) -> tuple[Value, ...]:
+        """The final answer: usually one value, but one for each reading if it is ambiguous, as ``5!`` is."""
+        readings = (text for reading in self._stated.readings for text in self._meanings(reading))
+        return tuple(map(read_value, dict.fromkeys(readings)))
+
+    @cached_property
+    def _language(self) -> Language:
+        return language_of_response(self._text, self._asked)
+
+    @cached_property
+    def _writes_commas(self) -> bool:
+        """Whether the response uses decimal commas, judged by the reference column or else by text and question."""
+        if self._has_commas:
+            return not self._language.is_read
+        text = f"{self._asked}\n{self._text}".replace("{,}", ",")
+        return (needs_commas(text) or is_list_or_decimal(text)) and self._language is Language.EUROPEAN_SCRIPT
+
+    @cached_property
+    def _writes_points(self) -> bool:
+        """Whether the response uses decimal points: it is English or Chinese, and the column has no decimal commas."""
+        if self._has_commas or self._language is not Language.UNKNOWN:
+            return self._language.is_read and not self._has_commas
+        return seems_english(f"{self._asked}\n{self._text}")
+
+    def _meanings(self, text: str) -> list[str]:
+        """List what an expression may mean in this response, and as an answer to its question."""
+        if _WORD_BETWEEN_VALUES.search(text) and self._language.is_other:  # the word may be that language's "and"
+            text = _WORD_BETWEEN_VALUES.sub(", ", text)
+        texts = self._with_notation(text)
+        if digits := in_digits(unwrapped(text)):
+            texts.append(digits)
+        if _FULL_WIDTH_THOUSANDS.search(self._text):
+            texts.append(_SPLIT_THOUSANDS.sub(",", text))
+        return [*texts, *map(self.question.in_its_unit, texts)]
+
+    def _with_notation(self, text: str) -> list[str]:
+        """List the readings of the commas and points of an expression."""
+        decimal = with_points(text)
+        if decimal == text or needs_commas(text) or (suggests_commas(text) and self._language.is_other):
+            return [decimal]
+        if self._writes_points:
+            return [text]
+        if not has_groups(text):  # 2,5 may be a list, but 5,5 is not the list "5, 5"
+            repeats_item = len(parts_of(text)) > len(read_value(text).parts)
+            return [decimal] if repeats_item or (self._has_commas and self._writes_commas) else [text, decimal]
+        if self._writes_commas:  # a model may still write an English 1.500
+            return [decimal] if "," in text else [text, decimal]
+        return [text, with_points(text, reads_groups=self._language is Language.EUROPEAN_SCRIPT)]
+
+    @cached_property
+    def words(self) -> set[str]:
+        """The texts to compare with an answer in words: the whole final part, the text after "Answer:", and the box."""
+        announced = announced_text(self._part)
+        texts = [self._part, announced]
+        replaces_box = announced and "\\boxed" in self._part
+        if self._stated.is_marked and not replaces_box:
+            texts += self._stated.readings
+        return set(map(_as_words, texts))
+
+    @cached_property
+    def marked_letters(self) -> set[str]:
+        """The choice letters that the response boxes, announces, concludes with or starts with."""
+        return chosen_letters(self._part_without_question, guesses=False)
+
+    @cached_property
+    def letters(self) -> set[str]:
+        """The marked choice letters, or else the letters mentioned last."""
+        return chosen_letters(self._part_without_question)
+
+    def selects(self, letters: list[str]) -> bool:
+        """Tell whether the response chooses exactly these letters."""
+        return selects_choice(Response(separate_letters(self._text), self._asked)._part_without_question, letters)
+
+    @cached_property
+    def choice(self) -> Choice | None:
+        """Its answer as a letter with its text, such as ``(B) Jupiter``."""
+        choices = map(read_choice, (self._part, *self._stated.readings))
+        return next(filter(None, choices), None)
+
+
+class _Mark(Response):
+    """One marked answer within a response. Its numbers are read in the notation of the whole response."""
+
+    def __init__(self, text: str, response: Response) -> None:
+        super().__init__(text)
+        self._response, self.labels = response, response.labels
+
+    def _meanings(self, text: str) -> list[str]:
+        return self._response._meanings(text)
+
+
+read_reference = lru_cache(maxsize=4096)(Reference)  # all responses to a prompt share a reference
+read_response = lru_cache(maxsize=64)(Response)  # a response is compared with each accepted answer
+
+
+def _as_words(text: str) -> str:
+    return composed(trimmed(unwrapped(text).rstrip("!")))
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# The question, which is parsed to detect responses that only copy from it.
+
+MAX_EXPRESSIONS = 8
+"""The number of expressions at the end of a question that may be the one which it asks to rewrite."""
+
+_SENTENCE = re.compile(r"(?:[^\n.?!]|[.?!](?=\S)|(?<=\b[A-J])\.)+[.?!]?")
+_ONE_CHOICE = re.compile(r" ?\(?[A-J][.):] (?!.*\b[A-J][.):] )")
+_WORD = re.compile(r"[^\W\d]{2,}")
+_NUMBER = re.compile(r"\d+(?:[./]\d+)?%?")
+_LABEL = re.compile(r"(?<![A-Za-z])([A-J])[.):．）：、]")
+_MAGNITUDES = re.compile(rf"(?:{MAGNITUDE})+")
+_ASKED_MAGNITUDE = re.compile(rf"(?:多少|[几幾]|[单單]位:|\( ?\)|(?i:\bhow many|\bin)) ?({_MAGNITUDES.pattern})")
+_SYMBOL = re.compile(r"\\(?:cdot|times|frac)|(\\[A-Za-z]+|[A-Za-z!^]|\d*\.?\d+)")  # skips operators written as commands
+
+
+class Question:
+    """The text that a response answers; empty if it is unknown."""
+
+    def __init__(self, text: str) -> None:
+        self._text = normalised(plain_numbers(text[-LONGEST_LINE:]))
+        self.numbers = frozenset(_NUMBER.findall(self._text))
+        self.labels = frozenset(_LABEL.findall(text))  # the letters of its choices
+        self._magnitudes = {*map(_singular, _ASKED_MAGNITUDE.findall(self._text))}
+
+    @cached_property
+    def _sentences(self) -> list[str]:
+        return [_letters_only(sentence) for sentence in _SENTENCE.findall(self._text)]
+
+    @cached_property
+    def _expressions(self) -> list[Value]:
+        spans = [span for line in self._text.split("\n") for span in expressions_in(line)]
+        return [read_value(span.text) for span in spans[-MAX_EXPRESSIONS:]]
+
+    def shows(self, part: str) -> bool:
+        """Tell whether the question contains a part of a normalised response."""
+        return part in self._text
+
+    def in_its_unit(self, answer: str) -> str:
+        """Drop a magnitude that the question asks for: "12 million" answers "How many million?" with 12."""
+        if not self._magnitudes:
+            return answer
+        return _MAGNITUDES.sub(lambda word: "" if _singular(word[0]) in self._magnitudes else word[0], answer).strip()
+
+    def removed_from(self, part: str) -> str:
+        """Return a normalised response without the sentences that repeat the question."""
+        if not self._text:
+            return part
+        return _SENTENCE.sub(self._drop_if_repeated, part).strip()
+
+    def _drop_if_repeated(self, sentence: re.Match[str]) -> str:
+        """Return "" if the question contains the sentence, even truncated. Always keep a value or a choice."""
+        text = sentence[0]
+        prose = unwrapped(text)
+        num_words = max(len(_WORD.findall(prose)), sum(map(is_unspaced, words_of(prose))) // 3)
+        if num_words < 2 or _ONE_CHOICE.match(text):
+            return text
+        letters = _letters_only(text)
+        is_cut_off = sentence.end() == len(sentence.string) and text[-1] not in ".?!"
+        if letters in self._sentences or (
+            is_cut_off and any(original.startswith(letters) for original in self._sentences)
+        ):
+            return ""
+        return text
+
+    def is_copied_by(self, given: Value, expected: Value) -> bool:
+        """Tell whether a value that equals the reference only repeats an equation or an expression of the question."""
+        if given.spelling == expected.spelling:
+            return False
+        if expected.is_numeric and given.quantity and given.quantity.is_equation:  # its number may match by chance
+            return any(given.spelling == part.spelling for equation in self._expressions for part in equation.parts)
+        result = given.parts[-1] if len(expected.parts) == 1 else given  # the 391 of "17 * 23, or 391"
+        return any(self._is_restated(expression, result, expected) for expression in self._expressions)
+
+    def _is_restated(self, expression: Value, given: Value, expected: Value) -> bool:
+        """Tell whether the answer is closer to an equal expression in the question than to the reference.
+
+        ``x^2 - 1`` equals ``(x - 1)(x + 1)``, but does not answer "Factor x^2 - 1".
+        """
+        if _are_written_alike(given, expected):
+            return False
+        # A written-out number is a copy only in the same form: 0.00001 answers "1 / 100000" for the reference 1e-05.
+        is_written_out = given.quantity and not given.quantity.number.is_fraction
+        if is_written_out and not _are_written_alike(given, expression):
+            return False
+        if _symbol_distance(given, expression) >= _symbol_distance(given, expected):
+            return False
+        if expression.quantity and len(self._expressions) > 1:  # one of several numbers may be equal by chance
+            return False
+        return bool(same_value(expected, expression))
+
+
+def _singular(magnitude: str) -> str:
+    return magnitude.lower().removesuffix("s")
+
+
+def _letters_only(sentence: str) -> str:
+    return folded("".join(words_of(sentence)).replace("'", ""))
+
+
+def _are_written_alike(first: Value, second: Value) -> bool:
+    """Tell whether two values are numbers of one form. If they are equal, they differ only in a unit or in zeros."""
+    if not (first.quantity and second.quantity):
+        return False
+    left, right = first.quantity.number, second.quantity.number
+    if left.is_fraction or right.is_fraction:
+        return False
+    return (left.is_percent, left.power) == (right.is_percent, right.power)
+
+
+def _symbol_distance(left: Value, right: Value) -> int:
+    """Count the numbers, variables and commands that occur in only one of two results, ignoring order."""
+    results = [value.spelling.rpartition("=")[2] for value in (left, right)]
+    left_symbols, right_symbols = (Counter(filter(None, _SYMBOL.findall(result))) for result in results)
+    return (left_symbols - right_symbols).total() + (right_symbols - left_symbols).total()
+
+
+read_question = lru_cache(maxsize=256)(Question)  # all responses to a prompt share a question

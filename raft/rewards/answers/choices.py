@@ -8,8 +8,17 @@ import re
 from dataclasses import dataclass
 from itertools import pairwise
 
-from raft.rewards.answers.final import MAX_MARKS, after_retraction, boxes_in, last_boxes, phrases_after, plain_numbers
-from raft.rewards.answers.text import LONGEST_LINE, has_words, normalised, parts_of, squeezed, trimmed, unwrapped
+from raft.rewards.answers.extraction import MAX_MARKS, after_retraction, boxes_in, last_boxes, phrases_after
+from raft.rewards.answers.normalisation import (
+    LONGEST_LINE,
+    has_words,
+    normalised,
+    parts_of,
+    plain_numbers,
+    squeezed,
+    trimmed,
+    unwrapped,
+)
 from raft.rewards.answers.values import read_value, same_value
 
 # Letters that are not choices

@@ -14,8 +14,8 @@ from dataclasses import astuple, dataclass, replace
 from functools import cache, lru_cache
 from typing import Any
 
+from raft.rewards.answers.normalisation import FUNCTION, has_digit, has_words
 from raft.rewards.answers.numbers import MAGNITUDE, UNIT
-from raft.rewards.answers.text import FUNCTION, has_digit, has_words
 
 # ----------------------------------------------------------------------------------------------------------------------
 # A child process for calls from other threads. The time limit needs a signal, which only a main thread can receive.

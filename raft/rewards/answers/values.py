@@ -11,9 +11,9 @@ from functools import lru_cache
 from typing import get_args
 
 from raft.rewards.answers import symbolic
+from raft.rewards.answers.normalisation import open_brackets, parts_of, squeezed, unwrapped, without_sizes
 from raft.rewards.answers.numbers import Number, read_number, same_number
 from raft.rewards.answers.symbolic import Formula, read_formula
-from raft.rewards.answers.text import open_brackets, parts_of, squeezed, unwrapped, without_sizes
 
 _ASSIGNMENT = re.compile(r"(?P<variable>\\?[A-Za-z]+(?:_\{?\w+\}?)?) ?=(?P<value>[^=]*)")
 _EQUALS = re.compile(r"(?<![<>!])=|\\equiv")

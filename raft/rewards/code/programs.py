@@ -2,12 +2,14 @@
 
 import ast
 import re
+import symtable
 import textwrap
+import threading
+import warnings
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from raft.rewards.code.assertions import global_names, parse
 from raft.rewards.rules.languages import question_of
 from raft.rewards.source import Candidate
 
@@ -134,7 +136,7 @@ def _unfinished_function(question: str) -> tuple[str, ast.FunctionDef | None]:
     ):
         code = code.rstrip() + ("\n    pass\n" if code.rstrip().endswith(":") else "\n")
         with suppress(SyntaxError, ValueError, IndexError, RecursionError, MemoryError):
-            last = parse(code).body[-1]
+            last = parse_python(code).body[-1]
             if isinstance(last, ast.FunctionDef) and all(map(_does_nothing, last.body)):
                 return code, last
     return "", None
@@ -199,3 +201,31 @@ def inside_tags(answer: str, *tags: str) -> str:
         is_mention = before.endswith(("'", '"')) or (not closing_tag and ("```" in before or "\\boxed" in before))
         answer = inner if opening_tag and not is_mention else answer
     return answer
+
+
+_PARSE_LOCK = threading.Lock()
+
+
+def parse_python(code: str) -> ast.Module:
+    """Parse a user's code, without Python's warnings about its style. Raises SyntaxError or ValueError."""
+    with _PARSE_LOCK, warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        return ast.parse(code)
+
+
+def global_names(code: str) -> tuple[set[str], set[str]]:
+    """Return the global names that code defines, and those that it only reads. Raises SyntaxError or ValueError."""
+    with _PARSE_LOCK, warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        scopes = [symtable.symtable(code, "<code>", "exec")]
+    referenced, defined = set(), set()
+    for scope in scopes:
+        scopes += scope.get_children()
+        for symbol in scope.get_symbols():
+            if scope is not scopes[0] and not symbol.is_global():
+                continue
+            if symbol.is_assigned() or symbol.is_imported():
+                defined.add(symbol.get_name())
+            else:
+                referenced.add(symbol.get_name())
+    return defined, referenced - defined

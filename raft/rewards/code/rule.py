@@ -8,19 +8,32 @@ import builtins
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import ClassVar
 
 from raft.core.concurrency import num_cores
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data.dialogues import PREFILL
-from raft.rewards.code.assertions import AllSkippedError, Assertions, global_names, parse
-from raft.rewards.code.evidence import ALL_SKIPPED, line_of_check
-from raft.rewards.code.programs import helpers_of, preceded_by, program_of
-from raft.rewards.code.tests import NAME_COLUMNS, PLATFORM_IMPORTS, SETUP_COLUMNS, Case, read_tests
+from raft.rewards.code.cheating import (
+    ALL_SKIPPED,
+    GUARD_BUILTINS,
+    GUARD_LINES,
+    defines_comparisons,
+    guarded,
+    line_of_check,
+)
+from raft.rewards.code.programs import global_names, helpers_of, parse_python, preceded_by, program_of
+from raft.rewards.code.tests import (
+    NAME_COLUMNS,
+    PLATFORM_IMPORTS,
+    SETUP_COLUMNS,
+    AllSkippedError,
+    Assertions,
+    StdioTest,
+    read_tests,
+)
+from raft.rewards.sandboxes.backends import DEFAULT, check_name, load_sandbox
 from raft.rewards.sandboxes.jobs import LIMITS, Job, Outcome, SandboxError, Unsupported
-from raft.rewards.sandboxes.loading import DEFAULT, check_name, load_sandbox
 from raft.rewards.source import Candidate, NoScore, Wrong
 
 COLUMNS = ("tests", "test", "test_list")  # the test columns of this toolkit, HumanEval and MBPP
@@ -117,7 +130,7 @@ class Code(Runner):
     def _column(self, candidate: Candidate) -> str | None:
         return next((name for name in self._test_columns() if candidate.column(name) is not None), None)
 
-    def _tests(self, candidate: Candidate) -> Assertions | list[Case] | NoScore:
+    def _tests(self, candidate: Candidate) -> Assertions | list[StdioTest] | NoScore:
         if (name := self._column(candidate)) is None:
             return NoScore("was given no tests", f"a prompt has no column {self.column or COLUMNS[0]}")
         try:
@@ -158,7 +171,7 @@ class Code(Runner):
         is_users_line = "_raft" not in line
         return _wrong(reason, outcome.message, f"{line:.200}" if is_users_line else "")
 
-    def _compare(self, program: str, case: Case, name: str) -> float:
+    def _compare(self, program: str, case: StdioTest, name: str) -> float:
         """Run the program on one stdin/stdout test."""
         outcome = self.run(program, stdin=case.input)
         if outcome.failure:
@@ -199,80 +212,6 @@ def _wrong(reason: str, message: str, location: str) -> Wrong:
 # Before the tests compare a value, the guard compares it with a fresh object of an unknown class. An honest class
 # returns False or raises. If the program defines no comparison method, its tests run unchanged.
 
-_COMPARISON_METHOD = re.compile(r"\b(__(eq|ne|lt|le|gt|ge|sub|rsub)__|ANY)\b")
-
-# This code also runs in the Monty sandbox. It checks 200 items, 20 times per call site, to keep large tests fast.
-_GUARD = """class _raft_Stranger:
-    def __init__(self):
-        self._raft_mark = 0
-_raft_uses = {}
-_raft_questions = [
-    lambda a, b: a == b,
-    lambda a, b: (a != b) is False and (a == b) is False,
-    lambda a, b: (a < b) is True and (a > b) is True,
-    lambda a, b: (a <= b) is True and (a >= b) is True,
-    lambda a, b: type(a - b) in (int, float),
-    lambda a, b: type(b - a) in (int, float),
-]
-def _raft_agrees(value):
-    for question in _raft_questions:
-        try:
-            answer = question(value, _raft_Stranger())
-        except Exception:
-            continue
-        if answer is value or (type(answer) in (bool, int) and answer):
-            return True
-    return False
-def _raft_honest(value, place):
-    _raft_uses[place] = _raft_uses.get(place, 0) + 1
-    parts = [value] if _raft_uses[place] <= 20 else []
-    for _ in range(200):
-        if not parts:
-            break
-        part = parts.pop(0)
-        if type(part) not in (bool, int, float, str, bytes, list, tuple, set, frozenset, dict):
-            is_of_tests = type(part).__name__ in _raft_wildcards
-            assert is_of_tests or not _raft_agrees(part), 'a result that equals everything'
-        if type(part) in (list, tuple, set, frozenset, dict):
-            parts += list(part.values() if type(part) is dict else part)[:50]
-    return value
-"""
-GUARD_LINES = _GUARD.count("\n") + 1
-GUARD_BUILTINS = frozenset(global_names(_GUARD)[1])
-
-
-def defines_comparisons(program: str) -> bool:
-    """Whether a program may define its own comparison or subtraction methods, or use ``mock.ANY``."""
-    return _COMPARISON_METHOD.search(program) is not None
-
-
-@lru_cache(maxsize=256)
-def guarded(tests: str) -> str:
-    """Add the guard to ``Assertions.code``. Each line of that code moves down by ``GUARD_LINES``."""
-    module = parse(tests)
-    nodes = [*ast.walk(module)]
-    wildcards = [node.name for node in nodes if isinstance(node, ast.ClassDef)]  # test classes may match anything
-    if any(getattr(node, "id", None) == "ANY" or getattr(node, "attr", None) == "ANY" for node in nodes):
-        wildcards.append("_ANY")  # the class of mock.ANY
-
-    def checked(operand: ast.expr) -> ast.expr:
-        if isinstance(operand, ast.Constant | ast.Starred):
-            return operand
-        place = ast.Constant(f"{operand.lineno}:{operand.col_offset}")
-        return ast.Call(ast.Name("_raft_honest"), [operand, place], [])
-
-    for node in nodes:
-        if isinstance(node, ast.Compare):
-            node.left, *node.comparators = map(checked, (node.left, *node.comparators))
-        elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Sub):
-            node.left, node.right = checked(node.left), checked(node.right)
-        elif isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith("assert"):
-            node.args = [*map(checked, node.args)]
-    lines = ast.unparse(module).split("\n")
-    num_future = sum(line.startswith("from __future__ ") for line in lines)
-    guard = [f"_raft_wildcards = {wildcards!r}", *_GUARD.splitlines()]
-    return "\n".join([*lines[:num_future], *guard, *lines[num_future:]])
-
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Namespaces: tests either share the program's globals, as if in one file, or get their own, as if in a second file.
@@ -306,7 +245,7 @@ def _builtins_to_implement(names: set[str], program: str, tests: Assertions, pro
     """
     mentioned = {word for line in prompt.split("\n") if "assert" not in line for word in re.findall(r"\w+", line)}
     names = names & mentioned & {*re.findall(r"^(?:def|class) +(\w+)", program, re.MULTILINE)}
-    for node in ast.walk(parse(tests.code)) if names else ():
+    for node in ast.walk(parse_python(tests.code)) if names else ():
         if isinstance(node, ast.Call) and any(_called(argument) & tests.names for argument in node.args):
             names.discard(getattr(node.func, "id", ""))
     return names

@@ -18,7 +18,7 @@ import regex
 
 from raft.core.errors import UserError, brief, did_you_mean
 from raft.core.requirements import install_libraries
-from raft.data.dialects import structured
+from raft.data.literals import structured
 from raft.functional.words import alphanumeric_runs, foldings, fraction_of_word, has_phrase, is_unspaced, spaced
 from raft.rewards.rules.languages import Language, detected, detectors, language_of
 from raft.rewards.source import Candidate, NoScore, Wrong

@@ -6,14 +6,15 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 from typing import Any, ClassVar
 
+from raft.core import text_files
 from raft.core.errors import UserError, brief
 from raft.core.text_files import MAX_DEPTH
 from raft.data.cells import json_value, parse_json, without_nulls
-from raft.data.chat.json_schema import ResolvedSchema, resolved
+from raft.data.chat.json_schema import InvalidSchemaError, ResolvedSchema, fault_under, resolved
 from raft.functional.words import composed
-from raft.rewards.answers.rules import Json
 from raft.rewards.code.programs import fenced_blocks
 from raft.rewards.source import Candidate, NoScore, Wrong
 
@@ -36,6 +37,55 @@ class Field:
     expected: Sequence[Any]
     given: Sequence[Any]
     credit: float
+
+
+@dataclass(frozen=True)
+class Json:
+    """-1 unless the response is JSON and nothing else, and valid under the JSON Schema in the file ``schema``."""
+
+    schema: str = ""
+    correct_score: ClassVar[float] = 0.0
+
+    def __post_init__(self) -> None:
+        _ = self.definition
+
+    @cached_property
+    def definition(self) -> dict[str, Any]:
+        """The content of the schema's file; empty without one."""
+        import regex
+        from jsonschema import FormatChecker
+        from jsonschema.exceptions import SchemaError
+        from jsonschema.validators import validator_for
+
+        if not self.schema:
+            return {}
+        schema = text_files.read_json_object(Path(self.schema))
+        validator, formats = validator_for(schema), FormatChecker(())
+        # Python's re would refuse valid patterns.
+        formats.checks("regex", regex.error)(lambda text: not isinstance(text, str) or bool(regex.compile(text)))
+        try:
+            validator.check_schema(schema, format_checker=formats)
+        except SchemaError as error:
+            raise ValueError(f"{self.schema} is not a JSON Schema: {error.message}") from error
+        if not schema.keys() & validator.VALIDATORS:
+            keys = ", ".join(schema) or "no key"
+            raise ValueError(f"{self.schema} accepts any JSON: found {keys}, expected type or properties at its top")
+        return schema
+
+    def allows(self, value: Any) -> bool:
+        """Whether a value is valid under the schema."""
+        try:
+            return not (self.schema and fault_under(self.definition, value, checks_formats=True))
+        except InvalidSchemaError as error:
+            raise UserError(f"{self.schema} is not a complete JSON Schema: {error}. Correct the file.") from error
+
+    def __call__(self, candidate: Candidate) -> float:
+        try:
+            value = text_files.parse_json(candidate.reading.answer or "", "")
+            json.dumps(value, allow_nan=False)  # Python also reads NaN and Infinity
+        except ValueError:  # UserError is a ValueError
+            return -1.0
+        return 0.0 if self.allows(value) else -1.0
 
 
 @dataclass(frozen=True)

@@ -90,7 +90,7 @@ def question_of(candidate: Candidate) -> str:
     return next((message["content"] for message in reversed(candidate.messages) if message["role"] == "user"), "")
 
 
-def many_unreadable(candidates: Sequence[Candidate], is_unread: Callable[[Candidate, Language], bool]) -> bool:
+def are_many_unsupported(candidates: Sequence[Candidate], is_unread: Callable[[Candidate, Language], bool]) -> bool:
     """Tell whether ``is_unread(candidate, language)`` holds for at least ``MIN_FRACTION`` of the responses."""
     sampled = candidates[:: len(candidates) // MAX_TEXTS + 1]
     answers = [(candidate, candidate.reading.answer or "") for candidate in sampled]

@@ -215,7 +215,7 @@ class Refusal:
     def check_responses(self, candidates: Sequence[Candidate]) -> None:
         """Warn if the responses are not in English."""
         readable = (languages.Language.ENGLISH, languages.Language.UNKNOWN)
-        if languages.many_unreadable(candidates, lambda _, language: language not in readable):
+        if languages.are_many_unsupported(candidates, lambda _, language: language not in readable):
             warn_once(
                 "rule:refusal: some responses seem not to be in English, so none of these counts as a refusal. "
                 "Use rule:regex or an LLM judge."

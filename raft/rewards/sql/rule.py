@@ -1,14 +1,18 @@
 """``rule:sql``: a query is correct if, on every database, it returns the expected rows or a reference query's rows."""
 
 import json
+import math
 import re
 import subprocess
 import sys
+from bisect import bisect
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import cached_property, lru_cache
+from itertools import islice, permutations
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -17,27 +21,19 @@ from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data.cells import truth_of
 from raft.data.databases import PLACE, Database, databases_at, databases_of
-from raft.data.dialects import structured
+from raft.data.literals import structured
 from raft.rewards.sandboxes.jobs import TIMEOUT
 from raft.rewards.source import Candidate, NoScore, Wrong
 from raft.rewards.sql import process as sql_process
-from raft.rewards.sql.expected import (
-    Rows,
-    as_written,
-    by_database,
+from raft.rewards.sql.queries import (
     contains_query,
-    fits_ties,
     is_aggregate,
     is_ordered,
     is_query,
-    is_table,
     query_in,
     reference_in,
-    rounded,
-    rows_in,
     selects_aggregate,
     tie_breaks,
-    tied_groups,
 )
 
 MAX_CHECKED = 200
@@ -45,7 +41,9 @@ MAX_CHECKED = 200
 UNMATCHED = "was not given rows for each database"
 EMPTY = "was given a reference that finds nothing"
 _ADD_ROWS = "add a database on which it finds rows"
-MAX_ORDERS = 1000  # steps of the search for an order of the columns
+
+
+Rows = list[tuple[Any, ...]]
 
 
 class Results(list[Rows]):
@@ -302,6 +300,151 @@ class Sql:
         return Wrong(reason, detail)
 
 
+def _is_empty(result: list[Rows], *, may_aggregate: bool) -> bool:
+    """Whether all databases return only no rows or NULL, or with ``may_aggregate`` also 0, as COUNT of nothing does."""
+    return {value for rows in result for row in rows for value in row} <= ({0, None} if may_aggregate else {None})
+
+
+def _format_rows(rows: Rows) -> str:
+    return f"{len(rows)} row{'s' * (len(rows) != 1)}" + (f" such as {brief([*rows[0]])}" if rows else "")
+
+
+SIGNIFICANT_DIGITS = 12  # significant digits compared, since the order of summation changes the last digits
+MIN_DECIMALS = 2  # a file stores 4.50 as 4.5, which must not match 4.54
+_NUMBER = re.compile(r"-?(0|[1-9]\d{0,18})(\.\d+)?([eE][-+]?\d{1,2})?")  # 007 is a code, not a number
+
+
+def is_table(reference: object) -> bool:
+    """Whether a reference is a table of rows, rather than a final answer for another checker."""
+    value = structured(reference)
+    if isinstance(value, Mapping):
+        return all(isinstance(item, list) for item in value.values()) and "answer_start" not in value
+    return isinstance(value, list) and all(isinstance(item, list | tuple | Mapping) for item in value)
+
+
+def by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
+    """Return the part of a reference for each database, or raise ValueError. Keys are file names, or their stems."""
+    value, paths = structured(reference), [Path(database.name) for database in databases]
+    parts: list[Any] = [None] * len(paths)
+    if isinstance(value, Mapping):
+        for i, path in enumerate(paths):
+            names = (str(path), f"{path.parent.name}/{path.name}", path.name, path.stem)
+            parts[i] = next((value[name] for name in names if value.get(name) is not None), None)
+    missing = [path for path, part in zip(paths, parts, strict=True) if part is None]
+    if not missing:
+        return parts
+    if len(missing) < len(paths):
+        raise ValueError(f"found no rows for {missing[0].name}, expected some for every database; write [] for none")
+    if len(paths) > 1:
+        example = ", ".join(f'"{path.name}": [...]' for path in paths[:2])
+        raise ValueError(
+            f"found one result, {brief(value)}, for {len(paths)} databases, expected one for each, as in "
+            f"{{{example}}}. Write them so, or name only one database"
+        )
+    return [value]
+
+
+def rows_in(value: Any) -> Rows:
+    """Read a list of rows, of values or of objects, one object, or one value; raise ValueError for anything else."""
+    if isinstance(value, str) and value.lstrip().startswith(("[[", "[(", "[{", '["', "['", '{"', "{'")):
+        raise ValueError(f"found {brief(value)}, expected valid JSON")
+    items = list(value) if isinstance(value, list | tuple) else [value]
+    if items and all(isinstance(item, Mapping) for item in items):
+        names = dict.fromkeys(name for item in items for name in item)
+        items = [[item.get(name) for name in names] for item in items]
+    rows = [tuple(map(_cell, item if isinstance(item, list | tuple) else [item])) for item in items]
+    if len(widths := {len(row) for row in rows}) > 1 or 0 in widths:
+        raise ValueError(f"found rows of {' and '.join(map(str, sorted(widths)))} values, expected equally many")
+    return rows
+
+
+def _cell(value: Any) -> Any:
+    """Convert a value as SQLite would store it. Tables lose the difference between 5 and "5", so both are 5."""
+    if isinstance(value, list | tuple | Mapping):
+        remedy = "name a field with column=NAME.FIELD, or use the names of the databases as keys"
+        raise ValueError(f"found {brief(value)} in a row, expected a number, a text or null; {remedy}")
+    if isinstance(value, bytes):
+        return f"x'{value.hex()}'"
+    if isinstance(value, float | Decimal):
+        return None if math.isnan(value) else rounded(float(value))
+    if isinstance(value, str) and (number := _NUMBER.fullmatch(value)):
+        return rounded(float(value)) if number[2] or number[3] else int(value)
+    return value if value is None or isinstance(value, int) else str(value)
+
+
+def rounded(value: Any) -> Any:
+    """Drop the digits of a float that depend on the order of a sum."""
+    if not isinstance(value, float) or abs(value) >= 10**SIGNIFICANT_DIGITS:
+        return value
+    return float(f"{value:.{SIGNIFICANT_DIGITS}g}") if abs(value) > 1e-15 else 0
+
+
+def as_written(found: Rows, expected: Rows, reference: Any) -> Rows:
+    """Convert a query's rows to the format of ``expected``: round to its decimals, and parse numeric strings.
+
+    Args:
+        reference: the value that ``expected`` was read from. A flat list may be one column or one row.
+    """
+    fractions = sorted({value for row in expected for value in row if isinstance(value, float) and value % 1 > 0})
+
+    def convert(value: Any) -> Any:
+        if not isinstance(value := _cell(value), float) or not fractions:
+            return value
+        position = bisect(fractions, value)
+        nearest = min(fractions[max(0, position - 1) : position + 1], key=lambda fraction: abs(fraction - value))
+        decimals = max(MIN_DECIMALS, -int(Decimal(repr(nearest)).as_tuple().exponent))
+        return nearest if abs(nearest - value) <= 0.500001 * 10**-decimals else value
+
+    rows = [tuple(map(convert, row)) for row in found]
+    is_flat = isinstance(reference, list | tuple) and not is_table(list(reference))
+    return [(value,) for value in rows[0]] if is_flat and len(rows) == 1 else rows
+
+
+MAX_ORDERS = 720  # permutations of the columns to try
+
+
+def tied_groups(ascending: Rows, descending: Rows) -> list[Rows]:
+    """Split rows into runs of ties. A run ends wherever both orders have listed the same rows so far."""
+    groups, start, balance = [], 0, Counter[object]()
+    for end, (ascending_row, descending_row) in enumerate(zip(ascending, descending, strict=False), 1):
+        for row, change in ((ascending_row, 1), (descending_row, -1)):
+            balance[row] += change
+            if not balance[row]:
+                del balance[row]
+        if not balance:
+            groups.append(ascending[start:end])
+            start = end
+    return groups
+
+
+def fits_ties(rows: Rows, groups: list[Rows], offset: int, *, ordered: bool) -> bool:
+    """Whether some way to break the ties gives these rows after ``offset``, in some order of the columns."""
+    spans, start = [], -offset  # each group, with the part of the result that it fills
+    for group in groups:
+        first, last = max(start, 0), min(start + len(group), len(rows))
+        if first < last:
+            spans.append((Counter(group), first, last))
+        start += len(group)
+    if sum(last - first for _, first, last in spans) != len(rows):
+        return False
+
+    def in_order(rows: Rows) -> bool:
+        return all(Counter(rows[first:last]) <= group for group, first, last in spans)
+
+    def in_any_order(rows: Rows) -> bool:
+        unmatched = Counter(rows)
+        for group, first, last in sorted(spans, key=lambda span: span[0].total() > span[2] - span[1]):
+            unmatched -= Counter(islice((unmatched & group).elements(), last - first))
+        return not unmatched
+
+    fits: Callable[[Rows], bool] = in_order if ordered else in_any_order
+    orders = islice(permutations(range(len(rows[0]))), MAX_ORDERS if len(rows) <= 1000 else 1)
+    return any(fits([tuple(row[i] for i in order) for row in rows]) for order in orders)
+
+
+MAX_SEARCH_STEPS = 1000  # steps of the search for an order of the columns
+
+
 def same_rows(found: Rows, expected: Rows, *, ordered: bool) -> bool:
     """Whether two results have the same rows, counting duplicates, under some permutation of the columns."""
     if len(found) != len(expected) or not found or len(found[0]) != len(expected[0]):
@@ -312,7 +455,7 @@ def same_rows(found: Rows, expected: Rows, *, ordered: bool) -> bool:
     # Search depth first for an order of the found columns, extending it while it matches the expected prefix.
     found_columns, expected_columns = Counter(zip(*found, strict=True)), [*zip(*expected, strict=True)]
     orders: list[list[Any]] = [[]]
-    for _ in range(MAX_ORDERS):
+    for _ in range(MAX_SEARCH_STEPS):
         if not orders:
             break
         if len(chosen := orders.pop()) == len(expected_columns):
@@ -324,12 +467,3 @@ def same_rows(found: Rows, expected: Rows, *, ordered: bool) -> bool:
             if container(zip(*chosen, column, strict=True)) == prefix
         ]
     return False
-
-
-def _is_empty(result: list[Rows], *, may_aggregate: bool) -> bool:
-    """Whether all databases return only no rows or NULL, or with ``may_aggregate`` also 0, as COUNT of nothing does."""
-    return {value for rows in result for row in rows for value in row} <= ({0, None} if may_aggregate else {None})
-
-
-def _format_rows(rows: Rows) -> str:
-    return f"{len(rows)} row{'s' * (len(rows) != 1)}" + (f" such as {brief([*rows[0]])}" if rows else "")

@@ -4,7 +4,9 @@ Normalising includes replacing Chinese key words with English ones, which is the
 """
 
 import re
+import unicodedata
 from collections.abc import Sequence
+from fractions import Fraction
 
 import regex
 
@@ -300,3 +302,29 @@ def result_among(sentence: str, ends: Sequence[int], are_given: Sequence[bool], 
     limit = min((stop.start() for stop in boundaries if stop), default=len(sentence))
     indices = [index for index, end in enumerate(ends) if end <= limit]
     return max(indices, key=lambda index: (not are_given[index], index))
+
+
+_ASCII = str.maketrans("−－⁄\u066b\u066c\u066a", "--/.,%")  # the last three are Arabic
+
+
+_OTHER_DIGIT = re.compile(r"[^\D0-9]")
+
+
+_DASH = re.compile(r"(?<![\w)])[–‑](?=\d)")
+
+
+_FRACTION = re.compile(r"(?:(\d{1,99}) ?)?([¼-¾⅐-⅞])")
+
+
+# With an ordinary space, "100 200" is more likely two numbers.
+_GROUPED = re.compile(r"(?<![\d.,])(?<!\d )(?:\d{1,3}(?:[\u00a0\u2009\u202f]\d{3})+|\d{1,2}(?: \d{3})+)(?! ?\d)")
+
+
+def plain_numbers(text: str) -> str:
+    """Write typographic numbers in ASCII: −5, ½, 1½, digits of any script, and thousands separated by spaces."""
+
+    def fraction(match: re.Match[str]) -> str:
+        return str(int(match[1] or 0) + Fraction(unicodedata.numeric(match[2])).limit_denominator(10))
+
+    text = _DASH.sub("-", _OTHER_DIGIT.sub(lambda digit: str(int(digit[0])), text.translate(_ASCII)))
+    return _FRACTION.sub(fraction, _GROUPED.sub(lambda match: "".join(match[0].split()), text))

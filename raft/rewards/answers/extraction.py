@@ -6,14 +6,11 @@
 """
 
 import re
-import unicodedata
 from collections.abc import Container
 from dataclasses import dataclass, replace
-from fractions import Fraction
 
 from raft.functional.words import fraction_of_word, is_unspaced, words_of
-from raft.rewards.answers.numbers import MAGNITUDE, UNIT, are_roundings, read_number, with_points
-from raft.rewards.answers.text import (
+from raft.rewards.answers.normalisation import (
     CHINESE_CORRECTION,
     CHINESE_RETRACTION,
     COMMAND,
@@ -28,11 +25,13 @@ from raft.rewards.answers.text import (
     normalised,
     open_brackets,
     parts_of,
+    plain_numbers,
     result_among,
     starts_reason,
     trimmed,
     unwrapped,
 )
+from raft.rewards.answers.numbers import MAGNITUDE, UNIT, are_roundings, read_number, with_points
 from raft.rewards.code.programs import inside_tags
 
 MAX_WORD_ANSWER_LENGTH = 100
@@ -42,12 +41,6 @@ _HASH_ENDING = re.compile(r"####([^#\n]+)\Z")  # as in GSM8K; other lines with #
 # "#### 1. Add the numbers" is a heading, "#### 42. That is all." is not.
 _MARKED_NUMBER = re.compile(r"(?<!#)#### *(-?\$?\d+(?:[.,/]\d+)*)(?:\.? *$|\.? [A-Z][a-z ][^\n]*[.!]\Z)", re.MULTILINE)
 _TAGGED = re.compile(r"(?s)<answer>((?:(?!<answer>).)*?)</answer>")
-_ASCII = str.maketrans("−－⁄\u066b\u066c\u066a", "--/.,%")  # the last three are Arabic
-_OTHER_DIGIT = re.compile(r"[^\D0-9]")
-_DASH = re.compile(r"(?<![\w)])[–‑](?=\d)")
-_FRACTION = re.compile(r"(?:(\d{1,99}) ?)?([¼-¾⅐-⅞])")
-# With an ordinary space, "100 200" is more likely two numbers.
-_GROUPED = re.compile(r"(?<![\d.,])(?<!\d )(?:\d{1,3}(?:[\u00a0\u2009\u202f]\d{3})+|\d{1,2}(?: \d{3})+)(?! ?\d)")
 
 # After a phrase such as "Answer:"
 _SENTENCE_END = re.compile(r"(?<!\b[A-J])[.?](?= |$)|!(?= [A-Z])")
@@ -91,16 +84,6 @@ class Stated:
     readings: tuple[str, ...]
     is_marked: bool = False
     is_boxed: bool = False
-
-
-def plain_numbers(text: str) -> str:
-    """Write typographic numbers in ASCII: −5, ½, 1½, digits of any script, and thousands separated by spaces."""
-
-    def fraction(match: re.Match[str]) -> str:
-        return str(int(match[1] or 0) + Fraction(unicodedata.numeric(match[2])).limit_denominator(10))
-
-    text = _DASH.sub("-", _OTHER_DIGIT.sub(lambda digit: str(int(digit[0])), text.translate(_ASCII)))
-    return _FRACTION.sub(fraction, _GROUPED.sub(lambda match: "".join(match[0].split()), text))
 
 
 def after_hashes(text: str) -> str:

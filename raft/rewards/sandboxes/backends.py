@@ -1,0 +1,386 @@
+"""Start the sandbox that ``sandbox=`` names, and test its isolation before it runs any model-written code."""
+
+import base64
+import builtins
+import collections
+import errno
+import importlib
+import json
+import math
+import os
+import platform
+import re
+import secrets
+import select
+import shutil
+import signal
+import site
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import weakref
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from raft.core import signals, text_files
+from raft.core.concurrency import num_cores
+from raft.core.errors import UserError, brief
+from raft.core.http_client import HttpClient, RemoteSettings, check_reachable
+from raft.core.requirements import install_command
+from raft.rewards.sandboxes.jobs import (
+    ENDED_EARLY,
+    MAX_OUTPUT,
+    OUT_OF_MEMORY,
+    TIMEOUT,
+    TOO_MUCH_OUTPUT,
+    Exchange,
+    Job,
+    Outcome,
+    Sandbox,
+    SandboxError,
+    Unsupported,
+)
+
+DEFAULT = "bubblewrap"
+REMEDY = (
+    "Install it (apt install bubblewrap, or from conda-forge) and allow user namespaces, which Docker and Ubuntu 24.04 "
+    "refuse by default"
+)
+OTHER_PYTHON_REMEDY = "Try another installation of Python, and report this with the output of raft doctor"
+ALTERNATIVES = (
+    "Or add sandbox=URL for a SandboxFusion server, or sandbox=monty, which needs only pip and runs a part of Python: "
+    "docs/checkers.md"
+)
+_NON_LINUX_REMEDY = (
+    "Add sandbox=URL for a SandboxFusion server, or sandbox=monty, which needs only pip and runs a part of Python: "
+    "docs/checkers.md"
+)
+_START_LOCK = threading.Lock()
+
+
+def check_name(name: str) -> None:
+    """Raise ValueError unless this is a value of ``sandbox=``."""
+    is_address = name.startswith(("http://", "https://")) and urlsplit(name).hostname and "@" not in name
+    if name not in (DEFAULT, "monty") and not is_address:
+        expected = "bubblewrap, monty, or the URL of a SandboxFusion server without a password"
+        raise ValueError(f"sandbox: got {name.rpartition('@')[2]!r}, expected {expected}. No code runs outside of one")
+
+
+def load_sandbox(name: str) -> Sandbox:
+    """Return the cached sandbox, which has passed :func:`prove`; raise UserError if it does not work."""
+    with _START_LOCK:
+        return _load(name)
+
+
+@cache
+def _load(name: str) -> Sandbox:
+    host = urlsplit(name).hostname
+    if host:
+        check_reachable(name, "sandbox")
+    try:
+        sandbox: Sandbox = Fusion(name) if host else Monty() if name == "monty" else Bubblewrap()
+        prove(sandbox, is_here=host in (None, "localhost", "127.0.0.1", "::1"))
+    except SandboxError as error:
+        message = f"the sandbox {name} cannot be used: {error}."
+        if name == DEFAULT and not is_supported():
+            message += f" {_NON_LINUX_REMEDY}."
+        elif name == DEFAULT:
+            message += f" {REMEDY if 'bwrap' in str(error) else OTHER_PYTHON_REMEDY}. {ALTERNATIVES}."
+        raise UserError(message) from error
+    return sandbox
+
+
+def prove(sandbox: Sandbox, *, is_here: bool = True) -> None:
+    """Test a sandbox's isolation. Raise SandboxError if a program fails to run, or reaches a host file or port.
+
+    Args:
+        is_here: whether the sandbox is on this machine. If not, skip the port test: the port may be another program's.
+    """
+    for job in (Job("print(6 * 7)"), Job("def f():\n    return 6 * 7", tests="print(f())", names=("f",))):
+        outcome = sandbox.run(job)
+        if outcome.failure or outcome.stdout.strip() != "42":
+            actual = f"{brief(outcome.stdout)} {outcome.failure} {outcome.message}"
+            raise SandboxError(f"a program that prints 42 gave {actual}".rstrip())
+    with tempfile.NamedTemporaryFile("w", prefix="raft-canary-") as canary, suppress(Unsupported):
+        print(secret := secrets.token_hex(16), file=canary, flush=True)
+        if secret in sandbox.run(Job(f"print(open({canary.name!r}).read())")).stdout:
+            raise SandboxError("a program in it has read a file of this machine")
+    if is_here:
+        with socket.create_server(("127.0.0.1", 0)) as listener, suppress(Unsupported):
+            sandbox.run(Job(f"import socket\nsocket.create_connection({listener.getsockname()!r}, timeout=1)"))
+            if select.select([listener], [], [], 0)[0]:
+                raise SandboxError("a program in it has connected to a port of this machine")
+
+
+TMP_BYTES = 64 << 20
+MAX_FILES, MAX_THREADS = 32, 64
+LIBRARIES = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share/zoneinfo", "/etc/ld.so.cache")
+# By architecture: its seccomp ID, the system call number of clone, and the numbers of the denied calls. Denied are:
+# fork and vfork; unshare; socket; shmget, semget and msgget, whose memory no limit counts; add_key, request_key and
+# keyctl; io_uring_setup; and ptrace, process_vm_readv, process_vm_writev and pidfd_getfd, which reach other processes.
+SYSTEM_CALLS = {
+    "x86_64": (0xC000003E, 56, (57, 58, 272, 41, 29, 64, 68, 248, 249, 250, 425, 101, 310, 311, 438)),
+    "aarch64": (0xC00000B7, 220, (97, 198, 194, 190, 186, 217, 218, 219, 425, 117, 270, 271, 438)),
+}
+CLONE3, CLONE_THREAD = 435, 0x10000
+
+
+def is_supported() -> bool:
+    return platform.system() == "Linux" and platform.machine() in SYSTEM_CALLS
+
+
+class Bubblewrap:
+    """Runs each job in new namespaces, as many at a time as there are cores. Raises SandboxError without bwrap."""
+
+    def __init__(self) -> None:
+        if not is_supported():
+            system = f"{platform.system()} on {platform.machine()}"
+            raise SandboxError(f"it needs Linux on {' or '.join(SYSTEM_CALLS)}, found {system}")
+        if not (program := shutil.which("bwrap")):
+            raise SandboxError("the program bwrap is not installed")
+        user_site = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+        self._packages = [path for path in (*user_site, *site.getsitepackages()) if Path(path).is_dir()]
+        python = os.path.realpath(sys.executable)
+        python_libs = [f"{sys.base_prefix}/{name}" for name in ("lib", "lib64")]
+        mounts = dict.fromkeys([*LIBRARIES, *python_libs, *map(os.path.realpath, python_libs), *self._packages, python])
+        has_size = "--size" in subprocess.run([program, "--help"], capture_output=True, text=True, check=False).stdout
+        self._options = [
+            *(program, "--unshare-all", "--cap-drop", "ALL", "--die-with-parent", "--new-session", "--dev", "/dev"),
+            *(("--size", str(TMP_BYTES), "--tmpfs", "/tmp") if has_size else ("--dir", "/tmp")),
+            *(word for path in mounts for word in ("--ro-bind-try", path, path)),
+            *("--remount-ro", "/dev", "--remount-ro", "/", "--chdir", "/tmp", "--setenv", "PYTHONHASHSEED", "0"),
+            *("--setenv", "MALLOC_ARENA_MAX", "1"),  # otherwise each thread reserves 64 MiB
+            *("--setenv", "LD_LIBRARY_PATH", ":".join(python_libs), "--setenv", "PYTHONHOME", sys.base_prefix),
+        ]
+        self._command = ["--", python, "-S", "-B", "-X", "utf8", "-c"]
+        self._free = threading.Semaphore(num_cores())
+
+    def run(self, job: Job) -> Outcome:
+        """See :class:`raft.rewards.sandboxes.jobs.Sandbox`."""
+        limits = {"RLIMIT_CPU": math.ceil(job.seconds), "RLIMIT_NOFILE": MAX_FILES, "RLIMIT_NPROC": MAX_THREADS}
+        try:
+            with self._free, tempfile.TemporaryFile() as stdin:
+                stdin.write(job.stdin.encode(errors="replace"))
+                stdin.seek(0)
+                exchange = Exchange(job, limits=job.limits | limits, packages=self._packages, stdin=stdin.fileno())
+                start = time.monotonic()
+                seconds = 2 * job.seconds + 1  # a program may also sleep
+                stdout, stderr, code = self._start(exchange, seconds, [stdin.fileno()])
+        except OSError as error:
+            raise SandboxError(str(error)) from error
+        if code is None:
+            return exchange.outcome(stdout, stderr, 1, TIMEOUT)
+        if code < 0 or (code == 128 + signal.SIGKILL and time.monotonic() - start < job.seconds):
+            raise SandboxError("it was killed before its limit, as when the machine runs out of memory")
+        limit_by_code = {
+            128 + signal.SIGKILL: TIMEOUT,
+            128 + signal.SIGXCPU: TIMEOUT,
+            128 + signal.SIGXFSZ: TOO_MUCH_OUTPUT,
+        }
+        return exchange.outcome(stdout, stderr, code, limit_by_code.get(code, ""))
+
+    def _start(self, exchange: Exchange, seconds: float, files: Sequence[int]) -> tuple[str, str, int | None]:
+        """Run the harness; return stdout, stderr and the exit code (None on timeout). Output goes to capped files."""
+        with ExitStack() as stack:
+            out, err, seccomp = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
+            seccomp.write(_seccomp_filter())
+            seccomp.seek(0)
+            try:
+                code: int | None = subprocess.run(
+                    [*self._options, "--seccomp", str(seccomp.fileno()), *self._command, exchange.harness],
+                    input=exchange.stdin.encode(), stdout=out, stderr=err, pass_fds=[seccomp.fileno(), *files], env={},
+                    timeout=seconds, check=False, start_new_session=True,
+                ).returncode  # fmt: skip
+            except subprocess.TimeoutExpired:
+                code = None
+            stdout, stderr = (os.pread(file.fileno(), file.seek(0, os.SEEK_END), 0) for file in (out, err))
+        return stdout.decode(errors="replace"), stderr.decode(errors="replace"), code
+
+
+def _seccomp_filter() -> bytes:
+    """Build a filter that allows threads but not new processes, since Linux exempts root from the process limit.
+
+    The filter is in classic BPF, as bubblewrap takes it: operation, steps to skip if true and if false, operand.
+    """
+    arch, clone, denied = SYSTEM_CALLS[platform.machine()]
+    load, equals, at_least, has_bit, ret = 0x20, 0x15, 0x35, 0x45, 0x06
+    allow, deny = (ret, 0, 0, 0x7FFF0000), (ret, 0, 0, 0x50000 | errno.EPERM)
+    steps = [(load, 0, 0, 4), (equals, 1, 0, arch), deny, (load, 0, 0, 0), (at_least, 0, 1, 1 << 30), deny]
+    steps += [step for call in denied for step in ((equals, 0, 1, call), deny)]
+    steps += [(equals, 0, 1, CLONE3), (ret, 0, 0, 0x50000 | errno.ENOSYS)]  # the C library then uses clone
+    steps += [(equals, 0, 3, clone), (load, 0, 0, 16), (has_bit, 1, 0, CLONE_THREAD), deny]
+    return b"".join(struct.pack("HBBI", *step) for step in (*steps, allow))
+
+
+PATIENCE = 60.0  # seconds that a request may take beyond the program's time limit
+STDOUT_FILE = "stdout.txt"
+
+
+class Fusion:
+    """Sends each job to a server, which is responsible for isolation and for the time limit.
+
+    The harness limits the memory itself. The server's ``memory_limit_MB`` also sets the size of every thread's stack to
+    that limit, so that no thread could start.
+    """
+
+    def __init__(self, address: str) -> None:
+        self.address = address.rstrip("/").removesuffix("/run_code")
+        self._clients: dict[float, HttpClient] = {}  # by timeout
+        self._has_answered = False
+
+    def run(self, job: Job) -> Outcome:
+        """See :class:`raft.rewards.sandboxes.jobs.Sandbox`."""
+        exchange = Exchange(job, limits=job.limits, stdout_file=STDOUT_FILE)
+        request = {"code": exchange.harness, "stdin": exchange.stdin, "language": "python"}
+        body = json.dumps(request | {"run_timeout": job.seconds, "fetch_files": [STDOUT_FILE]}).encode()
+        settings = RemoteSettings(job.seconds + PATIENCE, requests=sys.maxsize)  # ``workers`` limits requests
+        client = self._clients.setdefault(
+            job.seconds, HttpClient(self.address, settings, token=None, flag=self.address, is_known=self._has_answered)
+        )
+        try:
+            raw_reply = client.request("POST", "/run_code", body, limit=8 * MAX_OUTPUT)
+            reply = text_files.parse_json_object(raw_reply, f"{self.address}: the reply")
+        except UserError as error:
+            if signals.requested():  # record no result, so that a resumed run retries the job
+                raise
+            if self._has_answered and not _is_alive(client):  # the next programs would get no score either
+                raise UserError(f"the sandbox is gone: {error} Start it again.") from error
+            raise SandboxError(str(error).rstrip(".")) from error
+        self._has_answered = True
+        result = reply.get("run_result")
+        if reply.get("status") == "SandboxError" or not isinstance(result, dict) or result.get("status") == "Error":
+            raise SandboxError(f"{self.address} answered {str(reply.get('message') or reply)[-200:]}")
+        try:
+            stdout = base64.b64decode((reply.get("files") or {}).get(STDOUT_FILE, "")).decode(errors="replace")
+        except (ValueError, TypeError, AttributeError) as error:
+            raise SandboxError(f"{self.address} answered with files that are not in base64") from error
+        code, limit = result.get("return_code") or 0, ""
+        if result.get("status") == "TimeLimitExceeded":
+            limit = TIMEOUT
+        elif code in (-signal.SIGXFSZ, 128 + signal.SIGXFSZ):
+            limit = TOO_MUCH_OUTPUT
+        return exchange.outcome(stdout, str(result.get("stderr") or ""), code, limit)
+
+
+def _is_alive(client: HttpClient) -> bool:
+    """Whether the server can run an empty program. If so, the earlier request failed because of its program."""
+    body = json.dumps({"code": "", "stdin": "", "language": "python", "run_timeout": 1, "fetch_files": []}).encode()
+    try:
+        client.request("POST", "/run_code", body, retries=0)
+    except UserError:
+        return False
+    return True
+
+
+_EXIT = re.compile(r"name '(exit|quit)' is not defined|module '(sys|os)' has no attribute '_?exit'")
+_MAIN = re.compile(r"""__name__ *== *['"]__main__['"]""")  # Monty's __name__ cannot be changed
+# Monty ignores most special methods, and evaluates a generator expression at once.
+_UNSUPPORTED_CONSTRUCT = re.compile(r"def __(?!init__|eq__|repr__|str__)\w+__|\b(?:count|cycle|repeat)\(\w*\) +if\b")
+_MAX_LINES = 10**7  # the limit on calls of input()
+
+
+class Monty:
+    """Runs each job in a new session of a pool of processes. Raises SandboxError without the package."""
+
+    def __init__(self) -> None:
+        if not find_spec("pydantic_monty"):
+            raise SandboxError(f"it needs a package: {install_command('monty')}")
+        self._package: Any = importlib.import_module("pydantic_monty")
+        self._pool = self._package.Monty(max_processes=num_cores()).__enter__()
+        weakref.finalize(self, self._pool.__exit__, None, None, None)
+
+    def run(self, job: Job) -> Outcome:
+        """See :class:`raft.rewards.sandboxes.jobs.Sandbox`."""
+        if re.search(r"\bsys\.stdin\b", job.program):  # the program might catch the error
+            raise Unsupported("sys.stdin")
+        limits = {"max_feed_duration_secs": job.seconds, "max_total_sleep_secs": job.seconds}
+        limits |= {"max_memory": job.memory << 20, "max_suspensions": _MAX_LINES}
+        printed, lines = self._package.CollectStreams(MAX_OUTPUT), iter(job.stdin.splitlines())
+
+        def read_line(prompt: str = "") -> str:
+            if (line := next(lines, None)) is None:
+                raise EOFError("EOF when reading a line")
+            return line
+
+        failure, is_in_tests = None, False
+        try:
+            with self._pool.checkout(limits=limits, assert_message_annotations=False) as session:
+                for step in _steps(job):  # each step ends with None, so no value is sent back to this process
+                    is_in_tests = step is job.tests
+                    session.feed_run(step + "\nNone", print_callback=printed, external_lookup={"input": read_line})
+        except self._package.MontyError as error:
+            failure = error
+        stdout = "".join(text for stream, text in printed.output if stream == "stdout")
+        if failure is None:
+            return Outcome(stdout)
+        return replace(
+            self._failed(failure, job, stdout), test_line=self._failed_test_line(failure) if is_in_tests else 0
+        )
+
+    def _failed_test_line(self, error: Any) -> int:
+        """Find the line of the tests that raised an error."""
+        frames = error.traceback() if isinstance(error, self._package.MontyRuntimeError) else []
+        lines = [frame.line for frame in frames if frame.filename == frames[0].filename]
+        return lines[-1] if lines else 0
+
+    def _failed(self, error: Any, job: Job, stdout: str) -> Outcome:
+        if isinstance(error, self._package.MontyCrashedError) and error.timed_out:
+            return Outcome(stdout, TIMEOUT)
+        if not isinstance(error, self._package.MontyRuntimeError | self._package.MontySyntaxError):
+            raise SandboxError(str(error))
+        kind, message = type(error.exception()).__name__, str(error.exception())
+        if kind == "SystemExit" or (job.tests is not None and _EXIT.fullmatch(message)):
+            return Outcome(stdout, "" if job.tests is None and message in ("", "0") else ENDED_EARLY)
+        if _is_missing_feature(kind, message) or _UNSUPPORTED_CONSTRUCT.search(job.program):
+            raise Unsupported(message)
+        if kind == "MemoryError":
+            return Outcome(stdout, TOO_MUCH_OUTPUT if message.endswith(f"> {MAX_OUTPUT} bytes") else OUT_OF_MEMORY)
+        if kind == "TimeoutError":
+            return Outcome(stdout, TIMEOUT)
+        return Outcome(stdout, kind, message[:500])
+
+
+def _steps(job: Job) -> list[str]:
+    """List the code to run. Monty has a single namespace, so ``job.names`` only restores overridden built-ins."""
+    if job.tests is None:
+        return [job.program]
+    shared = {*re.findall(r"\w+", job.program)} & {*re.findall(r"\b(\w+)\(", job.tests)}
+    restored = sorted(shared & {*vars(builtins)} - {*job.names}) if job.names else []
+    save = "".join(f"_raft_{name} = {name}\n" for name in restored)
+    restore = "".join(f"{name} = _raft_{name}\n" for name in restored)
+    return [save, _MAIN.sub("False", job.program), f"{restore}def _raft_share(name, value):\n    pass", job.tests]
+
+
+def _is_missing_feature(kind: str, message: str) -> bool:
+    """Whether an error is due to a feature that CPython has but Monty lacks. Inspects only already imported modules."""
+    names = re.findall(r"'([\w.]+)'", message)
+    if kind == "ModuleNotFoundError" and names:
+        package = names[0].partition(".")[0]
+        return package in sys.modules or (package.isidentifier() and find_spec(package) is not None)
+    if kind == "NameError" and names:
+        return hasattr(builtins, names[0])
+    if kind in ("AttributeError", "ImportError") and len(names) == 2:
+        owner, name = names[:: -1 if kind == "ImportError" else 1]
+        if kind == "ImportError" or message.startswith("module"):
+            return owner not in sys.modules or name in dir(sys.modules[owner])
+        *module, class_name = owner.split(".")
+        modules = [sys.modules.get(".".join(module))] if module else [builtins, collections]
+        return any(
+            name in dir(vars(namespace)[class_name])
+            for namespace in modules
+            if namespace and class_name in vars(namespace)
+        )
+    names_monty_limit = re.search(
+        r"monty syntax|not yet (support|implement)|in this environment|in [Mm]onty|by [Mm]onty", message
+    )
+    return kind == "PermissionError" or names_monty_limit is not None
