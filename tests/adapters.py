@@ -11,7 +11,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.engine.export import export_module
 from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.lora import attach
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.contract import RewardContract
 
 

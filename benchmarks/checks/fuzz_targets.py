@@ -149,26 +149,27 @@ def model_targets(material: Path) -> list[Target]:
         assert found is not None
 
     def read_adapter(plan: Any, directory: Path) -> None:
-        from raft.models import lora
+        from raft.models import adapter_settings
 
         name, made = plan
         for other, value in sound.items():
             (directory / other).write_text(json.dumps(value))
-        (directory / lora.ADAPTER_WEIGHTS).write_bytes(
-            damaged(weights, made) if name == lora.ADAPTER_WEIGHTS else weights
+        (directory / adapter_settings.ADAPTER_WEIGHTS).write_bytes(
+            damaged(weights, made) if name == adapter_settings.ADAPTER_WEIGHTS else weights
         )
         if name in sound:
             change_file(directory / name, made)
-        lora.adapter_base(str(directory))
-        lora.adapter_task(str(directory))
-        lora.recorded_fingerprint(str(directory))
-        lora.refuse_headless_adapter(str(directory), flag="--reward")
-        lora.num_labels(str(directory))
+        adapter_settings.adapter_base(str(directory))
+        adapter_settings.adapter_task(str(directory))
+        adapter_settings.recorded_fingerprint(str(directory))
+        adapter_settings.refuse_headless_adapter(str(directory), flag="--reward")
+        adapter_settings.num_labels(str(directory))
 
     def load(plan: Any, directory: Path) -> None:
         from raft.core.config import ModelConfig
         from raft.models.auto import load_causal_lm
-        from raft.models.pretrained import load_tokenizer, silence_libraries
+        from raft.models.pretrained import silence_libraries
+        from raft.models.tokenizer import load_tokenizer
 
         name, made = plan
         shutil.copytree(model, directory / "model")

@@ -16,7 +16,7 @@ from raft.engine.losses import read_in_chunks
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.logprobs import entropy
 from raft.functional.policy_loss import mean_metrics, policy_loss, policy_metrics
-from raft.models.logprobs import SampledFrom
+from raft.models.forward import SampledFrom
 from raft.rollout.samples import Sample
 
 EXTREME_METRICS = ("ratio_max", "ratio_min")

@@ -21,10 +21,10 @@ from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.loop.scoring import without_kl_differences
 from raft.core.config import TrainingConfig
 from raft.data.tokens.preferences import PreferencePair
-from raft.engine.engine import Engine
+from raft.engine.build import preference_batching
+from raft.engine.engine import Engine, at_snapshot, take_snapshot
 from raft.engine.loop import count_steps
-from raft.engine.preferences import add_reference, preference_batching, preference_loss, uses_reference
-from raft.engine.snapshot import at_snapshot, take_snapshot
+from raft.engine.losses import add_reference, preference_loss, uses_reference
 from raft.engine.sums import Sums
 from raft.functional.selection import PairSelection, Rewards, select_pairs, shuffled
 from raft.models.loading import disable_dropout

@@ -38,8 +38,8 @@ from raft.engine.sums import LossFn
 from raft.functional.advantages import Advantages, Floats, advantages, is_binary, signed
 from raft.functional.policy_loss import Aggregation, response_weights
 from raft.functional.selection import shuffled
+from raft.models.forward import SampledFrom
 from raft.models.loading import disable_dropout
-from raft.models.logprobs import SampledFrom
 from raft.rollout.discards import is_cut_off, with_cut_off_last
 from raft.rollout.samples import Sample
 

@@ -32,10 +32,10 @@ from raft.core.terminal import warn_once
 from raft.data.tokens.batching import Batch
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.build import loading_for
+from raft.engine.checkpoint import follow_schedule
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.settings import deepspeed_config
-from raft.engine.state import follow_schedule
 from raft.engine.sums import LossFn, LossSums
 from raft.functional.policy_loss import (
     adapted_kl_coefficient,
@@ -45,13 +45,14 @@ from raft.functional.policy_loss import (
     value_loss,
     whiten,
 )
-from raft.models.adapter_settings import check_rank
+from raft.models.adapter_settings import is_adapter
 from raft.models.auto import has_saved_score_head
 from raft.models.critic import FLAG, VALUES, Critic, critic_on_shared_base, load_critic
 from raft.models.forward import target_logits
 from raft.models.loading import disable_dropout
-from raft.models.pretrained import is_adapter, load_tokenizer
+from raft.models.lora import check_rank
 from raft.models.shared_base import SharedBase
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.builtin_kinds import ModelKind
 from raft.rewards.kinds import kind_of
 from raft.rewards.models.contract import FILE, RewardContract

@@ -56,9 +56,8 @@ from raft.functional.logprobs import token_logprobs
 from raft.functional.losses import excess_penalty, logprob_and_kl, sketch
 from raft.functional.sampling import as_sampled
 from raft.functional.step_size import selection_kl
-from raft.models.forward import read
+from raft.models.forward import in_slices, read_outputs, reference_policy
 from raft.models.loading import disable_dropout
-from raft.models.logprobs import in_slices, reference_policy
 from raft.models.sharding import layer_by_layer
 from raft.rollout.discards import has_malformed_call
 from raft.rollout.samplers.model_sampler import with_served_order
@@ -339,7 +338,7 @@ def predictions(model: Any, batching: Batching, rows: Sequence[TokenRow], part: 
         return sketch(logits, batch.targets, batch.position_ids[:, batch.columns])
 
     batch = batching.collate([rows[i] for i in part]).to(next(model.parameters()).device)
-    values = read(model, batch, partial(in_slices, reader, max_logits=_LOGITS_PER_SLICE))
+    values = read_outputs(model, batch, partial(in_slices, reader, max_logits=_LOGITS_PER_SLICE))
     row_indices = batch.owners[:, batch.columns + 1].where(batch.targets >= 0, -1)
     return [values[row_indices == row].cpu().numpy() for row in range(len(part))]
 

@@ -32,7 +32,7 @@ from raft.core.origins import Given, given_settings
 from raft.core.terminal import python_warnings_once, start_command
 from raft.core.token_usage import showing_usage
 from raft.data.files import in_memory
-from raft.models.endpoints.answer_cache import keeping_answers
+from raft.models.endpoints.answer_cache import caching_answers
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.loading import register, registered
 
@@ -197,7 +197,7 @@ def _run(name: str, config: Any, **options: Any) -> Any:
         with (
             signals.in_python_call(),
             _freeing_models(),
-            keeping_answers(config),
+            caching_answers(config),
             showing_usage(),
             merging_for(config),
         ):
@@ -367,9 +367,10 @@ class Run:
         from raft.core.precision import resolve_dtype
         from raft.engine.export import set_generation_eos
         from raft.evaluation.verdict.text import refuse_worse
-        from raft.models.auto import has_saved_score_head, load_in, place
-        from raft.models.pretrained import load_tokenizer, model_in
+        from raft.models.auto import has_saved_score_head, load_in_dtype, move_to_devices
+        from raft.models.pretrained import model_in
         from raft.models.saved_task import ModelTask
+        from raft.models.tokenizer import load_tokenizer
         from raft.runs.stored_run import groups_of
 
         if name is None:
@@ -378,8 +379,10 @@ class Run:
         if dtype == "auto":
             dtype = resolve_dtype(groups_of(self.path).get("model", {}).get("dtype", "auto"))
         is_reward = has_saved_score_head(config)
-        model = load_in(config, dtype, is_reward=is_reward).eval()
+        model = load_in_dtype(config, dtype, is_reward=is_reward).eval()
         tokenizer = load_tokenizer(config, needs_eos=not is_reward)
         if not is_reward and (task := ModelTask.of_tokenizer(tokenizer)) and task.temperature is not None:
             set_generation_eos(model, tokenizer)  # as `raft merge` does; an adapter has the settings of its base
-        return model if device_map is None else place(model, device_map, max_memory, offload_folder), tokenizer
+        return model if device_map is None else move_to_devices(
+            model, device_map, max_memory, offload_folder
+        ), tokenizer

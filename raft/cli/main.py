@@ -26,7 +26,7 @@ from raft.core.errors import AlreadyComplete, UserError, did_you_mean, place
 from raft.core.internals.of_transformers import hub_kernels_off
 from raft.core.terminal import escape_unprintable, python_warnings_once, start_command, visible, without_passwords
 from raft.core.token_usage import showing_usage
-from raft.models.endpoints.answer_cache import keeping_answers
+from raft.models.endpoints.answer_cache import caching_answers
 
 ABOUT = """Align a language model by reward-ranked fine-tuning (arXiv 2304.06767).
 
@@ -87,7 +87,7 @@ def _run(argv: Sequence[str] | None) -> int:
         command = COMMANDS[arguments[0]]
         config = agreed_config(command, lambda: _load_command(arguments, prog, owns_process=argv is None))
         # showing_usage ends with a collective, so no rank deletes cached answers before all have finished.
-        with keeping_answers(config), showing_usage(), merging_for(config):
+        with caching_answers(config), showing_usage(), merging_for(config):
             importlib.import_module(command.module).main(with_initial_model(opened(config)))
     except UnknownFlags as error:
         # They may be the flags of another toolkit. The message then shows the same command for this one.

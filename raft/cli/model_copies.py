@@ -38,7 +38,14 @@ from raft.core.terminal import note
 from raft.core.text_files import entries
 from raft.data import seen_prompts
 from raft.models import on_disk
-from raft.models.adapter_settings import adapter_base, local_base, read_settings
+from raft.models.adapter_settings import (
+    adapter_base,
+    adapter_task,
+    is_adapter,
+    local_base,
+    needs_merged_copy,
+    read_settings,
+)
 from raft.models.auto import load_causal_lm
 from raft.models.config_json import (
     LENGTH,
@@ -50,13 +57,12 @@ from raft.models.config_json import (
     scaling_of,
     text_part,
 )
-from raft.models.export_check import add_unloaded, check_export
+from raft.models.export_check import check_export, copy_unloaded_tensors
 from raft.models.loading import reward_model_error
-from raft.models.lora import adapter_task, needs_merged_copy
-from raft.models.pretrained import MODEL_FLAG, is_adapter, load_config, load_tokenizer, model_in, silence_libraries
+from raft.models.model_files import main_dtype, sampled_digest
+from raft.models.pretrained import MODEL_FLAG, load_config, model_in, silence_libraries
 from raft.models.quantization import read_update, write_update
-from raft.models.tokenizer_export import export_tokenizer
-from raft.models.weights import main_dtype, sampled_digest
+from raft.models.tokenizer import export_tokenizer, load_tokenizer
 from raft.rewards.models.contract import RewardContract
 from raft.runs.files import refuse_unwritable
 from raft.runs.resume_policy import digest, digest_of_file
@@ -220,7 +226,7 @@ def _write_extended(source: ModelConfig, tokenizer: Any, missing: Sequence[str],
         forget_conversions(model)
         model.save_pretrained(directory)
     complete_config(model, directory)
-    add_unloaded(model, directory)
+    copy_unloaded_tensors(model, directory)
     export_tokenizer(tokenizer, directory)
     check_export(model, tokenizer, directory)
     write_update(read_update(model), directory)

@@ -47,7 +47,7 @@ from raft.evaluation.serving import Kept, ServerCheck, ending_findings, gain_kep
 from raft.evaluation.verdict.costs import Balance
 from raft.evaluation.verdict.sources import Sources
 from raft.functional.statistics import describe_interval
-from raft.models.loading import num_token_ids
+from raft.models.config_json import num_token_ids
 from raft.models.pretrained import silence_libraries
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards

@@ -11,8 +11,8 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.progress import tqdm
 from raft.core.text_files import entries
+from raft.models.model_files import INDEX, pickled_weights
 from raft.models.pretrained import check_model_available, model_in
-from raft.models.weights import INDEX, pickled_weights
 from raft.runs.files import atomic_directory, refuse_unwritable, write_json
 
 OLD_INDEX = "pytorch_model.bin.index.json"

@@ -25,18 +25,18 @@ from raft.data.chat import jinja_template
 from raft.data.chat.markup import record_sampling
 from raft.data.chat.templates import ConversationTemplate
 from raft.engine.build import load_trainable
+from raft.engine.checkpoint import SNAPSHOT
 from raft.engine.engine import initial_weights_of
 from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
-from raft.engine.state import SNAPSHOT
 from raft.evaluation.verdict.text import recommends_best, refuse_worse_final
-from raft.models.adapter_settings import as_trained
+from raft.models.adapter_settings import is_adapter
+from raft.models.classes import matching_stored_weights
 from raft.models.loading import DTYPES, cast
-from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer, silence_libraries
-from raft.models.saved_task import record_task
+from raft.models.pretrained import MODEL_FLAG, silence_libraries
+from raft.models.saved_task import keep_tags_of_model, record_task
 from raft.models.scoring import Float32Head
-from raft.models.tokenizer_export import with_ordinary
-from raft.models.tool_form import keep_tags_of_model
+from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.self_test import some_weights
@@ -68,7 +68,7 @@ def main(config: ExportConfig) -> str:
     if distributed.is_main():
         saved = Saved(run, checkpoint, settings, upgrade.environment(run))
         write = _write_reward_model if "margin_weight" in settings.get("data", {}) else _write_policy
-        with as_trained(saved.weights):
+        with matching_stored_weights(saved.weights):
             write(saved, model, output)
         print(f"wrote {output} from {checkpoint}")
     return str(output)
@@ -108,7 +108,7 @@ def _recommended(run: Path, names: Sequence[str]) -> str:
 def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     settings, lora = saved.settings, LoraConfig(**saved.settings["lora"])
     new_tokens = NewTokens.of_run(saved.run)
-    tokenizer = with_ordinary(load_tokenizer(source), source, new_tokens.ordinary)
+    tokenizer = with_ordinary_tokens(load_tokenizer(source), source, new_tokens.ordinary)
     keep_tags_of_model(tokenizer, str(saved.run))
     template = ConversationTemplate(tokenizer, source.template)
     has_turns = saved.environment.get("exports_template", source.template != "raw")

@@ -28,8 +28,8 @@ from raft.data.tokens.encoding import TokenRow
 from raft.engine.build import build_policy, load_trainable, supports_prefix_sharing, text_batching
 from raft.engine.engine import Engine
 from raft.engine.losses import micro_batches, next_token_loss
+from raft.models.adapter_loading import merged_weights
 from raft.models.loading import DTYPES
-from raft.models.lora import merged_weights
 from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.backend_interface import Backend

@@ -30,21 +30,28 @@ from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
 from raft.evaluation.model_card import front_matter, public_model
 from raft.evaluation.verdict.text import card_warning, loss_warning
-from raft.models import lora, on_disk, scoring
-from raft.models.adapter_settings import adapter_base, as_base_of, needs_quantised_base
+from raft.models import adapter_loading, on_disk, scoring
+from raft.models.adapter_loading import load_adapter
+from raft.models.adapter_settings import (
+    adapter_base,
+    adapter_task,
+    is_adapter,
+    needs_quantised_base,
+    num_labels,
+    refuse_headless_adapter,
+)
 from raft.models.auto import load_causal_lm, load_classifier, with_other_modalities
+from raft.models.classes import as_base_of
 from raft.models.config_json import complete_config
-from raft.models.export_check import add_unloaded, check_export, outputs
+from raft.models.export_check import check_export, copy_unloaded_tensors, outputs_on_rows
 from raft.models.loading import DTYPES
-from raft.models.lora import adapter_task, load_adapter, num_labels, refuse_headless_adapter
-from raft.models.modelfile import write_modelfile
-from raft.models.pretrained import is_adapter, load_tokenizer, model_in, silence_libraries
+from raft.models.model_files import pickled_weights
+from raft.models.pretrained import model_in, silence_libraries
 from raft.models.quantization import read_update, update_after_merge, write_update
 from raft.models.scoring import skip_padding
-from raft.models.tokenizer_export import export_tokenizer
-from raft.models.tokenizer_files import saved_pad_token_id
-from raft.models.usage import answering_example, public
-from raft.models.weights import pickled_weights
+from raft.models.serving import write_modelfile
+from raft.models.tokenizer import export_tokenizer, load_tokenizer, saved_pad_token_id
+from raft.models.usage import answering_example, without_private_paths
 from raft.rewards.models.compatibility import resolve_label
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import ContractTokenizer
@@ -150,12 +157,12 @@ def merge(
     passes = tqdm(total=4 + (dtype != torch.float32), desc="merging", unit="pass", leave=False, delay=1)
 
     def probe(model: Any) -> torch.Tensor:
-        result = outputs(model, rows, label)
+        result = outputs_on_rows(model, rows, label)
         passes.update()
         return result
 
     update = update_after_merge(adapted) if needs_quantised_base(adapter) or read_update(adapted) else {}
-    model, merged_outputs, merging = lora.merge_and_compare(adapted, adapter, probe)
+    model, merged_outputs, merging = adapter_loading.merge_and_compare(adapted, adapter, probe)
     if is_reward:
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
     else:
@@ -180,7 +187,7 @@ def merge(
             f"\n{scoring_example(contract, tokenizer, model.config, output.name)}\n" if contract and has_example else ""
         )
         if not is_reward:
-            usage = f"\n{answering_example(directory, public(str(Path(config.merged.output_dir))))}\n"
+            usage = f"\n{answering_example(directory, without_private_paths(str(Path(config.merged.output_dir))))}\n"
         on_disk.round_on_demand(model, dtype)
         rounded_outputs = merged_outputs if dtype == torch.float32 else probe(model)
         del model, adapted
@@ -189,7 +196,7 @@ def merge(
         changes = Differences(
             merging=merging,
             rounding=float((rounded_outputs - merged_outputs).abs().max()),
-            reading=lora.refuse_difference(
+            reading=adapter_loading.refuse_difference(
                 rounded_outputs, reloaded_outputs, "--adapter: the saved model differs from the merged one"
             ),
             largest=float(merged_outputs.abs().max()),
@@ -204,7 +211,7 @@ def merge(
 def _write_companions(model: Any, tokenizer: Any, directory: Path, sources: Sequence[str], *, is_reward: bool) -> None:
     """Write the files that accompany the weights; ``sources`` are the adapter and its base."""
     complete_config(model, directory)
-    add_unloaded(model, directory)
+    copy_unloaded_tensors(model, directory)
     export_tokenizer(tokenizer, directory)
     if not is_reward:
         write_modelfile(model, tokenizer, directory)

@@ -24,8 +24,9 @@ from raft.core.config import require
 from raft.core.deciding import decided
 from raft.core.origins import with_derived
 from raft.data.chat.templates import ConversationTemplate
-from raft.models.lora import needs_merged_copy
-from raft.models.pretrained import load_tokenizer, model_in, silence_libraries
+from raft.models.adapter_settings import needs_merged_copy
+from raft.models.pretrained import model_in, silence_libraries
+from raft.models.tokenizer import load_tokenizer
 from raft.stages.common import check_lora
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.fitting import allows_zero3, choose, fitting_on_cpus

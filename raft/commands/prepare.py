@@ -17,7 +17,8 @@ from raft.core.argument import argument
 from raft.core.config import ModelConfig, require
 from raft.core.errors import UserError
 from raft.core.text_files import entries
-from raft.models.pretrained import PREPARED, check_model_available, load_pretrained, pad_token, silence_libraries
+from raft.models.pretrained import PREPARED, check_model_available, load_pretrained, silence_libraries
+from raft.models.tokenizer import pad_token
 from raft.runs.files import atomic_directory, refuse_unwritable, write_json, write_text
 
 ORIGINAL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -37,8 +37,8 @@ from raft.data.tokens.options import NO_LIMIT, TrainOn, needed_length, rows_to_m
 from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs, without_lost_prompts
 from raft.data.tokens.turns import settings_for
 from raft.models.config_json import context_in
-from raft.models.pretrained import load_tokenizer, silence_libraries
-from raft.models.tokenizer_export import special_in_messages, with_ordinary
+from raft.models.pretrained import silence_libraries
+from raft.models.tokenizer import load_tokenizer, special_in_messages, with_ordinary_tokens
 from raft.rollout.prompts import encode_prompts
 from raft.runs.files import json_line, json_safe
 from raft.stages.dpo_config import PreferenceDataConfig
@@ -151,7 +151,7 @@ def read(
             options.model_name_or_path, template=options.template, trust_remote_code=options.trust_remote_code
         )
         if special := special_in_messages(template.tokenizer, model, data.rows):
-            template = ConversationTemplate(with_ordinary(template.tokenizer, model, special), options.template)
+            template = ConversationTemplate(with_ordinary_tokens(template.tokenizer, model, special), options.template)
     encoders: dict[str, Any] = {"sft": _conversations, "reward": partial(_pairs, reader=reader), "dpo": _preferences}
     encode = encoders.get(options.stage, _prompts)
     is_limit_automatic = "prompt" not in kinds and not options.max_length and options.overlong != "drop"

@@ -16,13 +16,13 @@ from raft.core.internals.of_deepspeed import import_silently
 from raft.core.internals.of_transformers import adopt_layout
 from raft.core.precision import EXACT
 from raft.core.text_files import entries
-from raft.models import lora, on_disk
+from raft.models import adapter_loading, on_disk
+from raft.models.adapter_settings import is_adapter
 from raft.models.auto import has_saved_score_head, load_causal_lm, load_classifier
-from raft.models.export_check import FILE, add_unloaded, check_export, outputs
-from raft.models.pretrained import is_adapter, load_tokenizer, silence_libraries
-from raft.models.tokenizer_export import export_tokenizer
-from raft.models.tokenizer_files import adopt_files
-from raft.models.weights import INDEX, main_dtype
+from raft.models.export_check import FAULTS_FILE, check_export, copy_unloaded_tensors, outputs_on_rows
+from raft.models.model_files import INDEX, main_dtype
+from raft.models.pretrained import silence_libraries
+from raft.models.tokenizer import adopt_files, export_tokenizer, load_tokenizer
 from raft.runs.files import atomic_directory
 
 _PROBE_TOKEN_IDS = [[*range(5, 13)]]
@@ -45,7 +45,7 @@ def repair(saved: ModelConfig, base: ModelConfig, output: Path) -> None:
     with atomic_directory(output) as directory:
         for file in filter(Path.is_file, entries(source)):
             is_weights = file.name == INDEX or file.match("model*.safetensors")
-            if not (is_weights or file.name == FILE):
+            if not (is_weights or file.name == FAULTS_FILE):
                 shutil.copyfile(file, directory / file.name)
         model = None if is_adapter(name) else _write_weights(saved, base, source, directory)
         export_tokenizer(tokenizer, directory)
@@ -72,9 +72,9 @@ def _write_weights(saved: ModelConfig, base: ModelConfig, source: Path, director
     on_disk.save(model, directory, on_disk.HALF_DTYPES.get(main_dtype(source) or "", torch.float32))
     for file, content in settings.items():
         file.write_bytes(content)
-    add_unloaded(model, directory)
+    copy_unloaded_tensors(model, directory)
     label = 0 if load is load_classifier else None
     reloaded = load(ModelConfig(str(directory), trust_remote_code=saved.trust_remote_code), on_disk=True).eval()
-    before, after = (outputs(version, _PROBE_TOKEN_IDS, label) for version in (model, reloaded))
-    lora.refuse_difference(before, after, "the repaired model differs from the saved one")
+    before, after = (outputs_on_rows(version, _PROBE_TOKEN_IDS, label) for version in (model, reloaded))
+    adapter_loading.refuse_difference(before, after, "the repaired model differs from the saved one")
     return model

@@ -18,7 +18,7 @@ from raft.data import seen_prompts
 from raft.data.chat.markup import STOP_STRINGS, SYSTEM
 from raft.models import adapter_settings
 from raft.models.saved_task import ModelTask
-from raft.models.tokenizer_files import SETTINGS
+from raft.models.tokenizer import TOKENIZER_CONFIG
 from raft.models.usage import with_model_name
 from raft.rewards.models.contract import FILE as CONTRACT
 from raft.rewards.models.contract import RewardContract
@@ -28,7 +28,7 @@ from raft.runs.stored_run import run_around, settings_of
 
 # COPY_FILE has a local path. The digests of seen prompts would let others test whether a text was in the training data.
 _LOCAL_FILES = (EXACT, COPY_FILE, seen_prompts.FILE, EARLIER_CARDS)
-_FILES_WITH_PATHS = ("config.json", SETTINGS, "adapter_config.json", adapter_settings.BASE_FILE)
+_FILES_WITH_PATHS = ("config.json", TOKENIZER_CONFIG, "adapter_config.json", adapter_settings.RECORD_FILE)
 _TEXT_FILES = ("*.json", "*.jinja", CARD, "Modelfile")
 _PATH = re.compile(r"/[^\n]*/[^\n]*")
 _PATH_KEY = re.compile(r"_?name_or_path|\w+_file")
@@ -73,7 +73,9 @@ def keep_remote_card(hub: HfApi, repository: str, folder: Path) -> None:
 
 def own_texts(directory: Path, folder: Path) -> dict[str, str]:
     """Return the user's own texts, such as the system message, that occur in the files staged in ``folder``."""
-    settings = text_files.read_json_object(directory / SETTINGS) if (directory / SETTINGS).is_file() else {}
+    settings = (
+        text_files.read_json_object(directory / TOKENIZER_CONFIG) if (directory / TOKENIZER_CONFIG).is_file() else {}
+    )
     task, flags = ModelTask.read(settings, directory) or ModelTask(), settings_of(run_around(directory))
     texts = {
         "system message": settings.get(SYSTEM) or flags.get("system"),
@@ -116,7 +118,7 @@ def _without_paths(file: Path) -> str:
 
     settings = text_files.read_json_object(file)
     cleaned = public(settings)
-    if file.name == adapter_settings.BASE_FILE:
+    if file.name == adapter_settings.RECORD_FILE:
         cleaned.pop("base_model", None)  # a local base, which adapter_config.json no longer names
     return file.read_text(encoding="utf-8") if cleaned == settings else json.dumps(cleaned, indent=2) + "\n"
 

@@ -14,23 +14,24 @@ from raft.core.hub import folder_of
 from raft.core.internals.of_deepspeed import full_shape, import_deepspeed
 from raft.core.internals.of_transformers import attention_name
 from raft.core.terminal import warn_once
-from raft.data.tokens.batching import PACKED, Batch, Batching, collate_packed, padded, row_length
+from raft.data.tokens.batching import PACKED, Batch, Batching, collate_packed, of_pairs, padded, row_length
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
+from raft.models.adapter_settings import ADAPTER_WEIGHTS, is_adapter
 from raft.models.auto import load_causal_lm
 from raft.models.forward import probe_head, split_at_rope_switch, supports_packing
 from raft.models.loading import DTYPES, is_stored_in_fp32
-from raft.models.lora import ADAPTER_WEIGHTS, attach
-from raft.models.packed_attention import may_pack, packs, supports_packed_attention
-from raft.models.pretrained import MODEL_FLAG, is_adapter, load_config
+from raft.models.lora import attach
+from raft.models.model_files import main_dtype
+from raft.models.packed_attention import can_pack, may_pack, supports_packed_attention
+from raft.models.pretrained import MODEL_FLAG, load_config
 from raft.models.quantization import dequantized, linear_layers_in
 from raft.models.scoring import has_score_head
 from raft.models.sharding import layer_by_layer, sharded_loading
-from raft.models.weights import main_dtype
 from raft.runs import resume_policy
 
-Tokens = Callable[[Any], Sequence[int]]
+TokenChooser = Callable[[Any], Sequence[int]]
 
 
 @contextmanager
@@ -61,7 +62,7 @@ def build_policy(
     seed: int,
     total_steps: int | Callable[[Any], int],
     num_micro_batches: int | None = None,
-    tokens: Tokens = lambda model: (),
+    tokens: TokenChooser = lambda model: (),
 ) -> Engine:
     """Load a language model, attach LoRA adapters if requested, and build its engine.
 
@@ -89,14 +90,14 @@ def build_policy(
     return engine
 
 
-def load_trainable(model: ModelConfig, lora: LoraConfig, *, seed: int, tokens: Tokens = lambda model: ()) -> Any:
+def load_trainable(model: ModelConfig, lora: LoraConfig, *, seed: int, tokens: TokenChooser = lambda model: ()) -> Any:
     """Load a language model for training, with LoRA adapters if requested.
 
     Args:
         tokens: takes the base model, and returns the IDs of the tokens whose embeddings LoRA also trains.
     """
     # The engine would round to the same weights; loading in bf16 avoids an fp32 copy.
-    with linear_layers_in(narrow_dtype(model, lora)):
+    with linear_layers_in(stored_16bit_dtype(model, lora)):
         module: Any = load_causal_lm(model, dtype=torch.bfloat16 if model.dtype == "bf16" else torch.float32)
     torch.manual_seed(seed)
     if not lora.use_lora:
@@ -104,7 +105,7 @@ def load_trainable(model: ModelConfig, lora: LoraConfig, *, seed: int, tokens: T
     return attach(module, lora, task="CAUSAL_LM", tokens=tokens(module))
 
 
-def narrow_dtype(model: ModelConfig, lora: LoraConfig) -> torch.dtype | None:
+def stored_16bit_dtype(model: ModelConfig, lora: LoraConfig) -> torch.dtype | None:
     """Return the 16-bit dtype of a model's files, if its linear layers can keep that dtype until they are quantised.
 
     An fp32 run then never holds all weights in fp32. With DoRA, PiSSA or OLoRA, return None: they read these weights
@@ -139,7 +140,7 @@ def supports_prefix_sharing(engine: Engine) -> bool:
     if (is_classifier and not has_score_head(model)) or not may_pack(model.config):
         return False
     with engine.generating(by_layer=True):
-        passes = packs(model)
+        passes = can_pack(model)
     return not distributed.all_reduce_max(int(not passes))
 
 
@@ -181,8 +182,8 @@ def isolates_documents(module: Any, training: TrainingConfig) -> bool:
     was_training = module.training
     module.eval().to(distributed.device())
     with layer_by_layer(module):
-        packs = distributed.device().type == "cpu" and supports_packed_attention(module)
-        isolates = packs or supports_packing(module, num_rows=min(2, training.per_device_train_batch_size))
+        can_pack = distributed.device().type == "cpu" and supports_packed_attention(module)
+        isolates = can_pack or supports_packing(module, num_rows=min(2, training.per_device_train_batch_size))
     module.train(was_training)
     return not distributed.all_reduce_max(int(not isolates))
 
@@ -204,3 +205,10 @@ def digest_of_model(path: str, engine: Engine) -> str:
 def num_embeddings(module: Any) -> int:
     """Number of token embeddings of a language model, also if ZeRO-3 has partitioned them."""
     return full_shape(module.get_input_embeddings().weight)[0]
+
+
+def preference_batching(engine: Engine, *, share_prompts: bool = True) -> Batching:
+    """Batch preference pairs as prefix trees if the model supports them, else padded. Call on all ranks together."""
+    if not (share_prompts and supports_prefix_sharing(engine)):
+        return of_pairs(split_at_rope_switch(padded(0), engine.module))
+    return of_pairs(split_at_rope_switch(PACKED, engine.module))

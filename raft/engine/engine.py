@@ -15,7 +15,6 @@ import math
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from pathlib import Path
 from typing import Any, TypedDict
 
 import torch
@@ -42,8 +41,7 @@ from raft.core.internals.of_deepspeed import (
 from raft.core.internals.of_peft import add_adapters_before_rounding, fuse_adapters
 from raft.core.internals.of_torch import avoid_cudnn_attention
 from raft.core.memory import is_out_of_memory
-from raft.engine import precision, state
-from raft.engine.router_loss import with_router_loss
+from raft.engine import precision
 from raft.engine.settings import deepspeed_config, make_optimizer, make_scheduler, sums_in_fp32
 from raft.engine.sums import (
     Accumulated,
@@ -54,11 +52,12 @@ from raft.engine.sums import (
     Totals,
     WeightedBatch,
     total_weight,
+    with_router_loss,
 )
 from raft.functional.engine_memory import BUCKET
 from raft.models.loading import cast, fingerprint
 from raft.models.packed_attention import enable_checkpointing
-from raft.models.sharding import layer_by_layer, local_weights
+from raft.models.sharding import full_weights, layer_by_layer, local_weights
 
 
 def initial_weights_of(model: nn.Module) -> str:
@@ -94,7 +93,7 @@ class Engine:
         batch_limits: the size of its micro-batches. The training loop lowers it after an OOM.
         recomputes: whether gradient checkpointing is on.
         skipped_in_a_row: the number of non-finite steps since the last step that was taken.
-        snapshot: tensors that an algorithm keeps in the checkpoints, such as those of ``raft.engine.snapshot``.
+        snapshot: tensors that an algorithm keeps in the checkpoints, such as those of ``raft.engine.engine``.
     """
 
     def __init__(
@@ -474,19 +473,34 @@ class Engine:
         for module in self._checkpointed:
             module.gradient_checkpointing = enabled
 
-    # ---------------------------------------------------------------- checkpoints
 
-    def save_state(self, directory: Path) -> None:
-        """Write the weights, the optimizer, the schedule and the random states to ``directory``."""
-        with self.context():
-            state.save(self, directory)
+def take_snapshot(engine: Engine) -> None:
+    """Replace the engine's snapshot by its current weights; on all ranks together."""
+    engine.snapshot = {}
+    for name, weight in engine.module.named_parameters():
+        if weight.requires_grad:
+            with full_weights([weight]):  # one at a time, because all may not fit on one device
+                engine.snapshot[name] = weight.detach().to("cpu", copy=True)
 
-    def load_state(self, directory: Path) -> None:
-        """Restore the state from :meth:`save_state`, on any number of ranks and at any ZeRO stage.
 
-        On a different number of ranks, the weights and the optimizer stay the same, but dropout gets new seeds.
+@contextmanager
+def at_snapshot(engine: Engine) -> Iterator[nn.Module]:
+    """Yield the module of :meth:`Engine.generating`, by layer, with the weights of the snapshot."""
+    shards = {
+        name: local_weights(weight) for name, weight in engine.module.named_parameters() if name in engine.snapshot
+    }
+    backup = {name: values.to("cpu", copy=True) for name, (values, _) in shards.items()}
+    try:
+        for name, (values, start) in shards.items():
+            _fill(values, engine.snapshot[name].flatten()[start : start + values.numel()])
+        with engine.generating(by_layer=True) as module:
+            yield module
+    finally:  # after the block, because other ranks read this rank's shard until it ends
+        for name, (values, _) in shards.items():
+            values.copy_(backup[name])
 
-        Raises:
-            UserError: if DeepSpeed cannot read the checkpoint, or if its optimizer state cannot be re-sharded.
-        """
-        state.load(self, directory)
+
+def _fill(values: torch.Tensor, flat: torch.Tensor) -> None:
+    """Overwrite a weight or its shard, except for the padding at the end of the last shards."""
+    target = values if len(flat) == values.numel() else values[: len(flat)]
+    target.copy_(flat.view(target.shape))

@@ -27,20 +27,19 @@ from raft.data.chat.served_tools import HERMES, TAGS, TOOL_FORM
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import uses_tools
 from raft.data.dialogues import Message
+from raft.engine.checkpoint import host_copy
 from raft.engine.engine import Engine
 from raft.engine.precision import at_risk_in_bf16
-from raft.engine.state import host_copy
 from raft.functional.rounding import narrow
-from raft.models.adapter_settings import record_base, record_quantisation
+from raft.models.adapter_settings import record_base, record_quantisation, write_base_record
 from raft.models.config_json import complete_config, record_positions
-from raft.models.export_check import add_unloaded, check_export
-from raft.models.lora import write_base_record
-from raft.models.modelfile import write_modelfile
+from raft.models.export_check import check_export, copy_unloaded_tensors
+from raft.models.model_files import GENERATION, shapes
 from raft.models.saved_task import ModelTask, shared_by
+from raft.models.serving import write_modelfile
 from raft.models.sharding import full_weights, is_sharded
-from raft.models.tokenizer_export import export_tokenizer
-from raft.models.usage import GENERATION, usage_card
-from raft.models.weights import shapes
+from raft.models.tokenizer import export_tokenizer
+from raft.models.usage import usage_card
 from raft.runs import upgrade
 from raft.runs.card_file import EARLIER_CARDS, added_files, keep_edits, save_card
 from raft.runs.files import atomic_directory, disk_full_as_oserror, write_json
@@ -244,7 +243,7 @@ def _write(
     _check_weights_written(directory)
     if (directory / "config.json").is_file():
         complete_config(model, directory)
-        add_unloaded(model, directory)
+        copy_unloaded_tensors(model, directory)
     export_tokenizer(tokenizer, directory)
     if (directory / "config.json").is_file() and model.can_generate():
         write_modelfile(model, tokenizer, directory)

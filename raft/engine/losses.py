@@ -4,6 +4,7 @@ A loss function here is a forward pass followed by a pure function from ``raft.f
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate
@@ -13,18 +14,22 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 from raft.core import distributed
+from raft.core.config import PreferenceLossConfig
 from raft.core.internals.of_deepspeed import full_shape, is_partitioned
 from raft.core.internals.patching import patched
 from raft.core.internals.peft_layers import has_rows_apart
+from raft.core.memory import halve_on_oom
 from raft.data.tokens.batching import Batch, Batching, shard_rows
 from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.preferences import PreferencePair
 from raft.data.tokens.sampled import PLAIN
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.logprobs import token_logprobs
-from raft.functional.losses import sft_loss
+from raft.functional.losses import LOSSES, REFERENCE_FREE, PairLogprobs, preference_metrics, sft_loss, sft_term
 from raft.functional.sampling import as_sampled
-from raft.models.forward import head_inputs, read, target_logits
+from raft.models.forward import PLAIN_SAMPLING, head_inputs, read_outputs, target_logits
+from raft.runs.journal import flatten_units, map_units
 
 _Head = Callable[[torch.Tensor], torch.Tensor]
 MAX_LOGITS = 1 << 26
@@ -54,14 +59,14 @@ def next_token_loss(model: Any, batch: Batch) -> LossSums:
 
 
 def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], torch.Tensor]) -> torch.Tensor:
-    """Do what ``raft.models.forward.read`` does, but keep no logits in fp32 for the backward pass of a large batch.
+    """Do what ``read_outputs`` does, but keep no logits in fp32 for the backward pass of a large batch.
 
     Args:
         reader: maps the logits at K positions, (B, K, V), to N values per position, (B, K, N).
     """
     num_columns = max(1, _positions_per_chunk(model) // len(batch.input_ids))
     if len(batch.columns) <= num_columns:
-        return read(model, batch, reader)
+        return read_outputs(model, batch, reader)
 
     def in_chunks(head: _Head, inputs: torch.Tensor) -> torch.Tensor:
         def values(chunk: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:
@@ -124,9 +129,6 @@ def _loss_in_chunks(
     return torch.stack(losses).sum().view(1, 1, 1)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Collate this rank's micro-batches of an optimizer step or a data set.
-
 PASS_COST = 64  # fixed cost of a forward and backward pass on a CPU, in positions
 
 
@@ -162,9 +164,6 @@ def evaluation_batches(
     """Collate this rank's micro-batches of a data set, grouping similar rows."""
     return micro_batches(rows, range(len(rows)), batching, micro_batch_size=micro_batch_size, max_tokens=max_tokens)
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Evaluate a data set, and keep the result of each row. Each document in a packed row counts as a separate row.
 
 _ROW_INDEX = "number"  # the key of the row indices in a batch
 _NONFINITE_LOSS = 1e6  # replaces a non-finite loss
@@ -233,3 +232,105 @@ def _with_row_indices(row: TokenRow, first: int) -> TokenRow:
 def _sum_over_ranks(name: str, column: torch.Tensor) -> list[float]:
     column = distributed.reduce_sum(column.to(distributed.device()))
     return column.where(column.isfinite(), _NONFINITE_LOSS if name == "loss" else 0.0).tolist()
+
+
+def pair_logprobs(model: Any, batch: Batch) -> PairLogprobs:
+    """Compute the log-probabilities of both responses of each pair. Add the reference policy's from the batch."""
+    logprobs = read_in_chunks(model, batch, lambda logits, part: PLAIN_SAMPLING.logprobs(logits, part)[..., None])[
+        ..., 0
+    ]
+    reference = batch.of_pairs.get("reference")
+    sums, lengths = (batch.sum_by_row(values).chunk(2) for values in (logprobs, torch.ones_like(logprobs)))
+    return PairLogprobs(*sums, *lengths, *(() if reference is None else reference.unbind(1)))
+
+
+PAIRS_PER_BATCH = 8
+"""Pairs per forward pass of the reference policy. It is fixed, so that a resumed run can reuse its journal."""
+
+
+@torch.no_grad()
+def with_reference_logprobs(
+    pairs: Sequence[PreferencePair], reference: Any, batching: Batching, *, name: str
+) -> list[PreferencePair]:
+    """Add the reference policy's log-probabilities to pairs, on all ranks together.
+
+    The run's *journal* caches them on disk, so that a resumed run need not compute them again.
+
+    Args:
+        reference: a causal language model in eval mode with full weights.
+        batching: the same as in training, so that rounding is identical and a policy equal to its reference has an
+            implicit reward of exactly 0.
+        name: the task's name in the journal, unique in the run.
+    """
+    batches = batching.groups(pairs, PAIRS_PER_BATCH)
+    device = next(reference.parameters()).device
+
+    def compute(batch: Sequence[int]) -> list[list[float]]:
+        logprobs = pair_logprobs(reference, batching.collate([pairs[i] for i in batch]).to(device))
+        values: list[list[float]] = torch.stack([logprobs.chosen, logprobs.rejected], 1).tolist()
+        return values
+
+    def work(number: int) -> list[list[float]]:
+        batch = batches[number]
+        return halve_on_oom(lambda part: compute(batch[part.start : part.stop]), len(batch), what="pairs")
+
+    def key(number: int) -> list[Any]:
+        return [[pairs[i].chosen.tokens, pairs[i].rejected.tokens] for i in batches[number]]
+
+    logprobs = flatten_units(batches, map_units(name, len(batches), work, key=key))
+    return [
+        replace(pair, reference_logprobs=(chosen, rejected))
+        for pair, (chosen, rejected) in zip(pairs, logprobs, strict=True)
+    ]
+
+
+def preference_loss(config: PreferenceLossConfig) -> LossFn:
+    """Build the loss function for preference pairs. Its metrics include log-probabilities and implicit rewards."""
+
+    def sums_of(pairs: PairLogprobs) -> LossSums:
+        loss = LOSSES[config.loss_type](pairs, **config.options) + config.sft_coef * sft_term(pairs)
+        return LossSums(loss, preference_metrics(pairs, beta=config.options["beta"]))
+
+    def terms_of(pairs: PairLogprobs) -> dict[str, torch.Tensor]:
+        columns = (column for column in vars(pairs).values() if column is not None)
+        per_pair = [sums_of(PairLogprobs(*pair)) for pair in zip(*columns, strict=True)]
+        losses, margins = (
+            torch.stack([result.loss for result in per_pair]),
+            torch.stack([result.sums["margin"] for result in per_pair]),
+        )
+        return {"loss": losses, "weight": torch.ones_like(losses), "margin": margins}
+
+    def loss_fn(model: Any, batch: Batch) -> LossSums:
+        pairs = pair_logprobs(model, batch)
+        total = sums_of(pairs)
+        return ItemisedSums(total.loss, total.sums, terms=lambda: terms_of(pairs))
+
+    return loss_fn
+
+
+def uses_reference(config: PreferenceLossConfig) -> bool:
+    """Whether the loss needs log-probabilities of a reference policy."""
+    return config.loss_type not in REFERENCE_FREE and not config.reference_free
+
+
+def add_reference(
+    pairs: Sequence[PreferencePair],
+    config: PreferenceLossConfig,
+    reference: AbstractContextManager[Any],
+    batching: Batching,
+    *,
+    name: str,
+) -> list[PreferencePair]:
+    """Add the log-probabilities of the reference policy that the loss needs, if any; on all ranks together.
+
+    Args:
+        reference: a context manager that yields the reference policy. It is entered only if the loss needs it.
+        batching: the same as in training.
+        name: the task's name in the journal, unique in the run.
+    """
+    if uses_reference(config):
+        with reference as model:
+            return with_reference_logprobs(pairs, model, batching, name=name)
+    if config.loss_type in REFERENCE_FREE:
+        return [*pairs]
+    return [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]

@@ -21,7 +21,7 @@ from raft.evaluation.verdict.measures import cells, laid_out
 from raft.evaluation.verdict.onpolicy import verdict_of_run
 from raft.evaluation.verdict.text import card_verdict
 from raft.models.saved_task import ModelTask
-from raft.models.usage import answering_example, public
+from raft.models.usage import answering_example, without_private_paths
 from raft.rewards.builtin_rules import RULES
 from raft.rewards.spec import parse_specs
 from raft.runs.card_file import CARD, save_card
@@ -66,7 +66,7 @@ def model_card(run: Path, name: str, *, figure: str | None = None) -> str:
     config, environment = as_written(run)[0], text_files.read_json_object(run / ENVIRONMENT)
     summary = text_files.read_json_object(run / "summary.json")
     method, tag = method_of(config)
-    base, model_path = initial_model_of(run), public(str(run / name))
+    base, model_path = initial_model_of(run), without_private_paths(str(run / name))
     dataset_path = next(group["dataset_path"] for group in config.values() if "dataset_path" in group)
     is_adapter = (run / name / "adapter_config.json").is_file()
     about = f"{'A LoRA adapter for' if is_adapter else 'A fine-tune of'} {public_model(base)}, trained with {method}."

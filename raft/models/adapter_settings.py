@@ -8,11 +8,8 @@ only allow list of settings, so a setting that a later peft adds is rejected unt
 
 import json
 import os
-import re
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -21,25 +18,25 @@ from raft.core import hub, text_files
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
 from raft.core.model_identity import Reference, is_output, places_of, warn_of_change
-from raft.models.weights import refuse_pickled, shapes
+from raft.models.model_files import refuse_pickled, shapes
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Record and find the local base model of an adapter: see ``raft.core.model_identity``.
 
-BASE_FILE = "raft_adapter.json"
+RECORD_FILE = "raft_adapter.json"
 _BASE_KEY = "base_model"
 
 
 def record_base(adapter: Path, name: str) -> None:
-    """Store a ``Reference`` to the base model in the adapter's ``BASE_FILE``, unless the base is on the hub."""
+    """Store a ``Reference`` to the base model in the adapter's ``RECORD_FILE``, unless the base is on the hub."""
     if base := Reference.to(name):
-        record = text_files.read_json_object(adapter / BASE_FILE) | {_BASE_KEY: asdict(base)}
-        (adapter / BASE_FILE).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+        record = text_files.read_json_object(adapter / RECORD_FILE) | {_BASE_KEY: asdict(base)}
+        (adapter / RECORD_FILE).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
 
 
 def recorded_base(adapter: Path, name: str) -> Reference | None:
     """Read the stored reference to the base. Return None if the adapter's settings now name another base."""
-    file = adapter / BASE_FILE
+    file = adapter / RECORD_FILE
     base = Reference.read(text_files.read_json_object(file).get(_BASE_KEY), file) if file.is_file() else None
     return base if base and base.path == name else None
 
@@ -51,7 +48,7 @@ def local_base(adapter: Path, name: str) -> str | None:
         return directory
     # Guessing a path is safe only if the adapter records a fingerprint, which loading then checks.
     is_path = bool(base) or is_output(name) or name.startswith((".", "/", "output_models/")) or name.count("/") > 1
-    directory = by_path(adapter, name, shortened=is_path and (adapter / BASE_FILE).is_file())
+    directory = by_path(adapter, name, shortened=is_path and (adapter / RECORD_FILE).is_file())
     if directory and base and not has_other_weights(adapter, name, directory):
         warn_of_change(directory, adapter)
     return directory
@@ -79,19 +76,25 @@ ADAPTER_WEIGHTS = "adapter_model.safetensors"
 FINGERPRINT_KEY = "base_model_fingerprint"
 BITS_KEY = "base_model_bits"
 ORIGINAL_KEY = "unquantised_fingerprint"
-FINGERPRINT_FILE = BASE_FILE
 PREFIX = "base_model.model."  # of every tensor name in an adapter's file
 
 # Settings that may vary within plain LoRA on linear layers: W + scale * B A.
-PLAIN = {
+PLAIN_LORA_SETTINGS = {
     "alpha_pattern", "auto_mapping", "base_model_name_or_path", "exclude_modules", "fan_in_fan_out", "inference_mode",
     "init_lora_weights", "layers_pattern", "layers_to_transform", "lora_alpha", "lora_dropout", "modules_to_save",
     "peft_type", "peft_version", "r", "rank_pattern", "revision", "target_modules", "task_type", "use_rslora",
 }  # fmt: skip
 # Settings that go beyond plain LoRA, but that peft restores and merges exactly.
-MERGED = {"bias", "ensure_weight_tying", "lora_bias", "target_parameters", "trainable_token_indices", "use_dora"}
+MERGEABLE_SETTINGS = {
+    "bias",
+    "ensure_weight_tying",
+    "lora_bias",
+    "target_parameters",
+    "trainable_token_indices",
+    "use_dora",
+}
 # Sub-options of other settings. Only the parent setting is checked.
-DETAILS = {
+SUB_OPTIONS = {
     "astra_config", "corda_config", "eva_config", "lora_ga_config", "loftq_config", "megatron_core",
     "qalora_group_size", "runtime_config",
 }  # fmt: skip
@@ -157,34 +160,30 @@ def merge_remedy(adapter: str) -> str:
     return f"Run `{command}` with the path of its base model, and pass MERGED."
 
 
-def as_base_of(adapter: str) -> AbstractContextManager[None]:
-    """In this block, load the base with the model class that the adapter was trained on, such as a text-only class."""
-    file = Path(adapter) / ADAPTER_WEIGHTS
-    return as_trained(shapes(file) if file.is_file() else ())
-
-
 def recorded_fingerprint(adapter: str) -> str | None:
     """Fingerprint of the base model that an adapter was trained on, or None without a record."""
-    value = record_of(adapter).get(FINGERPRINT_KEY)
+    value = read_record(adapter).get(FINGERPRINT_KEY)
     if not isinstance(value, str | None):
-        file = Path(adapter) / FINGERPRINT_FILE
+        file = Path(adapter) / RECORD_FILE
         raise UserError(f"{file}: {FINGERPRINT_KEY}: got {type(value).__name__}, expected a string.")
     return value
 
 
 def recorded_bits(adapter: str) -> object:
     """Bits per weight of the base model that an adapter was trained on; 0 if it was not quantised."""
-    return record_of(adapter).get(BITS_KEY, 0)
+    return read_record(adapter).get(BITS_KEY, 0)
 
 
-def recorded_original(adapter: str) -> object:
+def recorded_unquantised_fingerprint(adapter: str) -> object:
     """Fingerprint of the weights that a published quantised base has in common with its original, or None."""
-    return record_of(adapter).get(ORIGINAL_KEY)
+    return read_record(adapter).get(ORIGINAL_KEY)
 
 
-def beyond_plain(settings: Mapping[str, Any]) -> str | None:
+def non_plain_setting(settings: Mapping[str, Any]) -> str | None:
     """Name the first setting that goes beyond plain LoRA, such as ``use_dora is True``; or None."""
-    extra_keys = [key for key, value in settings.items() if key not in PLAIN | DETAILS and _is_set(value)]
+    extra_keys = [
+        key for key, value in settings.items() if key not in PLAIN_LORA_SETTINGS | SUB_OPTIONS and _is_set(value)
+    ]
     if not extra_keys and str(settings.get("init_lora_weights", True)).lower() not in ADDED:
         extra_keys = ["init_lora_weights"]
     return f"{extra_keys[0]} is {_shortened(settings[extra_keys[0]])}" if extra_keys else None
@@ -205,7 +204,7 @@ def _why_unsupported(settings: Mapping[str, Any]) -> str | None:
             "path_initial_model_for_weight_conversion=INITIAL_ADAPTER)"
         )
     for key, value in settings.items():
-        if key not in PLAIN | MERGED | DETAILS and _is_set(value):
+        if key not in PLAIN_LORA_SETTINGS | MERGEABLE_SETTINGS | SUB_OPTIONS and _is_set(value):
             reason = REASONS.get(key)
             why = f"{reason}; use the adapter with peft itself" if reason else f"not supported; {MERGE_WITH_PEFT}"
             return f"{key}: got {_shortened(value)}: {why}"
@@ -243,71 +242,6 @@ def _shortened(value: Any) -> str:
 # Another program, or another version of the toolkit, may have trained other layers than a new run would. The names of
 # the stored weights show which layers. Without stored weights, these functions change nothing.
 
-_TRAINED_NAMES: ContextVar[frozenset[str]] = ContextVar("trained", default=frozenset())
-
-
-@contextmanager
-def as_trained(names: Iterable[str]) -> Iterator[None]:
-    """Fit the models that are loaded or adapted in this block to the trained weights with these names."""
-    token = _TRAINED_NAMES.set(frozenset(names))
-    try:
-        yield
-    finally:
-        _TRAINED_NAMES.reset(token)
-
-
-def trained_names() -> frozenset[str]:
-    """Return the names of the stored weights; none for a new run."""
-    return _TRAINED_NAMES.get()
-
-
-def was_trained(name: str) -> bool:
-    """Whether a weight is stored. Reward models and critics store their weights under the prefix ``model.``."""
-    return not _TRAINED_NAMES.get().isdisjoint((name, f"model.{name}"))
-
-
-def lacks(part: str) -> bool:
-    """Whether stored weights exist, and no name among them contains ``part``."""
-    names = _TRAINED_NAMES.get()
-    return bool(names) and not any(part in name for name in names)
-
-
-def has_lost_head() -> bool:
-    """Whether the stored weights of full fine-tuning lack ``lm_head``. ZeRO-3 drops a head that is declared tied."""
-    return lacks("lm_head.") and lacks(".lora_")
-
-
-def fit_adapter(settings: Any, fused: Collection[str]) -> None:
-    """Change peft's settings for a new adapter, so that it targets the same layers as the stored adapter.
-
-    Args:
-        fused: the weights of experts that peft itself finds for the names in ``--lora_target_modules``.
-    """
-    paths = [name.partition(".lora_A.")[0] for name in _TRAINED_NAMES.get() if ".lora_A." in name]
-    if not paths:
-        return
-    modules = [path.partition("base_model.model.")[2].replace(".base_layer", "") for path in paths]
-    targets = settings.target_parameters or ()
-    layers = [module for module in modules if not any(_owns(module, weight) for weight in targets)]
-    if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, layer) for layer in layers):
-        settings.exclude_modules = None
-    if isinstance(indices := settings.trainable_token_indices, dict):
-        trained_rows = {layer: tokens for layer, tokens in indices.items() if not lacks(f"{layer}.token_adapter.")}
-        settings.trainable_token_indices = trained_rows or None
-    settings.target_parameters = [weight for weight in targets if _is_adapted(weight, targets, modules, fused)] or None
-
-
-def _owns(module: str, weight: str) -> bool:
-    return f".{module}".endswith(f".{weight.rpartition('.')[0]}")
-
-
-def _is_adapted(weight: str, targets: Collection[str], modules: list[str], fused: Collection[str]) -> bool:
-    """Whether the stored adapter covers a bare weight. peft's names show only the module, so count its adapters."""
-    owner = weight.rpartition(".")[0]
-    num_stored = max((modules.count(path) for path in modules if _owns(path, weight)), default=0)
-    num_wanted = sum(other.rpartition(".")[0] == owner for other in targets)
-    return num_stored >= num_wanted or (num_stored > 0 and weight in fused)
-
 
 # ----------------------------------------------------------------------------------------------------------------------
 # An adapter's record of how its run has quantised the base.
@@ -318,24 +252,28 @@ DTYPE_KEY, UPDATE_KEY = "quantised_from", "base_model_has_update"
 def record_quantisation(adapted: Any, directory: Path) -> None:
     """Add the facts of ``quantisation_of`` to the record of a saved adapter."""
     if facts := getattr(adapted, "raft_quantisation", None):
-        text = json.dumps(record_of(directory) | facts, indent=2)
-        (directory / FINGERPRINT_FILE).write_text(f"{text}\n", encoding="utf-8")
+        text = json.dumps(read_record(directory) | facts, indent=2)
+        (directory / RECORD_FILE).write_text(f"{text}\n", encoding="utf-8")
 
 
-def record_of(adapter: Path | str) -> dict[str, Any]:
+def read_record(adapter: Path | str) -> dict[str, Any]:
     """Read what an adapter has recorded about its base; {} if another program wrote the adapter."""
-    file = Path(adapter, FINGERPRINT_FILE)
+    file = Path(adapter, RECORD_FILE)
     return text_files.read_json_object(file) if file.is_file() else {}
 
 
 def needs_quantised_base(adapter: Path | str) -> bool:
     """Whether an adapter was trained on a quantised base."""
-    return DTYPE_KEY in record_of(adapter) or bool(recorded_bits(str(adapter)))
+    return DTYPE_KEY in read_record(adapter) or bool(recorded_bits(str(adapter)))
 
 
 def bits_for_other_programs(adapter: Path) -> object:
     """Return the bits to which transformers should quantise the base; 0 if its files already have those values."""
-    return 0 if recorded_original(str(adapter)) or record_of(adapter).get(UPDATE_KEY) else recorded_bits(str(adapter))
+    return (
+        0
+        if recorded_unquantised_fingerprint(str(adapter)) or read_record(adapter).get(UPDATE_KEY)
+        else recorded_bits(str(adapter))
+    )
 
 
 def has_rounded_base(adapter: Path) -> bool:
@@ -343,7 +281,53 @@ def has_rounded_base(adapter: Path) -> bool:
     return os.path.isdir(adapter) and needs_quantised_base(adapter) and bool(bits_for_other_programs(adapter))
 
 
-def check_rank(lora: LoraConfig, flag: str) -> None:
-    """Raise UserError if a new adapter cannot be initialised at this rank. peft's own error names no flag."""
-    if lora.use_lora and lora.init_lora_weights == "orthogonal" and lora.lora_r % 2:
-        raise UserError(f"{flag}: got {lora.lora_r}, expected an even number with --init_lora_weights orthogonal.")
+def needs_merged_copy(name: str, lora: LoraConfig) -> bool:
+    """Whether LoRA training starts from a language or reward model's adapter, which must be merged first."""
+    return lora.use_lora and is_adapter(name) and adapter_task(name) in ("CAUSAL_LM", "SEQ_CLS")
+
+
+def adapter_task(adapter: str) -> str | None:
+    """An adapter's task type in peft, such as ``"CAUSAL_LM"``; inferred from its weights if not set."""
+    task = read_settings(adapter).get("task_type")
+    if task is not None and not isinstance(task, str):
+        raise UserError(f"{adapter}/adapter_config.json: task_type: got {type(task).__name__}, expected a string.")
+    return task or ("SEQ_CLS" if _has_score_head(adapter) else "CAUSAL_LM")
+
+
+def refuse_headless_adapter(adapter: str, *, flag: str) -> None:
+    """Raise UserError if a reward model's adapter has no score head."""
+    if not _has_score_head(adapter):
+        refuse_pickled(Path(adapter), flag=flag)  # TRL saves the head in pytorch_model.bin
+    if not (Path(adapter) / ADAPTER_WEIGHTS).is_file():
+        raise UserError(f"{flag}: {adapter} has no {ADAPTER_WEIGHTS}.")
+    if not _has_score_head(adapter):
+        read_settings(adapter)  # an unsupported kind of adapter may have a head under another name
+        raise UserError(
+            f"{flag}: {adapter} has no score head: its scores would be random. Save reward adapters with "
+            'modules_to_save=["score"].'
+        )
+
+
+def num_labels(adapter: str) -> int:
+    """Number of outputs of a reward adapter's score head."""
+    for key, shape in shapes(Path(adapter) / ADAPTER_WEIGHTS).items():
+        if key.endswith((".score.weight", ".classifier.weight", ".classifier.out_proj.weight")) and shape:
+            return shape[0]
+    return 1
+
+
+def _has_score_head(adapter: str) -> bool:
+    weights = Path(adapter) / ADAPTER_WEIGHTS
+    return weights.is_file() and any(".score." in key or ".classifier." in key for key in shapes(weights))
+
+
+def write_base_record(directory: Path, fingerprint: str, bits: int, original: str | None = None) -> None:
+    """Record the base model's fingerprint, and its bits if it was quantised, in an adapter's directory."""
+    record = {FINGERPRINT_KEY: fingerprint} | ({BITS_KEY: bits} if bits else {})
+    record |= {ORIGINAL_KEY: original} if original else {}
+    (directory / RECORD_FILE).write_text(json.dumps(record, indent=2) + "\n")
+
+
+def is_adapter(name: str) -> bool:
+    """Whether ``name`` is a directory with a PEFT adapter instead of a full model."""
+    return (Path(name) / "adapter_config.json").is_file()

@@ -17,13 +17,14 @@ from raft.core.terminal import warn_once
 from raft.data.loading import longest_and_sampled_rows
 from raft.data.rows import Row
 from raft.models import scoring
-from raft.models.adapter_settings import adapter_base, as_base_of
-from raft.models.classes import is_classifier, is_multimodal, text_trainable
-from raft.models.loading import DTYPES, cast, check_context_length, load_full_model, reward_model_error
-from raft.models.lora import adapter_task, load_adapter, load_merged_config, merge
+from raft.models.adapter_loading import load_adapter, load_merged_config, merge
+from raft.models.adapter_settings import adapter_base, adapter_task, is_adapter
+from raft.models.classes import as_base_of, freeze_other_modalities, is_classifier, is_multimodal
+from raft.models.config_json import check_context_length
+from raft.models.loading import DTYPES, cast, load_full_model, reward_model_error
 from raft.models.on_disk import is_on_demand
-from raft.models.pretrained import MODEL_FLAG, check_model_path, is_adapter, is_encoder, load_config
-from raft.models.scoring import note_own_forward, output_layer, use_float32_head
+from raft.models.pretrained import MODEL_FLAG, check_model_path, is_encoder, load_config
+from raft.models.scoring import detect_custom_forward, output_layer, use_float32_head
 
 
 def load_causal_lm(
@@ -65,7 +66,7 @@ def load_classifier(
         # Encoders are small, and DeBERTa reads weights outside their layers, where ZeRO-3 does not gather them.
         with without_deepspeed_settings() if is_encoder(config, base=base) else nullcontext():
             loaded = _load(auto_class, config, dtype, flag=flag, **options)
-        note_own_forward(loaded[0] if options.get("output_loading_info") else loaded)
+        detect_custom_forward(loaded[0] if options.get("output_loading_info") else loaded)
         return loaded
     options = {"num_labels": 1, "on_disk": options.get("on_disk", False)}
     if is_adapter(name):
@@ -102,7 +103,7 @@ def load_merged(
         merged = with_other_modalities(merged, base_config, load)
     if not stays_on_disk:
         cast(merged, dtype)
-    return text_trainable(merged.requires_grad_(True))  # peft froze the base
+    return freeze_other_modalities(merged.requires_grad_(True))  # peft froze the base
 
 
 def check_fits_context(
@@ -175,7 +176,7 @@ def with_other_modalities(merged: Any, base: ModelConfig, load: Callable[[ModelC
 _AUTO_DEVICE_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")
 
 
-def load_in(config: ModelConfig, dtype: Any, *, is_reward: bool) -> Any:
+def load_in_dtype(config: ModelConfig, dtype: Any, *, is_reward: bool) -> Any:
     """Load a model on the CPU, given a torch dtype or its name. The head of a reward model stays in fp32."""
     torch_dtype: Any = (DTYPES | {"fp16": torch.float16}).get(dtype) or getattr(
         torch, str(dtype).removeprefix("torch."), None
@@ -201,7 +202,7 @@ def load_in(config: ModelConfig, dtype: Any, *, is_reward: bool) -> Any:
     return model
 
 
-def place(model: Any, device_map: Any, max_memory: Any, offload_folder: Any) -> Any:
+def move_to_devices(model: Any, device_map: Any, max_memory: Any, offload_folder: Any) -> Any:
     """Move a model as ``from_pretrained`` does with these options."""
     from accelerate import dispatch_model, infer_auto_device_map
     from accelerate.utils import get_balanced_memory, get_max_memory

@@ -1,14 +1,20 @@
 """Choose the transformers class for a checkpoint, and find the parts of a vision-language model unused by text."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import transformers
 from transformers.modeling_layers import GenericForSequenceClassification
 
 from raft.core.internals.of_transformers import from_config, share_weight_names
-from raft.models.adapter_settings import lacks, trained_names, was_trained
+from raft.models.adapter_settings import (
+    ADAPTER_WEIGHTS,
+)
+from raft.models.model_files import shapes
 
 OTHER_HEADS = {
     "ctrl": "CTRLForSequenceClassification",
@@ -24,13 +30,15 @@ def model_class(auto_class: Any, config: Any) -> Any:
     no classifier in transformers. If stored weights were trained on the auto class's own model, that class is kept.
     """
     if auto_class is transformers.AutoModelForCausalLM and is_multimodal(config):
-        is_text_only = lacks("language_model") and type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+        is_text_only = (
+            stored_weights_lack("language_model") and type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+        )
         return auto_class if is_text_only else transformers.AutoModelForImageTextToText
     if auto_class is not transformers.AutoModelForSequenceClassification:
         return auto_class
     other_head = OTHER_HEADS.get(config.model_type)
     lacks_score_head = other_head is not None and config.architectures != [other_head]
-    has_trained_own_head = any("classifier." in name for name in trained_names())
+    has_trained_own_head = any("classifier." in name for name in stored_weight_names())
     if has_classifier(config) and (has_trained_own_head or not lacks_score_head):
         return auto_class
     config_class = config.__class__
@@ -47,23 +55,23 @@ def has_classifier(config: Any) -> bool:
     return type(config) in built_in or "AutoModelForSequenceClassification" in remote_classes
 
 
-def own_class_for(settings: Mapping[str, Any], auto_class: str) -> bool:
+def was_saved_by_remote_class(settings: Mapping[str, Any], auto_class: str) -> bool:
     """Whether the weights were saved by the remote-code class that ``auto_map`` lists for ``auto_class``."""
     auto_map = settings.get("auto_map")
     name = str(auto_map.get(auto_class)).rpartition(".")[2] if isinstance(auto_map, dict) else None
     return [name] == settings.get("architectures")
 
 
-def needs_own_code(config: Any) -> bool:
+def needs_remote_code(config: Any) -> bool:
     """Whether a classifier's class exists only in remote code. transformers would silently use a built-in class."""
-    is_remote_class = own_class_for(vars(config), "AutoModelForSequenceClassification")
+    is_remote_class = was_saved_by_remote_class(vars(config), "AutoModelForSequenceClassification")
     return is_remote_class and not hasattr(transformers, config.architectures[0])
 
 
 def is_classifier(config: Any) -> bool:
     """Whether a configuration was saved with the weights of a sequence classifier."""
     is_named = any("SequenceClassification" in name for name in config.architectures or [])
-    return is_named or own_class_for(vars(config), "AutoModelForSequenceClassification")
+    return is_named or was_saved_by_remote_class(vars(config), "AutoModelForSequenceClassification")
 
 
 @cache
@@ -110,10 +118,50 @@ def other_modalities(model: Any) -> list[str]:
     return unused(model, "")
 
 
-def text_trainable(model: Any) -> Any:
+def freeze_other_modalities(model: Any) -> Any:
     """Freeze the parameters that text never reaches: weight decay would shrink them, and Adam would store moments."""
     unused_prefixes = tuple(f"{name}." for name in other_modalities(model))
     for name, parameter in model.named_parameters():
-        if f"{name}.".startswith(unused_prefixes) and not was_trained(name):
+        if f"{name}.".startswith(unused_prefixes) and not is_stored_weight(name):
             parameter.requires_grad_(False)
     return model
+
+
+def as_base_of(adapter: str) -> AbstractContextManager[None]:
+    """In this block, load the base with the model class that the adapter was trained on, such as a text-only class."""
+    file = Path(adapter) / ADAPTER_WEIGHTS
+    return matching_stored_weights(shapes(file) if file.is_file() else ())
+
+
+_TRAINED_NAMES: ContextVar[frozenset[str]] = ContextVar("trained", default=frozenset())
+
+
+@contextmanager
+def matching_stored_weights(names: Iterable[str]) -> Iterator[None]:
+    """Fit the models that are loaded or adapted in this block to the trained weights with these names."""
+    token = _TRAINED_NAMES.set(frozenset(names))
+    try:
+        yield
+    finally:
+        _TRAINED_NAMES.reset(token)
+
+
+def stored_weight_names() -> frozenset[str]:
+    """Return the names of the stored weights; none for a new run."""
+    return _TRAINED_NAMES.get()
+
+
+def is_stored_weight(name: str) -> bool:
+    """Whether a weight is stored. Reward models and critics store their weights under the prefix ``model.``."""
+    return not _TRAINED_NAMES.get().isdisjoint((name, f"model.{name}"))
+
+
+def stored_weights_lack(part: str) -> bool:
+    """Whether stored weights exist, and no name among them contains ``part``."""
+    names = _TRAINED_NAMES.get()
+    return bool(names) and not any(part in name for name in names)
+
+
+def has_lost_head() -> bool:
+    """Whether the stored weights of full fine-tuning lack ``lm_head``. ZeRO-3 drops a head that is declared tied."""
+    return stored_weights_lack("lm_head.") and stored_weights_lack(".lora_")

@@ -6,8 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import hub, text_files
+from raft.core.errors import UserError
+from raft.core.internals.of_transformers import (
+    is_stateful,
+)
 from raft.core.terminal import warn_once
-from raft.models.adapter_settings import BASE_FILE
+from raft.models.adapter_settings import RECORD_FILE
 from raft.runs.files import write_json
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -75,14 +79,16 @@ def positions_of(config: Any) -> dict[str, Any]:
 def record_positions(adapter: Path, config: Any) -> None:
     """Store the base's context length and RoPE parameters with an adapter. The fingerprint covers only weights."""
     if positions := positions_of(config):
-        write_json(adapter / BASE_FILE, text_files.read_json_object(adapter / BASE_FILE) | {_POSITIONS_KEY: positions})
+        write_json(
+            adapter / RECORD_FILE, text_files.read_json_object(adapter / RECORD_FILE) | {_POSITIONS_KEY: positions}
+        )
 
 
 def recorded_positions(adapter: Path) -> dict[str, Any]:
     """Read what :func:`record_positions` wrote; {} if it wrote nothing."""
     trained = (
-        text_files.read_json_object(adapter / BASE_FILE).get(_POSITIONS_KEY)
-        if (adapter / BASE_FILE).is_file()
+        text_files.read_json_object(adapter / RECORD_FILE).get(_POSITIONS_KEY)
+        if (adapter / RECORD_FILE).is_file()
         else None
     )
     return trained if isinstance(trained, dict) else {}
@@ -189,3 +195,68 @@ def _rope_as_v4(saved: dict[str, Any]) -> dict[str, Any]:
     if saved.get("model_type", "").startswith("gpt_neox"):
         v4_keys |= {"rotary_emb_base": v4_keys["rope_theta"], "rotary_pct": v4_keys.get("partial_rotary_factor", 1.0)}
     return v4_keys
+
+
+# Settings of transformers configurations that limit how far back a layer attends.
+WINDOW_SETTINGS = (
+    "sliding_window", "attention_window", "attention_window_size", "window_size", "keep_window_size",
+    "local_attention", "attention_chunk_size", "index_topk",
+)  # fmt: skip
+
+
+def max_context_length(config: Any) -> int:
+    """Maximum number of tokens that a model supports, from its transformers configuration."""
+    text = config.get_text_config()
+    names = ("model_type", "max_position_embeddings", "rope_parameters")
+    return context_in({name: getattr(text, name, None) for name in names}) or 10**9
+
+
+def num_token_ids(config: Any) -> int:
+    """Number of token IDs that have an embedding, from a transformers configuration."""
+    return getattr(config.get_text_config(), "vocab_size", None) or 10**9
+
+
+def has_full_attention(config: Any, length: int | None = None) -> bool:
+    """Whether every layer attends to all previous tokens, as far as the transformers configuration shows.
+
+    Args:
+        length: the most tokens that a text can have. A sliding window that covers them is full attention.
+    """
+    if is_stateful(config):
+        return False
+    text = config.get_text_config()
+    layer_types = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
+    window = getattr(text, "sliding_window", None)
+    if length and isinstance(window, int) and length <= window:
+        has_other_window = any(getattr(text, key, None) for key in WINDOW_SETTINGS if key != "sliding_window")
+        return not has_other_window and set(layer_types or ()) <= {"full_attention", "sliding_attention"}
+    if layer_types:  # other window settings may belong to other layers, but sliding_window has applied to all of them
+        return set(layer_types) <= {"full_attention", "global"} and not getattr(text, "sliding_window", None)
+    return not any(getattr(text, window, None) for window in WINDOW_SETTINGS)
+
+
+def check_context_length(config: Any, longest: int, *, flags: str) -> None:
+    """Raise UserError if the ``longest`` sequence, in tokens, exceeds the model's context.
+
+    Args:
+        flags: the flags that limit the length, for the error; "" if the user has set none.
+    """
+    if longest > (context := max_context_length(config)):
+        problem = f"sequences can reach {longest} tokens, but the model's context is {context}"
+        if flags:
+            alternative = ", or drop long prompts with --prompt_max_length" if flags == "--output_max_length" else ""
+            raise UserError(f"{flags}: {problem}. Set a lower limit{alternative}.")
+        raise UserError(f"{problem}. Drop long prompts with --prompt_max_length, or use a model with a longer context.")
+
+
+def rope_switch(config: Any) -> int | None:
+    """Return the length beyond which LongRoPE rotates all positions by other factors; None for other models."""
+    settings = getattr(config.get_text_config(), "rope_parameters", None) or {}
+    by_layer_type = [value for value in settings.values() if isinstance(value, dict)]
+    ropes = [rope for rope in (settings, *by_layer_type) if rope.get("rope_type") == "longrope"]
+    return min(filter(None, (rope.get("original_max_position_embeddings") for rope in ropes)), default=None)
+
+
+def crosses_rope_switch(config: Any, length: int) -> bool:
+    """Whether sequences of up to ``length`` tokens can outgrow :func:`rope_switch`, which invalidates a KV cache."""
+    return length > (rope_switch(config) or length)

@@ -19,13 +19,13 @@ from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_peft import add_adapter
 from raft.data.tokens.batching import Batch
-from raft.models.adapter_settings import adapter_base
+from raft.models.adapter_loading import load_adapter, merge
+from raft.models.adapter_settings import adapter_base, is_adapter
 from raft.models.auto import has_saved_score_head, load_classifier, warn_of_lost_head
-from raft.models.classes import text_trainable
+from raft.models.classes import freeze_other_modalities
+from raft.models.forward import SampledFrom
 from raft.models.loading import cast
-from raft.models.logprobs import SampledFrom
-from raft.models.lora import attach, ignore_corrected_settings, load_adapter, merge
-from raft.models.pretrained import is_adapter
+from raft.models.lora import attach, ignore_corrected_settings
 from raft.models.quantization import dequantized
 from raft.models.scoring import has_score_head, use_float32_head
 from raft.models.sharding import full_weights
@@ -152,7 +152,7 @@ def load_critic(source: ModelConfig, lora: LoraConfig, *, base: str | None = Non
         return Critic(model, is_reward_model)
     adapted = load_adapter(model, adapter)
     if not lora.use_lora:
-        return Critic(text_trainable(merge(adapted, adapter).requires_grad_(True)), is_reward_model)
+        return Critic(freeze_other_modalities(merge(adapted, adapter).requires_grad_(True)), is_reward_model)
     adapted.requires_grad_(False).set_adapter(adapted.active_adapter)
     return Critic(adapted, is_reward_model)
 

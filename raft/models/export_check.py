@@ -21,35 +21,35 @@ from raft.core.internals.of_transformers import ignored_in_files, keeps_layout
 from raft.core.optional_work import extra
 from raft.core.terminal import warn_once
 from raft.models.config_json import NOT_INHERITED, context_in, scaling_of, text_part
-from raft.models.loading import CONSTANTS
+from raft.models.loading import CONSTANT_BUFFERS
+from raft.models.model_files import INDEX, read_header, shapes, weight_files, write_header
 from raft.models.on_disk import layer_of
 from raft.models.scoring import ScoringModel
-from raft.models.tokenizer_files import tokenizer_faults
-from raft.models.weights import INDEX, read_header, shapes, weight_files, write_header
+from raft.models.tokenizer import tokenizer_faults
 from raft.runs.files import write_json
 
-FILE = "raft_faults.json"
+FAULTS_FILE = "raft_faults.json"
 """This file exists only in a saved model that has failed the check."""
 Shapes = Mapping[str, list[int]]
 _HEADS = re.compile(r"(^|\.)(lm_head|embed_out|score|classifier|pooler|v_head|value_head)\.")
 
 
 def check_export(model: Any, tokenizer: Any, directory: Path) -> list[str]:
-    """Warn of anything that other programs would misread, and record the faults in ``FILE``. The weights are kept."""
+    """Warn of anything that other programs would misread, and record these faults in ``FAULTS_FILE``."""
     faults: list[str] = []
     with extra("the check of the saved files"):
         if (directory / "config.json").is_file():
             faults += _model_faults(model, directory)
         faults += tokenizer_faults(tokenizer, directory)
         if faults:
-            write_json(directory / FILE, {"faults": faults})
+            write_json(directory / FAULTS_FILE, {"faults": faults})
             warn_once(f"other programs may not load the saved model as it was trained: {'; '.join(faults)}")
     return faults
 
 
 def recorded_faults(directory: Path) -> list[str]:
     """Return what the check found in a saved model."""
-    file = directory / FILE
+    file = directory / FAULTS_FILE
     return [*map(str, text_files.read_json_object(file).get("faults", ()))] if file.is_file() else []
 
 
@@ -124,7 +124,7 @@ def _missing_tensors(model: Any, base: Shapes, saved: Shapes) -> list[str]:
     def is_needed(name: str) -> bool:
         if _HEADS.search(name):
             return not has_tied_head and bool(re.search("lm_head|embed_out", name))
-        return not (name in tied or name.endswith(CONSTANTS) or is_skipped(name) or is_skipped(prefix + name))
+        return not (name in tied or name.endswith(CONSTANT_BUFFERS) or is_skipped(name) or is_skipped(prefix + name))
 
     return [name for name in base if name not in saved and is_needed(name)]
 
@@ -159,12 +159,6 @@ def _without_prefix(name: str, model: Any) -> str:
     return name.removeprefix(f"{model.base_model_prefix}.")
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Copy the tensors that transformers does not load into a saved model, such as draft layers (multi-token
-# prediction).
-#
-# A server builds every layer that config.json declares, and fails if the files lack one.
-
 _STALE_HEADS = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."  # stale once the body has changed
 _DRAFT_LAYER_KEYS = ("mtp_num_hidden_layers", "num_nextn_predict_layers", "num_mtp_layers")
 _PIECE_BYTES = 1 << 26
@@ -186,7 +180,7 @@ class _StoredTensor:
         return min(8, self.num_bytes & -self.num_bytes or 8)
 
 
-def add_unloaded(model: Any, directory: Path) -> None:
+def copy_unloaded_tensors(model: Any, directory: Path) -> None:
     """Copy the skipped tensors into a saved language model. On failure, warn and declare no draft layers."""
     source = str(model.name_or_path)
     base_config = hub.folder_of(source) / "config.json"
@@ -248,7 +242,7 @@ def _skipped_tensors(
     model: Any, base: Mapping[str, _StoredTensor], saved: Mapping[str, _StoredTensor]
 ) -> dict[str, _StoredTensor]:
     """Find the tensors that loading skipped. A missing name is not enough: saving can rename and join tensors."""
-    candidates = (name for name in base if not name.endswith(CONSTANTS) and not re.search(_STALE_HEADS, name))
+    candidates = (name for name in base if not name.endswith(CONSTANT_BUFFERS) and not re.search(_STALE_HEADS, name))
     return {name: base[name] for name in filter(skipped_by(model, saved), candidates)}
 
 
@@ -325,12 +319,8 @@ def _declare_no_draft_layers(config: dict[str, Any], directory: Path) -> None:
     (directory / "config.json").write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Run a model on a few rows, to compare it with a merged or a repaired copy.
-
-
 @torch.no_grad()
-def outputs(model: Any, rows: Sequence[Sequence[int]], label: int | None) -> torch.Tensor:
+def outputs_on_rows(model: Any, rows: Sequence[Sequence[int]], label: int | None) -> torch.Tensor:
     """Run a model on rows of token IDs, in one batch.
 
     Args:

@@ -1,21 +1,31 @@
 """Run the forward pass over a batch. A *reader* turns the head's outputs into log-probabilities, values or scores."""
 
-from collections.abc import Callable
-from dataclasses import replace
-from typing import Any
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, TypedDict
 
 import torch
 
 from raft.core.internals.of_deepspeed import is_partitioned
+from raft.core.internals.of_torch import packed_weights
 from raft.core.internals.of_transformers import accepted, attention_name, unwrapped
-from raft.core.memory import is_out_of_memory
+from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.data.tokens.batching import Batch, Batching, collate
 from raft.data.tokens.encoding import TokenRow, pack
-from raft.models.kv_cache import is_recurrent, rope_switch
-from raft.models.packed_attention import attention_along, ordinary
+from raft.data.tokens.prefix_tree import measuring_groups
+from raft.functional.logprobs import entropy, kl_divergence, logprobs_without, token_logprobs
+from raft.functional.step_size import top_k_kl
+from raft.models.config_json import rope_switch
+from raft.models.kv_cache import is_recurrent
+from raft.models.packed_attention import attention_along, ordinary_tokens
+from raft.models.sharding import moved_to, streamed_to
+from raft.runs.journal import flatten_units, map_units
 
 
-def read[T](model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], T]) -> T:
+def read_outputs[T](model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], T]) -> T:
     """Run the model, and pass the head's outputs (B, K, V) at the batch's K columns to ``reader``.
 
     B is the batch size, and V the vocabulary size. V is 1 for values and scores.
@@ -36,13 +46,13 @@ def read[T](model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], T]
 
 def target_logits(model: Any, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]:
     """Read the logits (B, K, V), with the labels (B, K) that they predict."""
-    return read(model, batch, lambda logits, _: (logits, batch.targets))
+    return read_outputs(model, batch, lambda logits, _: (logits, batch.targets))
 
 
 def row_scores(model: Any, batch: Batch) -> torch.Tensor:
     """Read a reward model's score (R,) at the end of each row."""
     rows, columns = batch.ends
-    return read(model, replace(batch, columns=columns), lambda scores, _: scores[rows, :, 0].diagonal())
+    return read_outputs(model, replace(batch, columns=columns), lambda scores, _: scores[rows, :, 0].diagonal())
 
 
 def _without_left_padding(model: Any, batch: Batch) -> torch.Tensor:
@@ -110,7 +120,7 @@ def supports_packing(model: Any, *, num_rows: int) -> bool:
         return False
     device = model.get_input_embeddings().weight.device
     documents = [[[4, 5, 6, 7, 8], [9, 10, 11, 12]], [[13, 14, 15, 16], [17, 18, 19]]][:num_rows]
-    documents = [ordinary(model, row) for row in documents]
+    documents = [ordinary_tokens(model, row) for row in documents]
     batch = collate([packed for row in documents for packed in pack(row, 9)], pad_token_id=0).to(device)
     batch = replace(batch, columns=torch.arange(batch.input_ids.shape[1] - 1, device=device))
     uses_flash = "flash" in attention_name(model.config)  # FlashAttention does not support fp32
@@ -154,3 +164,258 @@ def split_at_rope_switch(batching: Batching, model: Any) -> Batching:
         return len(row.tokens) > switch and (row.positions is None or max(row.positions) >= switch)
 
     return replace(batching, is_long=is_long)
+
+
+RESPONSE_POSITION = "response_position"
+TARGETS_AT_ONCE = 64  # positions per slice, as a whole batch of distributions in fp32 would be large
+
+
+@dataclass(frozen=True)
+class SampledFrom:
+    """The distribution that response tokens were sampled from, as far as it changes their log-probabilities.
+
+    Attributes:
+        temperature: divides the logits.
+        ends: IDs of the tokens that end a response.
+        min_tokens: minimum response length; the end tokens were masked until then.
+    """
+
+    temperature: float
+    ends: tuple[int, ...] = ()
+    min_tokens: int = 0
+
+    def logprobs(self, logits: torch.Tensor, batch: Batch) -> torch.Tensor:
+        """Log-probability (B, K) of each target; 0 at columns without a target.
+
+        Args:
+            logits: (B, K, V) at the batch's columns.
+            batch: rows need the per-token value ``response_position`` if ``min_tokens`` is above 0.
+        """
+        labels = batch.targets
+        is_target, tokens = labels >= 0, labels.clamp(min=0)
+        if not (self.min_tokens and self.ends):
+            return token_logprobs(logits, tokens, self.temperature).where(is_target, 0.0)
+        excluded = torch.tensor(self.ends, device=logits.device)
+        is_too_early = is_target & (batch.at_targets(RESPONSE_POSITION) < self.min_tokens)
+        logprobs = logprobs_without(logits, tokens, excluded=excluded, where=is_too_early, temperature=self.temperature)
+        return logprobs.where(is_target, 0.0)
+
+
+PLAIN_SAMPLING = SampledFrom(temperature=1.0)
+
+
+@torch.no_grad()
+def logprobs_per_token(
+    model: Any, rows: Sequence[TokenRow], source: SampledFrom, *, batching: Batching, batch_size: int, name: str
+) -> list[list[float]]:
+    """Log-probability of every token of each row in nats, 0 for tokens that are not targets; on all ranks together.
+
+    Arguments as for :func:`response_logprobs`.
+    """
+    target_logprobs = _values_at_targets(source.logprobs, model, rows, batching, batch_size, name)
+    return [_align_to_tokens(values, row) for values, row in zip(target_logprobs, rows, strict=True)]
+
+
+def _align_to_tokens(values: Iterable[float], row: TokenRow) -> list[float]:
+    """Put the values of a row's targets at their tokens, and 0 at the others."""
+    remaining = iter(values)
+    return [next(remaining) if i and is_target else 0.0 for i, is_target in enumerate(row.loss_mask)]
+
+
+@torch.no_grad()
+def response_logprobs(
+    model: Any, rows: Sequence[TokenRow], *, batching: Batching, batch_size: int, name: str
+) -> list[float]:
+    """Summed log-probability of each row's targets in nats, on all ranks together.
+
+    Args:
+        model: a causal language model in eval mode with full weights.
+        rows: prompt and response; the response tokens are the targets.
+        batching: as in training.
+        batch_size: rows per forward pass.
+        name: the name under which the run's journal stores the results for a resume; unique in the run.
+    """
+    return [
+        math.fsum(values)
+        for values in _values_at_targets(PLAIN_SAMPLING.logprobs, model, rows, batching, batch_size, name)
+    ]
+
+
+def in_slices(
+    reader: Callable[[torch.Tensor, Batch], torch.Tensor], logits: torch.Tensor, batch: Batch, max_logits: int = 1 << 26
+) -> torch.Tensor:
+    """Apply ``reader`` to a few columns at a time, since its fp32 copies take several times the logits' memory."""
+    size = max(1, max_logits // logits[:, 0].numel())
+    parts = zip(logits.split(size, 1), batch.columns.split(size), strict=True)
+    return torch.cat([reader(part, replace(batch, columns=columns)) for part, columns in parts], 1)
+
+
+def _values_at_targets(
+    reader: Callable[[torch.Tensor, Batch], torch.Tensor],
+    model: Any,
+    rows: Sequence[TokenRow],
+    batching: Batching,
+    batch_size: int,
+    name: str,
+) -> list[list[float]]:
+    """Read a value (B, K) per target from the logits of rows in batches, distributed over ranks.
+
+    Returns:
+        For every row the values of its targets.
+    """
+
+    batches = batching.groups(rows, batch_size)
+    device = next(model.parameters()).device
+
+    def compute(part: Sequence[int]) -> list[list[float]]:
+        batch = batching.collate([rows[i] for i in part]).to(device)
+        return batch.split_by_row(read_outputs(model, batch, partial(in_slices, reader)))
+
+    def work(number: int) -> list[list[float]]:
+        batch = batches[number]
+        return halve_on_oom(lambda part: compute(batch[part.start : part.stop]), len(batch), what="responses")
+
+    with packed_weights(model, sum(len(row.tokens) for row in rows)):
+        results = map_units(
+            name, len(batches), work, key=lambda number: ["targets", *(rows[i].tokens for i in batches[number])]
+        )
+    return flatten_units(batches, results)
+
+
+def perplexity(model: Any, rows: Sequence[TokenRow], *, batching: Batching, batch_size: int, name: str) -> float:
+    """exp of the mean negative log-probability per target, on all ranks together.
+
+    Arguments as for :func:`response_logprobs`; at least one target.
+    """
+    logprobs = response_logprobs(model, rows, batching=batching, batch_size=batch_size, name=name)
+    return math.exp(min(-sum(logprobs) / sum(row.num_targets for row in rows), 50.0))
+
+
+@contextmanager
+def reference_policy(policy: Any, copy: Any | None) -> Iterator[Any]:
+    """Yield the reference policy: the frozen ``copy`` on the policy's device, or the policy with adapters disabled.
+
+    Args:
+        policy: the trained module; without a copy it needs ``disable_adapter``.
+        copy: the initial model, or None.
+    """
+    if copy is None:
+        with policy.disable_adapter():
+            yield policy
+        return
+    with moved_to(copy, next(policy.parameters()).device):
+        yield copy
+
+
+@torch.no_grad()
+def policy_statistics(
+    policy: Any, reference: Any | None, rows: Sequence[TokenRow], *, batching: Batching, batch_size: int
+) -> dict[str, float]:
+    """Entropy of the policy and its KL to the reference policy at the rows' targets, on this rank only.
+
+    Both use the full distributions at temperature 1, whatever the sampling parameters were. They are exact at every
+    position, unlike the k1 and k3 estimators, which are biased for tokens sampled at another temperature.
+
+    Args:
+        policy, reference: as for :func:`reference_policy`; eval mode, full weights.
+        rows: with at least one target in total.
+        batching, batch_size: as for :func:`response_logprobs`.
+
+    Returns:
+        In nats: ``entropy`` and ``kl``, means over tokens; ``kl_response``, the sum per row, averaged over rows.
+    """
+    device = next(policy.parameters()).device
+
+    def measure(group: Sequence[int], part: range) -> list[torch.Tensor]:
+        """Sum the entropy, the KL and the number of targets over a part of a group of rows."""
+        batch = batching.collate([rows[group[i]] for i in part]).to(device)
+        logits, labels = target_logits(policy, batch)
+        with reference_policy(policy, None) if reference is None else streamed_to(reference, device) as reference_model:
+            reference_logits, _ = target_logits(reference_model, batch)
+        targets = (labels >= 0).flatten().nonzero()[:, 0]
+        sums = []
+        for positions in targets.split(TARGETS_AT_ONCE):
+            p, q = (x.flatten(0, 1)[positions] for x in (logits, reference_logits))
+            entropies = entropy(p)
+            per_target = torch.stack([entropies, kl_divergence(p, q), torch.ones_like(entropies)])
+            sums.append(per_target.double().sum(1).cpu())
+        return sums
+
+    totals = torch.zeros(3, dtype=torch.float64)
+    oom_sizes: set[int] = set()
+    for group in batching.groups(rows, batch_size):
+        for sums in halve_on_oom(partial(measure, group), len(group), what="responses", failed=oom_sizes):
+            totals += sums
+    total_entropy, total_kl, num_tokens = totals.tolist()
+    return {
+        "entropy": total_entropy / num_tokens,
+        "kl": total_kl / num_tokens,
+        "kl_response": total_kl / len(rows),
+    }
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Measure how far a model has moved since an earlier moment, without keeping its earlier weights.
+#
+# A *record* has the most likely next tokens at each response token of a few rows, with their log-probabilities.
+
+_NUM_RECORDED = 8  # tokens per position
+
+
+class Predictions(TypedDict):
+    """The predictions of a model on some rows, as JSON values.
+
+    Attributes:
+        tokens, logprobs: one list for each response token.
+    """
+
+    tokens: list[list[int]]
+    logprobs: list[list[float]]
+
+
+def record_predictions(model: Any, rows: Sequence[TokenRow], batching: Batching) -> Predictions:
+    """Record the predictions of a model in eval mode."""
+    record = Predictions(tokens=[], logprobs=[])
+    for logits in _response_logits(model, rows, batching):
+        logprobs, tokens = torch.log_softmax(logits.float(), -1).topk(min(_NUM_RECORDED, logits.shape[-1]))
+        record["tokens"] += tokens.tolist()
+        record["logprobs"] += logprobs.clamp(min=-1e4).tolist()  # JSON has no -inf
+    return record
+
+
+def kl_since(record: Predictions, model: Any, rows: Sequence[TokenRow], batching: Batching) -> float:
+    """Sum the KL from a model to its earlier record of the same rows over their response tokens, in nats."""
+    total = 0.0
+    start = 0
+    for logits in _response_logits(model, rows, batching):
+        part = slice(start, start + len(logits))
+        tokens = torch.tensor(record["tokens"][part], device=logits.device)
+        logprobs = torch.tensor(record["logprobs"][part], device=logits.device)
+        total += float(top_k_kl(logits, tokens, logprobs).sum())
+        start = part.stop
+    return total
+
+
+def rounding_kl(record: Predictions, model: Any, rows: Sequence[TokenRow], batching: Batching) -> float:
+    """Measure the KL that rounding alone adds to :func:`kl_since`, for a model that has not changed since its record.
+
+    In bf16, any change of the weights makes later layers round differently. Changing the last bit of the embeddings
+    reproduces this rounding noise, with almost no other effect.
+    """
+
+    def change_last_bit(module: Any, inputs: Any, embeddings: torch.Tensor) -> torch.Tensor:
+        return embeddings * (1 + torch.finfo(embeddings.dtype).eps)
+
+    with model.get_input_embeddings().register_forward_hook(change_last_bit):
+        return kl_since(record, model, rows, batching)
+
+
+def _response_logits(model: Any, rows: Sequence[TokenRow], batching: Batching) -> Iterator[torch.Tensor]:
+    """Yield the logits (tokens, vocabulary) that predict the response tokens, in slices and always in one order."""
+    device = next(model.parameters()).device
+    for group in measuring_groups(rows, batching, len(rows)):
+        batch = batching.collate([rows[i] for i in group]).to(device)
+        logits, labels = target_logits(model, batch)
+        targets = (labels >= 0).flatten().nonzero()[:, 0]
+        for positions in targets.split(TARGETS_AT_ONCE):
+            yield logits.flatten(0, 1)[positions]

@@ -125,19 +125,6 @@ def is_recurrent(model: Any) -> bool:
     return config is not None and (is_stateful(config) or has_recurrent_layers(config))
 
 
-def rope_switch(config: Any) -> int | None:
-    """Return the length beyond which LongRoPE rotates all positions by other factors; None for other models."""
-    settings = getattr(config.get_text_config(), "rope_parameters", None) or {}
-    by_layer_type = [value for value in settings.values() if isinstance(value, dict)]
-    ropes = [rope for rope in (settings, *by_layer_type) if rope.get("rope_type") == "longrope"]
-    return min(filter(None, (rope.get("original_max_position_embeddings") for rope in ropes)), default=None)
-
-
-def crosses_rope_switch(config: Any, length: int) -> bool:
-    """Whether sequences of up to ``length`` tokens can outgrow :func:`rope_switch`, which invalidates a KV cache."""
-    return length > (rope_switch(config) or length)
-
-
 def has_kv_cache(model: Any) -> bool:
     """Whether a language model in eval mode has a KV cache and no other state. Tested once per model."""
     if model not in _HAS_KV_CACHE:

@@ -2,8 +2,8 @@
 
 import hashlib
 import re
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Collection
+from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -28,31 +28,27 @@ from raft.core.internals.of_transformers import (
     avoid_quadratic_attention,
     drop_unused_conversions,
     has_attached_adapter,
-    is_stateful,
     keep_grouped_experts,
     loads_sharded,
 )
 from raft.core.terminal import warn_once
 from raft.functional.rounding import NUM_LANDMARKS, evenly_spaced, narrow
-from raft.models.adapter_settings import has_lost_head
-from raft.models.classes import model_class, text_trainable
-from raft.models.config_json import context_in, describe_positions, trained_positions
+from raft.models.classes import freeze_other_modalities, has_lost_head, model_class
+from raft.models.config_json import (
+    describe_positions,
+    trained_positions,
+)
+from raft.models.model_files import check_weights, main_dtype, shapes, weight_files
 from raft.models.on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models.pretrained import MODEL_FLAG, load_config, load_pretrained
 from raft.models.quantization import keep_4bit_layout
 from raft.models.sharding import full_weights
-from raft.models.weights import check_weights, main_dtype, shapes, weight_files
 
 DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 type Tokenizer = PreTrainedTokenizerBase
-# Settings of transformers configurations that limit how far back a layer attends.
-WINDOW_SETTINGS = (
-    "sliding_window", "attention_window", "attention_window_size", "window_size", "keep_window_size",
-    "local_attention", "attention_chunk_size", "index_topk",
-)  # fmt: skip
-CONSTANTS = ("inv_freq", "position_ids", "masked_bias", ".attn.bias", ".attention.bias")  # buffers in old files
+CONSTANT_BUFFERS = ("inv_freq", "position_ids", "masked_bias", ".attn.bias", ".attention.bias")  # buffers in old files
 # The heads of language models, which a classifier on the same body does not use.
-OTHER_TASKS = r"(lm|v|value)_head\.|embed_out\.|^(cls|decoder|vocab_\w+|\w+_predictions)\.|\.pooler\."
+OTHER_TASK_HEADS = r"(lm|v|value)_head\.|embed_out\.|^(cls|decoder|vocab_\w+|\w+_predictions)\.|\.pooler\."
 
 
 def reward_model_error(flag: str, path: str) -> UserError:
@@ -83,7 +79,7 @@ def load_full_model(
         warn_once(f"{name} gets the settings with which {adapter} was trained: {describe_positions(positions)}")
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
     is_tied = auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False)
-    has_separate_head = is_tied and has_own_head(name)
+    has_separate_head = is_tied and has_separate_lm_head(name)
     if has_separate_head and not has_lost_head():
         warn_once(f"{name} has tie_word_embeddings, but another lm_head in its files. It keeps both, and is untied.")
         options["tie_word_embeddings"] = False  # ZeRO-3 and other programs would drop the head
@@ -131,21 +127,21 @@ def _hub_adapter_error(flag: str, name: str) -> UserError:
 
 def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
     """Set up a loaded model, and name the tensors in its files that it does not use."""
-    text_trainable(model)
+    freeze_other_modalities(model)
     drop_unused_conversions(model)
     avoid_quadratic_attention()
     keep_grouped_experts(model)
     keep_4bit_layout(model)
     if (attention := attention_name(model.config)).startswith("flash_attention"):
-        widen(attention)
+        wrap_flash_attention(attention)
     model.raft_missing = sorted(report["missing_keys"])  # an adapter must supply them
     if getattr(text := model.config.get_text_config(), "output_router_logits", False):
         text.output_router_logits = False  # only training needs router logits: see raft.engine.sums
         model.raft_has_router_loss = True
-    unused = {key for key in report["unexpected_keys"] if not key.endswith(CONSTANTS)}
+    unused = {key for key in report["unexpected_keys"] if not key.endswith(CONSTANT_BUFFERS)}
     model.raft_unused = sorted(unused)  # an export copies them
     if not isinstance(model, GenerationMixin):
-        unused = {key for key in unused if not re.search(OTHER_TASKS, key)}
+        unused = {key for key in unused if not re.search(OTHER_TASK_HEADS, key)}
     if unused:
         warn_once(f"{name}: {len(unused)} tensors in its files are not used: {', '.join(sorted(unused)[:4])}")
 
@@ -214,65 +210,6 @@ def cast(model: Any, dtype: torch.dtype) -> Any:
     return model
 
 
-@contextmanager
-def moved_to(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Move a frozen model to a device in this block. Afterwards it uses its original tensors, with no copy back."""
-    weights = [(parameter, parameter.data) for parameter in model.parameters()]
-    original_device = weights[0][1].device
-    model.to(device)
-    try:
-        yield
-    finally:
-        for parameter, data in weights:
-            parameter.data = data
-        model.to(original_device)  # the buffers
-
-
-def max_context_length(config: Any) -> int:
-    """Maximum number of tokens that a model supports, from its transformers configuration."""
-    text = config.get_text_config()
-    names = ("model_type", "max_position_embeddings", "rope_parameters")
-    return context_in({name: getattr(text, name, None) for name in names}) or 10**9
-
-
-def num_token_ids(config: Any) -> int:
-    """Number of token IDs that have an embedding, from a transformers configuration."""
-    return getattr(config.get_text_config(), "vocab_size", None) or 10**9
-
-
-def has_full_attention(config: Any, length: int | None = None) -> bool:
-    """Whether every layer attends to all previous tokens, as far as the transformers configuration shows.
-
-    Args:
-        length: the most tokens that a text can have. A sliding window that covers them is full attention.
-    """
-    if is_stateful(config):
-        return False
-    text = config.get_text_config()
-    layer_types = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
-    window = getattr(text, "sliding_window", None)
-    if length and isinstance(window, int) and length <= window:
-        has_other_window = any(getattr(text, key, None) for key in WINDOW_SETTINGS if key != "sliding_window")
-        return not has_other_window and set(layer_types or ()) <= {"full_attention", "sliding_attention"}
-    if layer_types:  # other window settings may belong to other layers, but sliding_window has applied to all of them
-        return set(layer_types) <= {"full_attention", "global"} and not getattr(text, "sliding_window", None)
-    return not any(getattr(text, window, None) for window in WINDOW_SETTINGS)
-
-
-def check_context_length(config: Any, longest: int, *, flags: str) -> None:
-    """Raise UserError if the ``longest`` sequence, in tokens, exceeds the model's context.
-
-    Args:
-        flags: the flags that limit the length, for the error; "" if the user has set none.
-    """
-    if longest > (context := max_context_length(config)):
-        problem = f"sequences can reach {longest} tokens, but the model's context is {context}"
-        if flags:
-            alternative = ", or drop long prompts with --prompt_max_length" if flags == "--output_max_length" else ""
-            raise UserError(f"{flags}: {problem}. Set a lower limit{alternative}.")
-        raise UserError(f"{problem}. Drop long prompts with --prompt_max_length, or use a model with a longer context.")
-
-
 def fingerprint(model: nn.Module, *, whole: bool = False) -> str:
     """Identify a model's weights, whatever precision they are stored in.
 
@@ -321,7 +258,7 @@ def _base_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
 
 
 @cache
-def widen(name: str) -> None:
+def wrap_flash_attention(name: str) -> None:
     """Wrap the attention implementation ``name``: compute fp32 inputs in bf16, and use sdpa on the CPU."""
     kernel, sdpa = AttentionInterface()[name], AttentionInterface()["sdpa"]
 
@@ -342,7 +279,7 @@ _HEAD, _EMBEDDING = re.compile(r"(^|\.)lm_head\.weight$"), re.compile(r"(^|\.)(e
 _ROWS_PER_READ = 4096  # rows read at a time
 
 
-def has_own_head(name: str) -> bool:
+def has_separate_lm_head(name: str) -> bool:
     """Whether a model's files have both ``lm_head`` and the embeddings, with different values."""
     tensors = [(tensor, file, shape) for file in weight_files(name) for tensor, shape in shapes(file).items()]
     heads, embeddings = ([entry for entry in tensors if pattern.search(entry[0])] for pattern in (_HEAD, _EMBEDDING))

@@ -1,106 +1,46 @@
 """LoRA adapters with peft: attach, load and merge them, and verify their base model."""
 
-import json
 import re
+import shlex
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.functional import normalize
 from transformers import PreTrainedModel
+from transformers.pytorch_utils import Conv1D
 
-from raft.core import text_files
-from raft.core.config import LoraConfig, ModelConfig
-from raft.core.errors import UserError, brief
+from raft.core.config import LoraConfig
+from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.internals.of_peft import (
     QUANTIZED_LAYERS,
-    adapted_layers,
-    lora_layers,
-    matrix_of,
     prepare_peft,
     set_dropout,
-    splits_tied,
 )
-from raft.core.internals.of_torch import postpone
-from raft.core.internals.of_transformers import renamed_weights
 from raft.core.internals.peft_layers import (
+    adapted_weights,
     patch_trainable_tokens,
+    routed_experts,
     spell_out_all_linear,
     without_gathering,
-    wrapped_parameters,
 )
-from raft.core.memory import is_out_of_memory
 from raft.core.terminal import note, warn_once
-from raft.functional.rounding import narrow
-from raft.models.adapter_settings import (
-    ADAPTER_WEIGHTS,
-    BITS_KEY,
-    FINGERPRINT_FILE,
-    FINGERPRINT_KEY,
-    ORIGINAL_KEY,
-    PREFIX,
-    adapter_base,
-    beyond_plain,
-    check_rank,
-    fit_adapter,
-    read_settings,
-    recorded_fingerprint,
-    recorded_original,
-)
-from raft.models.classes import other_modalities
-from raft.models.config_json import describe_positions, trained_positions
-from raft.models.loading import OTHER_TASKS, fingerprint, max_context_length, unquantised_fingerprint
-from raft.models.lora_targets import (
-    ALL_LINEAR,
-    FUSED,
-    Targets,
-    add_dense_matrices,
-    bypassed_layers,
-    check_named_layers,
-    describe,
-    fused_targets,
-    has_fused_experts,
-    is_named,
-    linear_in_name_only,
-    refuse_variants_on_experts,
-    targets_of,
-)
-from raft.models.on_disk import is_on_demand
-from raft.models.pretrained import MODEL_FLAG, is_adapter, load_config
+from raft.data.chat.templates import ConversationTemplate
+from raft.functional.rounding import evenly_spaced
+from raft.models.classes import other_modalities, stored_weight_names, stored_weights_lack
+from raft.models.loading import fingerprint, unquantised_fingerprint
 from raft.models.quantization import (
-    dequantized,
     is_published_quantised,
     quantisation_of,
     quantize,
-    round_base,
     shown_in_fp32,
 )
-from raft.models.sharding import full_weights, is_sharded, layer_by_layer
-from raft.models.usage import GENERATION
-from raft.models.vocabulary import check_tying, fit_config, fit_vocabulary, is_frozen, untie
-from raft.models.weights import refuse_pickled, shapes
-
-TOLERANCE = 1e-4  # maximum change of a logit by merging, relative to max(1, largest absolute logit)
-_SCORE_TOLERANCE = 3e-3  # a score is a small difference of large terms, so its own size understates its rounding
-
-
-def needs_merged_copy(name: str, lora: LoraConfig) -> bool:
-    """Whether LoRA training starts from a language or reward model's adapter, which must be merged first."""
-    return lora.use_lora and is_adapter(name) and adapter_task(name) in ("CAUSAL_LM", "SEQ_CLS")
-
-
-def check_not_adapter(model: ModelConfig, lora: LoraConfig) -> None:
-    """Raise UserError if LoRA training starts from an adapter: peft does not support nested adapters."""
-    if lora.use_lora and is_adapter(base := model.model_name_or_path):
-        raise UserError(
-            f"{MODEL_FLAG}: got the LoRA adapter {base}, expected a full model with --use_lora (peft does not support "
-            f"nested adapters). Run `raft merge --adapter {base} --output_dir MERGED` first and pass MERGED."
-        )
+from raft.models.sharding import full_weights
 
 
 def attach(
@@ -258,326 +198,309 @@ def ignore_corrected_settings() -> Iterator[None]:
         yield
 
 
-def adapter_task(adapter: str) -> str | None:
-    """An adapter's task type in peft, such as ``"CAUSAL_LM"``; inferred from its weights if not set."""
-    task = read_settings(adapter).get("task_type")
-    if task is not None and not isinstance(task, str):
-        raise UserError(f"{adapter}/adapter_config.json: task_type: got {type(task).__name__}, expected a string.")
-    return task or ("SEQ_CLS" if _has_score_head(adapter) else "CAUSAL_LM")
-
-
-def refuse_headless_adapter(adapter: str, *, flag: str) -> None:
-    """Raise UserError if a reward model's adapter has no score head."""
-    if not _has_score_head(adapter):
-        refuse_pickled(Path(adapter), flag=flag)  # TRL saves the head in pytorch_model.bin
-    if not (Path(adapter) / ADAPTER_WEIGHTS).is_file():
-        raise UserError(f"{flag}: {adapter} has no {ADAPTER_WEIGHTS}.")
-    if not _has_score_head(adapter):
-        read_settings(adapter)  # an unsupported kind of adapter may have a head under another name
-        raise UserError(
-            f"{flag}: {adapter} has no score head: its scores would be random. Save reward adapters with "
-            'modules_to_save=["score"].'
-        )
-
-
-def num_labels(adapter: str) -> int:
-    """Number of outputs of a reward adapter's score head."""
-    for key, shape in shapes(Path(adapter) / ADAPTER_WEIGHTS).items():
-        if key.endswith((".score.weight", ".classifier.weight", ".classifier.out_proj.weight")) and shape:
-            return shape[0]
-    return 1
-
-
-def _has_score_head(adapter: str) -> bool:
-    weights = Path(adapter) / ADAPTER_WEIGHTS
-    return weights.is_file() and any(".score." in key or ".classifier." in key for key in shapes(weights))
-
-
-def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
-    """Load a saved adapter on its base model for inference; resizes the base's embeddings to the adapter's vocabulary.
-
-    If the adapter was trained on a quantised base, the base's weights are rounded to the quantised values.
-
-    Raises:
-        UserError: if the kind of adapter is not supported, or it does not match its own settings or the base model.
-    """
-    import peft
-
-    prepare_peft()
-    if read_settings(adapter).get("trainable_token_indices") and is_sharded(model):
-        raise UserError(
-            f"{adapter}: trainable_token_indices cannot be merged under ZeRO-3. Run `raft merge --adapter {adapter} "
-            "--output_dir MERGED` first and pass MERGED."
-        )
-    check_base_fingerprint(model, adapter)
-    if positions := trained_positions(model.config, adapter):
-        warn_once(f"{adapter} was trained with {describe_positions(positions)}, and this base has other settings")
-    shapes(Path(adapter) / ADAPTER_WEIGHTS)  # fails unless complete; peft would fall back to a pickled .bin file
-    _refuse_random_head(model, adapter)
-    _drop_value_head_bias(model, adapter)
-    check_tying(dequantized(model), adapter)
-    fit_vocabulary(model, adapter)
-    try:
-        config = peft.PeftConfig.from_pretrained(adapter)
-    except (TypeError, ValueError) as error:
-        raise UserError(f"{adapter}/adapter_config.json: {str(error).splitlines()[0]}") from error
-    if is_moe := has_fused_experts(model):
-        config.lora_dropout = 0.0
-    body_only = config.task_type in ("CAUSAL_LM", None) and not hasattr(model, "prepare_inputs_for_generation")
-    if body_only:
-        config.task_type = None  # a classifier on a fine-tuned language model: only the body has adapters
-    try:
-        with warnings.catch_warnings():
-            _ignore_peft_warnings()
-            adapted = peft.PeftModel.from_pretrained(model, adapter, config=config)
-            # Load again: only this function reports missing and unexpected keys.
-            report = adapted.load_adapter(adapter, adapted.active_adapter, key_mapping=renamed_weights(model))
-    except KeyError as error:
-        raise UserError(f"{adapter}: {ADAPTER_WEIGHTS} lacks {error.args[0]}, a module in modules_to_save.") from error
-    except (RuntimeError, ValueError) as error:
-        reason = " ".join(str(error).strip().splitlines()[:2])
-        raise UserError(f"{adapter}: the adapter does not fit this base model: {reason}") from error
-    key_prefix = f"{PREFIX}{model.base_model_prefix}." if body_only else ""
-    # peft saves wrapped embeddings under several names.
-    duplicate_suffixes = (".modules_to_save.weight", ".modules_to_save.bias", ".token_adapter.trainable_tokens_delta")
-    missing = [key for key in report.missing_keys if key.startswith(key_prefix) and ".lora_" in key]
-    unexpected = [
-        key for key in report.unexpected_keys if key.startswith(key_prefix) and not key.endswith(duplicate_suffixes)
-    ]
-    outside_body = [key for key in report.unexpected_keys if not key.startswith(key_prefix)]
-    if unused := sorted(key for key in outside_body if not re.search(OTHER_TASKS, key)):
-        warn_once(f"{adapter}: {len(unused)} tensors in its file are not used: {', '.join(unused[:4])}")
-    if is_moe:
-        unexpected = add_dense_matrices(model, adapter, unexpected)
-    check_loaded_keys(adapter, missing, unexpected, name=adapted.active_adapter)
-    _apply_saved_end_tokens(model, adapter)
-    round_base(adapted, adapter)
-    return adapted
-
-
-def _apply_saved_end_tokens(model: Any, adapter: str) -> None:
-    """Make a language model stop at the tokens that ended responses in its adapter's training."""
-    file, settings = Path(adapter) / GENERATION, getattr(model, "generation_config", None)
-    if (
-        settings is not None
-        and file.is_file()
-        and (eos_ids := text_files.read_json_object(file).get("eos_token_id")) is not None
-    ):
-        if not all(type(token) is int for token in (eos_ids if isinstance(eos_ids, list) else [eos_ids])):
-            raise UserError(f"{file}: eos_token_id: found {brief(eos_ids)}, expected a token ID or a list of them.")
-        settings.eos_token_id = eos_ids
-
-
-def _refuse_random_head(model: Any, adapter: str) -> None:
-    """Raise UserError if neither a reward adapter nor its base has a weight of the classifier."""
-    saved = {name.removeprefix(PREFIX).replace(".base_layer", "") for name in shapes(Path(adapter) / ADAPTER_WEIGHTS)}
-    if adapter_task(adapter) == "SEQ_CLS" and (missing := set(getattr(model, "raft_missing", ())) - saved):
-        raise UserError(
-            f"{adapter}: neither the adapter nor its base model has {min(missing)}, so scores would be random. Save "
-            f'reward adapters with modules_to_save=["{min(missing).partition(".")[0]}"].'
-        )
-
-
-def _drop_value_head_bias(model: Any, adapter: str) -> None:
-    """Remove the bias of a base model's value head if the adapter replaces that head with a head without bias."""
-    saved = shapes(Path(adapter) / ADAPTER_WEIGHTS)
-    if hasattr(model, "raft_value_head") and f"{PREFIX}score.weight" in saved and f"{PREFIX}score.bias" not in saved:
-        model.score.bias = None
-        del model.raft_value_head
-
-
-def _ignore_peft_warnings() -> None:
-    """Ignore warnings on what this module checks itself: missing matrices, tied weights, biases."""
-    warnings.filterwarnings("ignore", category=UserWarning, module=r"peft\.")
-    warnings.filterwarnings("ignore", message="The following (rank|alpha)_pattern keys did not match")
-
-
-def check_loaded_keys(adapter: str, missing: Sequence[str], unexpected: Sequence[str], *, name: str) -> None:
-    """Raise UserError if an adapter's file does not have exactly the matrices that its settings and base model need.
+def fit_adapter(settings: Any, fused: Collection[str]) -> None:
+    """Change peft's settings for a new adapter, so that it targets the same layers as the stored adapter.
 
     Args:
-        missing, unexpected: keys reported by peft.
-        name: the adapter's name in the model. peft's keys contain this name, but the keys in the file do not.
+        fused: the weights of experts that peft itself finds for the names in ``--lora_target_modules``.
     """
-    problems = [
-        f"{len(keys)} {kind} ({min(key.replace(f'.{name}.', '.') for key in keys)}, ...)"
-        for kind, keys in (("missing", missing), ("unexpected", unexpected))
-        if keys
-    ]
-    if problems:
-        raise UserError(f"{adapter}: {ADAPTER_WEIGHTS} does not fit this base model: {', '.join(problems)}.")
+    paths = [name.partition(".lora_A.")[0] for name in stored_weight_names() if ".lora_A." in name]
+    if not paths:
+        return
+    modules = [path.partition("base_model.model.")[2].replace(".base_layer", "") for path in paths]
+    targets = settings.target_parameters or ()
+    layers = [module for module in modules if not any(_owns(module, weight) for weight in targets)]
+    if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, layer) for layer in layers):
+        settings.exclude_modules = None
+    if isinstance(indices := settings.trainable_token_indices, dict):
+        trained_rows = {
+            layer: tokens for layer, tokens in indices.items() if not stored_weights_lack(f"{layer}.token_adapter.")
+        }
+        settings.trainable_token_indices = trained_rows or None
+    settings.target_parameters = [weight for weight in targets if _is_adapted(weight, targets, modules, fused)] or None
 
 
-def check_base_fingerprint(model: nn.Module, adapter: str) -> None:
-    """Raise UserError if the adapter records a base model other than ``model``. An adapter without a record passes."""
-    expected = recorded_fingerprint(adapter)
-    if expected is not None and expected != (actual := fingerprint(model)):
-        if recorded_original(adapter) == unquantised_fingerprint(model):
-            return
-        raise UserError(
-            f"{adapter}: the adapter was trained on another base model: its base has fingerprint {expected}, this one "
-            f"has {actual}."
+def _owns(module: str, weight: str) -> bool:
+    return f".{module}".endswith(f".{weight.rpartition('.')[0]}")
+
+
+def _is_adapted(weight: str, targets: Collection[str], modules: list[str], fused: Collection[str]) -> bool:
+    """Whether the stored adapter covers a bare weight. peft's names show only the module, so count its adapters."""
+    owner = weight.rpartition(".")[0]
+    num_stored = max((modules.count(path) for path in modules if _owns(path, weight)), default=0)
+    num_wanted = sum(other.rpartition(".")[0] == owner for other in targets)
+    return num_stored >= num_wanted or (num_stored > 0 and weight in fused)
+
+
+def check_rank(lora: LoraConfig, flag: str) -> None:
+    """Raise UserError if a new adapter cannot be initialised at this rank. peft's own error names no flag."""
+    if lora.use_lora and lora.init_lora_weights == "orthogonal" and lora.lora_r % 2:
+        raise UserError(f"{flag}: got {lora.lora_r}, expected an even number with --init_lora_weights orthogonal.")
+
+
+ALL_LINEAR, EXPERTS = "all-linear", "experts"
+_OLD_EXPERT_NAMES = {"input_linear": "experts.gate_up_proj", "output_linear": "experts.down_proj"}
+_LINEAR_ONLY_INITS = ("pissa", "olora", "orthogonal")  # initialisations that peft has only for linear layers
+_LARGE_FRACTION = 0.1  # report an unadapted part if it has at least this fraction of the weights
+Targets = tuple[list[str], list[str]]
+"""peft's ``target_modules`` and ``target_parameters``."""
+
+
+def is_named(path: str, name: str) -> bool:
+    """Whether a path of modules ends with a name."""
+    return f".{path}".endswith(f".{name}")
+
+
+def bypassed_layers(model: Any) -> list[str]:
+    """List the layers whose weights Mamba's kernels read without calling them, and so without their adapters."""
+    kinds = {path: type(module).__name__ for path, module in model.named_modules()}
+    mixers = [path for path, kind in kinds.items() if "Mamba" in kind or "Mixer" in kind]
+    return [f"{path}.{name}" for path in mixers for name in ("out_proj", "dt_proj") if f"{path}.{name}" in kinds]
+
+
+def linear_in_name_only(model: Any) -> list[str]:
+    """List the routers and grouped projections that inherit from a linear layer, but compute something else."""
+    return [path for path, module in model.named_modules() if _is_linear_in_name_only(module)]
+
+
+def check_named_layers(model: Any, names: Sequence[str]) -> None:
+    """Warn of a named layer whose adapter may never train. With ``all-linear``, raise UserError."""
+    bypassed = bypassed_layers(model)
+    for name in (name for name in names if any(is_named(path, name) for path in bypassed)):
+        problem = f"--lora_target_modules: got {name}, whose adapter the kernels of Mamba layers ignore"
+        if ALL_LINEAR in names:
+            raise UserError(f"{problem}. Remove it from the list.")
+        warn_once(f"{problem}, so it may never train")
+
+
+def _is_linear_in_name_only(module: nn.Module) -> bool:
+    return isinstance(module, nn.Linear) and type(module).__name__.endswith(("Router", "GroupedLinear"))
+
+
+def _is_linear(module: nn.Module) -> bool:
+    if _is_linear_in_name_only(module):
+        return False
+    return isinstance(module, nn.Linear | Conv1D) or type(module).__name__ in QUANTIZED_LAYERS
+
+
+def targets_of(model: Any, name: str) -> Targets:
+    """Find the modules and the bare parameters that one name in ``--lora_target_modules`` refers to."""
+    modules = {path: module for path, module in model.named_modules() if is_named(path, name)}
+    has_layers = any(_is_linear(module) or isinstance(module, nn.Embedding) for module in modules.values())
+    if is_named(name, EXPERTS):  # remote code may have a module for each expert
+        layers = [path for path, module in model.named_modules() if _is_linear(module) and f".{name}." in f".{path}"]
+        if name == EXPERTS:
+            return layers, _path_suffixes(routed_experts(model))
+        fused = (path.rpartition(".") for path in routed_experts(model))
+        return layers, sorted({f"{name}.{weight}" for parent, _, weight in fused if is_named(parent, name)})
+    parent, _, last = name.rpartition(".")
+    if is_named(parent, EXPERTS) and last in FUSED and not any(is_named(path, name) for path in routed_experts(model)):
+        name = parent.removesuffix(EXPERTS) + FUSED[last]
+    spellings = [name, f"{name}.weight", FUSED.get(name, name)]
+    if name in _OLD_EXPERT_NAMES and not has_layers:
+        spellings.append(_OLD_EXPERT_NAMES[name])
+    routers = [f"{path}.weight" for path, module in modules.items() if not has_layers and _has_matrix(module)]
+    experts = [path for path in routed_experts(model) if any(is_named(path, spelling) for spelling in spellings)]
+    weights = _path_suffixes([*experts, *routers], at_least=name)
+    is_only_weights = bool(weights) and not has_layers
+    # peft doubles the rank of a fused weight if it sees the names of both parts.
+    is_fused_half = FUSED.get(name) == FUSED["up_proj"] and any(is_named(path, FUSED[name]) for path in experts)
+    return [] if is_only_weights and not is_fused_half else [name], weights
+
+
+def _has_matrix(module: Any) -> bool:
+    weight = getattr(module, "weight", None)
+    return isinstance(weight, nn.Parameter) and len(full_shape(weight)) == 2
+
+
+def _path_suffixes(paths: Iterable[str], at_least: str = "") -> list[str]:
+    """Shorten the paths of weights to their last two parts, or to more if the user's name has more."""
+    endings = set[str]()
+    for path in paths:
+        name = at_least if is_named(path, at_least) else f"{at_least}.weight"
+        endings.add(".".join(path.split(".")[-max(2, len(name.split("."))) :]))
+    return sorted(endings)
+
+
+def refuse_variants_on_experts(model: Any, config: LoraConfig, weights: Collection[str]) -> None:
+    """Raise UserError if peft lacks the requested kind of LoRA for these ``target_parameters``."""
+    has_experts = any(is_named(path, name) for path in routed_experts(model) for name in weights)
+    if config.use_dora and weights:  # peft has no DoRA for routers either
+        flag = "--use_dora"
+    elif config.init_lora_weights in _LINEAR_ONLY_INITS and has_experts:
+        flag = f"--init_lora_weights {config.init_lora_weights}"
+    else:
+        return
+    in_attention = (path for path, module in model.get_decoder().named_modules() if _is_linear(module))
+    names = _last_parts(path for path in in_attention if "attn." in path or "attention." in path) or ["q_proj"]
+    raise UserError(f"{flag}: peft has none for experts. Set --lora_target_modules {','.join(names)}.")
+
+
+def _last_parts(paths: Iterable[str]) -> list[str]:
+    return [*dict.fromkeys(path.removesuffix(".weight").rpartition(".")[2] for path in paths)]
+
+
+def describe(adapted: Any, names: Sequence[str]) -> str:
+    """Say which layers a new adapter covers, and which large parts of the model it does not."""
+    model, covered = adapted.get_base_model(), adapted_weights(adapted)
+    experts, by_part = {*routed_experts(model).values()}, {True: Counter[str](), False: Counter[str]()}
+    for path, weight in _matrices(model).items():
+        part = "the experts" if weight in experts or f".{EXPERTS}." in path else _last_parts([path])[0]
+        by_part[weight in covered][part] += full_shape(weight).numel()
+    total, frozen = by_part[True].total() + by_part[False].total(), by_part[False]
+    embeddings = [name for name in _last_parts(adapted.base_model.targeted_module_names) if name in names]  # embeddings
+    line = f"LoRA adapts {', '.join(dict.fromkeys([*by_part[True], *embeddings]) or names)}"
+    large = [part for part, size in frozen.items() if size >= _LARGE_FRACTION * total]
+    if not large and frozen.total() >= _LARGE_FRACTION * total:
+        large = [*frozen]
+    if large:
+        labels = ["a part of " * (part in by_part[True]) + part for part in large]
+        line += (
+            f", but not {', '.join(labels)} ({sum(frozen[part] for part in large) / total:.0%} of the layers' weights)"
         )
+    if "the experts" in large and ALL_LINEAR in names:
+        line += ". In our test, adapting the experts doubled the time for no clear gain"
+    if "the experts" in large:
+        line += f". To adapt the experts too, set --lora_target_modules {','.join([*names, EXPERTS])}"
+    return line
 
 
-def load_merged_config(
-    name: str, auto_class: Any, *, base: str | None = None, flag: str = MODEL_FLAG, trust_remote_code: bool = False
-) -> Any:
-    """Load a model's transformers configuration. An adapter gets its base's, with the adapter's vocabulary size."""
-    if not is_adapter(name):
-        return load_config(name, flag=flag, trust_remote_code=trust_remote_code)
-    options: dict[str, Any] = {"flag": flag, "trust_remote_code": trust_remote_code}
-    config = load_merged_config(adapter_base(name, base=base), auto_class, **options)
-    fit_config(config, name, auto_class, trust_remote_code=trust_remote_code)
-    config.get_text_config().update(trained_positions(config, name))
-    return config
-
-
-def merge(adapted: Any, adapter: str) -> Any:
-    """Merge an adapter (from :func:`load_adapter`, in fp32) into its base model in place; unties embeddings if needed.
-
-    Raises:
-        UserError: if peft cannot merge the adapter, or the merged model's logits (or scores) differ.
-    """
-    return merge_and_compare(adapted, adapter, _logits)[0]
-
-
-def merge_and_compare(
-    adapted: Any, adapter: str, outputs: Callable[[Any], torch.Tensor]
-) -> tuple[Any, torch.Tensor, float]:
-    """Do what :func:`merge` does. Return the merged model, its ``outputs``, and their largest change."""
-    expected = outputs(adapted.eval())
-    tolerance = _SCORE_TOLERANCE if adapted.active_peft_config.task_type == "SEQ_CLS" else TOLERANCE
-    untie(adapted, adapter)
-    try:
-        with warnings.catch_warnings():
-            _ignore_peft_warnings()
-            if is_sharded(adapted):
-                _merge_by_layer(adapted)
-            elif is_on_demand(adapted):
-                _merge_on_demand(adapted)
-            merged = adapted.merge_and_unload()
-            actual = outputs(merged)
-    except RuntimeError as error:  # such as lora_bias on a layer without a bias
-        if is_out_of_memory(error):
-            raise
-        raise UserError(f"{adapter}: peft cannot merge this adapter: {str(error).splitlines()[0]}") from error
-    problem = f"{adapter}: the merged model differs from base and adapter"
-    return merged, actual, refuse_difference(expected, actual, problem, tolerance)
-
-
-def _merge_on_demand(adapted: Any) -> None:
-    """Let each layer that peft merges repeat its merge whenever its weights are used, instead of keeping the sum."""
-
-    def merge_again(layer: Any, **options: Any) -> None:
-        with warnings.catch_warnings():
-            _ignore_peft_warnings()
-            layer.merged_adapters.clear()
-            type(layer).merge(layer, **options)
-
-    def merge_later(layer: Any, **options: Any) -> None:
-        postpone(partial(merge_again, layer, **options), layer.get_base_layer().parameters(recurse=False))
-
-    for layer in adapted_layers(adapted).values():
-        if not isinstance(layer.get_base_layer(), nn.MultiheadAttention):  # peft replaces its parameters
-            layer.merge = partial(merge_later, layer)
-
-
-def _merge_by_layer(adapted: Any) -> None:
-    """Merge the adapter into sharded weights, gathering one layer at a time."""
-    for layer in adapted_layers(adapted).values():
-        with full_weights(layer.parameters(), changed=True):
-            layer.merge()
-
-
-@torch.no_grad()
-def _logits(model: Any) -> torch.Tensor:
-    """Logits (or scores) in fp32 for a few tokens, spread over the vocabulary."""
-    embedding, length = model.get_input_embeddings().weight, min(8, max_context_length(model.config))
-    vocab_size = full_shape(embedding)[0]
-    ids = torch.tensor([[vocab_size * (2 * i + 1) // (2 * length) for i in range(length)]], device=embedding.device)
-    with layer_by_layer(model):
-        logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits.float()
-    return logits
-
-
-def refuse_difference(
-    expected: torch.Tensor, actual: torch.Tensor, problem: str, tolerance: float = TOLERANCE
-) -> float:
-    """Return the largest absolute difference of logits or scores.
-
-    Raises:
-        UserError: starting with ``problem``, if the difference exceeds ``tolerance`` or is NaN.
-    """
-    difference, largest = float((expected - actual).abs().max()), float(expected.abs().max())
-    if not difference <= tolerance * max(1.0, largest):
-        raise UserError(
-            f"{problem}: by {difference:.2e} for values up to {largest:.2e}, expected a relative difference of at most "
-            f"{tolerance:g}."
-        )
-    return difference
-
-
-def write_base_record(directory: Path, fingerprint: str, bits: int, original: str | None = None) -> None:
-    """Record the base model's fingerprint, and its bits if it was quantised, in an adapter's directory."""
-    record = {FINGERPRINT_KEY: fingerprint} | ({BITS_KEY: bits} if bits else {})
-    record |= {ORIGINAL_KEY: original} if original else {}
-    (directory / FINGERPRINT_FILE).write_text(json.dumps(record, indent=2) + "\n")
-
-
-@torch.no_grad()
-def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield a language model's weights with its adapter merged, under the names in saved files.
-
-    The model itself does not change: merging and unmerging in place would round a bf16 base a little more each time.
-    Sharded weights are gathered one by one, so all ranks must iterate together.
-
-    Args:
-        model: a plain model, or a PEFT model whose active adapter is plain LoRA. Quantised layers are restored.
-        base_only: do not add the adapter.
-
-    Raises:
-        UserError: if the adapter is not plain LoRA. LoRA on experts is supported, except with ``base_only``.
-    """
-    adapter = getattr(model, "active_adapter", None) if hasattr(model, "peft_config") else None
-    if adapter and (reason := _why_not_plain_lora(model, adapter, merges_experts=not base_only)):
-        raise UserError(
-            f"the policy's adapter: {reason}; only plain LoRA can be merged for the rollout backend. Use "
-            "--rollout_backend native."
-        )
-    base_model = model.get_base_model() if adapter else model
-    layers = lora_layers(base_model) if adapter else {}
-    wrappers = {layer.get_param(): layer for layer in wrapped_parameters(base_model)}
-    for name, weight in _base_weights(base_model):
-        owner, _, leaf = name.rpartition(".")
-        owner = owner.replace(".base_layer", "")  # the wrappers of two weights of one module are nested
-        is_matrix = leaf == "weight"  # by name, since a quantised layer yields a new tensor
-        layer = wrappers.get(weight) or (layers.get(owner) if is_matrix else None)
-        if layer is not None and adapter in layer.scaling and not base_only:
-            with full_weights(layer.parameters()):
-                tensor = narrow(weight.float() + layer.get_delta_weight(adapter).float(), weight.dtype)
-        else:
-            with full_weights([weight]):
-                tensor = weight.detach()
-        yield (f"{owner}.{leaf}" if owner else leaf), tensor
-
-
-def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the state without adapters, with a matrix in place of the codes and scales of each quantised layer."""
-    quantized = {
-        f"{name}.": module for name, module in model.named_modules() if type(module).__name__ in QUANTIZED_LAYERS
+def _matrices(model: Any) -> dict[str, Any]:
+    """List the base's matrices that text passes through, without embeddings and output layer."""
+    non_text = tuple(f"{name}." for name in other_modalities(model))
+    embeddings: set[Any] = {module.weight for module in model.modules() if isinstance(module, nn.Embedding)}
+    embeddings.add(getattr(model.get_output_embeddings(), "weight", None))
+    weights = {path.replace(".base_layer", ""): weight for path, weight in model.named_parameters()}
+    return {
+        path: weight
+        for path, weight in weights.items()
+        if len(full_shape(weight)) > 1 and not weight.requires_grad and weight not in embeddings
+        if not path.startswith(non_text) and ".token_adapter." not in path
     }
-    for name, weight in model.state_dict(keep_vars=True).items():
-        if "lora_" not in name and (name.endswith(".bias") or not name.startswith(tuple(quantized))):
-            yield name, weight
-    nested_layers = {part for layer in quantized.values() for part in layer.children()}
-    yield from ((f"{name}weight", matrix_of(layer)) for name, layer in quantized.items() if layer not in nested_layers)
 
 
-def _why_not_plain_lora(model: Any, adapter: str, *, merges_experts: bool) -> str | None:
-    settings = model.peft_config[adapter].to_dict()
-    if merges_experts:
-        settings["target_parameters"] = None
-    if settings.get("modules_to_save"):
-        return f"modules_to_save is {', '.join(settings['modules_to_save'])}"
-    return beyond_plain(settings) or ("it changes one of two tied embeddings" if splits_tied(model) else None)
+FUSED = dict.fromkeys(("gate_proj", "up_proj", "w1", "w3"), "experts.gate_up_proj")
+FUSED |= dict.fromkeys(("down_proj", "w2"), "experts.down_proj") | {"gate": "gate.weight"}
+"""The parameter in transformers 5 for each module name of transformers 4."""
+
+
+def has_fused_experts(model: Any) -> bool:
+    """Whether the experts of a layer are one parameter."""
+    return any(name.endswith(".experts.down_proj") for name, _ in model.named_parameters())
+
+
+def fused_targets(model: Any, names: Sequence[str]) -> list[str] | None:
+    """Return peft's ``target_parameters`` for a list of modules; peft itself translates only a family's own names."""
+    parameters = {FUSED[name] for name in names if name in FUSED and name != "gate"}
+    return sorted(parameters) if parameters and has_fused_experts(model) else None
+
+
+MIN_DISTANCE = 0.1
+"""Minimum distance from a trained token's row to any other, relative to the median distance from the mean row.
+
+<|im_end|> has 0.02 in SmolLM2-135M and 0.2 in its instruction-tuned version; ordinary tokens have about 0.5 or more.
+"""
+MIN_RELATIVE_COSINE, MAX_COSINE = 0.4, 0.8
+"""Limits for a learned row's highest cosine with another: relative to that of the median token, and absolute.
+
+In SmolLM2, Granite 4.0 and DistilGPT2, random rows reach 0.35 of the median, and noisy copies a cosine of 0.9 or more.
+"""
+NUM_ORDINARY = 32  # evenly spaced tokens that serve as the baseline
+# Advice for serving an adapter that has trained embeddings.
+VLLM_ADVICE = "For vLLM, merge the adapter with raft merge, or keep it plain with --skip embeddings."
+
+
+def is_frozen(model: Any, layer: Any, lora: LoraConfig) -> bool:
+    """Whether a LoRA run adapts neither this layer nor any layer that is tied to it."""
+    names = [name for name, module in model.named_modules() if getattr(module, "weight", None) is layer.weight]
+    is_target = any(f".{name}".endswith(f".{target}") for name in names for target in lora.lora_target_modules)
+    return lora.use_lora and not is_target
+
+
+@torch.no_grad()
+def untrained_tokens(layer: Any, tokens: Iterable[int | None]) -> list[int]:
+    """List the tokens whose row of an embedding or output layer is nearly that of another token, or the mean of all."""
+    with full_weights([weight := layer.weight]):
+        valid = [token for token in tokens if token is not None and token < len(weight)]
+        if not (valid and weight.is_floating_point()):
+            return []
+        parts, ids = weight.split(4096), torch.tensor(valid, device=weight.device)  # parts save fp32 memory
+        mean = _mean_row(weight)
+        from_mean = torch.cat([(part - mean).norm(dim=1) for part in parts])
+        rows, nearest = weight[ids] - mean, from_mean[ids]
+        for part, part_ids in zip(parts, torch.arange(len(weight), device=ids.device).split(4096), strict=True):
+            distances = torch.cdist(rows, part - mean).masked_fill(ids[:, None] == part_ids, torch.inf)
+            nearest = nearest.minimum(distances.amin(1))
+    return ids[nearest < MIN_DISTANCE * from_mean.median()].tolist()
+
+
+@torch.no_grad()
+def look_learned(head: Any, tokens: Collection[int]) -> bool:
+    """Whether all these rows of an output layer look like those of ordinary tokens, and not newly initialised.
+
+    A mean of other rows never has the highest logit, a copy resembles one row closely, and noise resembles none.
+    """
+    with full_weights([weight := head.weight]):
+        if not (tokens and weight.is_floating_point()):
+            return True
+        ids = torch.cat([torch.tensor([*tokens], device=weight.device), evenly_spaced(weight[:, 0], NUM_ORDINARY)])
+        mean = _mean_row(weight)
+        lengths = (weight[ids] - mean).norm(dim=1)
+        margin = lengths - _highest_projection(weight, ids, lambda rows: rows - mean)
+        cosine = _highest_projection(weight, ids, normalize)
+        centred = _highest_projection(weight, ids, lambda rows: normalize(rows - mean))
+    tested, ordinary = slice(len(tokens)), slice(len(tokens), None)
+    can_be_top = margin[tested].min() > MIN_DISTANCE * lengths[ordinary].median()
+    has_copy = centred[tested].max() > MAX_COSINE
+    has_noise = any(
+        values[tested].min() < MIN_RELATIVE_COSINE * values[ordinary].median() for values in (cosine, centred)
+    )
+    return bool(can_be_top and not has_copy and not has_noise)
+
+
+def _mean_row(weight: torch.Tensor) -> torch.Tensor:
+    return torch.stack([part.float().sum(0) for part in weight.split(4096)]).sum(0) / len(weight)
+
+
+def _highest_projection(
+    weight: torch.Tensor, ids: torch.Tensor, prepare: Callable[[torch.Tensor], torch.Tensor]
+) -> torch.Tensor:
+    """For each row in ``ids``, find the largest projection of another row onto it. ``prepare`` transforms all rows."""
+    directions, highest = normalize(prepare(weight[ids].float())), []
+    for part_ids in torch.arange(len(weight), device=ids.device).split(4096):
+        projections = directions @ prepare(weight[part_ids].float()).T
+        highest.append(projections.masked_fill(ids[:, None] == part_ids, -torch.inf).amax(1))
+    return torch.stack(highest).amax(0)
+
+
+UNTRAINED_END_TOKEN = "the base model never learned the end token {}, and LoRA cannot teach it"
+
+
+def end_to_train(model: Any, lora: LoraConfig, template: ConversationTemplate, *, has_turns: bool) -> list[int]:
+    """Return the ID of the end token if its embedding must be trained alongside LoRA, and print a note. Else [].
+
+    Args:
+        has_turns: whether the rows are conversations in the template; other texts end with EOS.
+    """
+    text = (template.end if has_turns else template.eos).strip()
+    tokens = _unlearnable_token(model, lora, template.tokenizer, text)
+    if tokens:
+        note(f"{UNTRAINED_END_TOKEN.format(text)}: its embedding is trained too. {VLLM_ADVICE}")
+    return tokens
+
+
+def refuse_untrained_end(model: Any, lora: LoraConfig, template: ConversationTemplate) -> None:
+    """Raise UserError if a policy that trains on its own samples can neither write the end of a turn nor learn it."""
+    if _unlearnable_token(model, lora, template.tokenizer, text := template.end.strip()):
+        raise UserError(
+            f"--use_lora: {UNTRAINED_END_TOKEN.format(text)}, so responses may never end. Run raft sft first, pass "
+            "--template human_assistant, or name the text that ends a response, as in "
+            f"--stop {shlex.quote(template.eos)}."
+        )
+
+
+def _unlearnable_token(model: Any, lora: LoraConfig, tokenizer: Any, text: str) -> list[int]:
+    """Return the ID of the token ``text`` if it is :func:`untrained_tokens` and the output layer is frozen, else []."""
+    if not (lora.use_lora and is_frozen(model, head := model.get_output_embeddings(), lora)):
+        return []
+    return untrained_tokens(head, [tokenizer.convert_tokens_to_ids(text)])

@@ -26,7 +26,7 @@ from raft.core import memory
 from raft.core.internals.of_torch import OnDemand, Source, set_source, set_values, source_of
 from raft.core.internals.of_transformers import layer_in_files, saved_weights
 from raft.functional.rounding import narrow
-from raft.models.weights import INDEX, SINGLE_FILE, read_header, weight_files, write_header
+from raft.models.model_files import INDEX, SINGLE_FILE, read_header, weight_files, write_header
 
 SHARD_BYTES = 2 * 10**9
 _SINGLE_BYTES = 50 * 10**9  # the limit of save_pretrained

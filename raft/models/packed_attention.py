@@ -23,7 +23,7 @@ from raft.core.internals.of_transformers import attention_name, attention_replac
 from raft.core.memory import is_out_of_memory
 from raft.core.terminal import once_per_command, warn_once
 from raft.data.tokens.prefix_tree import Segment, paths_of
-from raft.models.loading import has_full_attention
+from raft.models.config_json import has_full_attention
 
 TREE_ATTENTION = "raft_tree"
 _RECOMPUTE_CONTEXT: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar(
@@ -124,7 +124,7 @@ def enable_checkpointing(model: Any) -> None:
     model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=options)
 
 
-def packs(model: Any, length: int | None = None) -> bool:
+def can_pack(model: Any, length: int | None = None) -> bool:
     """Return :func:`supports_packed_attention`, tested once per model and device."""
     if not may_pack(model.config, length):
         return False
@@ -152,20 +152,20 @@ def supports_packed_attention(model: Any, length: int | None = None) -> bool:
     Args:
         length: the maximum tokens per row, if known. A sliding window that covers this length is allowed.
     """
-    return may_pack(model.config, length) and passes(model, "packed rows", partial(_tree_difference, model))
+    return may_pack(model.config, length) and passes_self_test(model, "packed rows", partial(_tree_difference, model))
 
 
 def _tree_difference(model: Any) -> str:
     device = model.get_input_embeddings().weight.device
     # Two sequences that start with the first segment, and one that does not.
     tree = [Segment(2), Segment(1, parent=0), Segment(2, parent=0), Segment(2)]
-    packed = torch.tensor(ordinary(model, [[4, 5, 6, 9, 10, 7, 8]]), device=device)
+    packed = torch.tensor(ordinary_tokens(model, [[4, 5, 6, 9, 10, 7, 8]]), device=device)
     positions = torch.tensor([[0, 1, 2, 2, 3, 0, 1]], device=device)
     with attention_along(model, tree):
         logits = _outputs(model, input_ids=packed, position_ids=positions)[0]
-    texts = ordinary(model, [[4, 5, 6, 4], [4, 5, 9, 10], [7, 8, 4, 4]])  # trailing 4s are padding
+    texts = ordinary_tokens(model, [[4, 5, 6, 4], [4, 5, 9, 10], [7, 8, 4, 4]])  # trailing 4s are padding
     first, second, third = _outputs(model, input_ids=torch.tensor(texts, device=device))
-    return difference(logits, torch.cat([first[:3], second[2:], third[:2]]))
+    return describe_difference(logits, torch.cat([first[:3], second[2:], third[:2]]))
 
 
 def _outputs(model: Any, **inputs: torch.Tensor) -> torch.Tensor:
@@ -278,7 +278,7 @@ class NoKernel(RuntimeError):
     """The device has no kernel for a fast path. Any warning about it has already been printed."""
 
 
-def ordinary(model: Any, rows: Sequence[Sequence[int]]) -> list[list[int]]:
+def ordinary_tokens(model: Any, rows: Sequence[Sequence[int]]) -> list[list[int]]:
     """Shift small token IDs into the range of frequent word pieces.
 
     A vocabulary starts with control tokens and bytes, which a model has hardly been trained on. On these tokens in
@@ -288,7 +288,7 @@ def ordinary(model: Any, rows: Sequence[Sequence[int]]) -> list[list[int]]:
     return [[start + token for token in row] for row in rows]
 
 
-def difference(actual: torch.Tensor, expected: torch.Tensor) -> str:
+def describe_difference(actual: torch.Tensor, expected: torch.Tensor) -> str:
     """Say how two model outputs differ, or nothing if they are equal up to the rounding of their dtype."""
     tolerance = 1e-3 if actual.dtype == torch.float32 else 5e-2
     error, size = (actual - expected).float().norm(), expected.float().norm()
@@ -297,7 +297,7 @@ def difference(actual: torch.Tensor, expected: torch.Tensor) -> str:
     return f"its output differs from a plain pass by {float(error / size):.1%}, limit {tolerance:.1%}"
 
 
-def passes(model: Any, path: str, test: Callable[[], str]) -> bool:
+def passes_self_test(model: Any, path: str, test: Callable[[], str]) -> bool:
     """Return whether a fast path passes ``test``, which returns a fault or "". Warn if there is a fault."""
     try:
         fault = test()

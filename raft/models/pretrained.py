@@ -11,27 +11,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raft.core import hub, text_files
-from raft.core.config import ModelConfig
+from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError, reason_of
 from raft.core.internals.of_transformers import wants_hub_kernels, with_older_names, without_downloaded_kernels
 from raft.core.model_identity import is_output
 from raft.core.resources import named
 from raft.core.terminal import once_per_command
 from raft.core.text_files import entries
-from raft.data.chat.template_settings import set_defaults
-from raft.models import tokenizer_files
+from raft.models.adapter_settings import (
+    adapter_base,
+    is_adapter,
+    merge_remedy,
+)
 from raft.models.config_json import warn_of_ignored_scaling
-from raft.models.tool_form import keep_tags_of_model
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+    pass
 
 _HUB_HINT = " Hub names include the owner, such as openai-community/gpt2."
 MODEL_FLAG = "--model_name_or_path"
 PREPARED = "output_models/SmolLM2-135M-Instruct"  # where `raft prepare` writes the base of some stored adapters
-TOKENIZER = "tokenizer_config.json"
-# Special tokens that end no turn, in the order in which they are used for padding.
-PAD_TOKENS = ("<pad>", "[PAD]", "<|pad|>", "<|finetune_right_pad_id|>", "<|endoftext|>", "<unk>")
 # The error of transformers for an attention implementation that an architecture does not have.
 UNSUPPORTED = re.compile(r"(\w+) does not support (an attention implementation|Flash Attention)")
 
@@ -47,69 +46,6 @@ def silence_libraries() -> None:
     if os.environ.get("RANK", "0") == "0" and not constants.HF_HUB_DISABLE_PROGRESS_BARS:
         enable_progress_bars()  # of downloads: transformers disables them, too
     warnings.filterwarnings("ignore", category=FutureWarning, module="transformers|peft|deepspeed|torch")
-
-
-def load_tokenizer(
-    config: ModelConfig, *, base: str | None = None, flag: str = MODEL_FLAG, needs_eos: bool = True, checks: bool = True
-) -> PreTrainedTokenizerBase:
-    """Load a model's tokenizer. The pad token differs from EOS if the vocabulary allows: see :func:`pad_token`.
-
-    An adapter without a tokenizer gets the tokenizer of ``base``, or else of the base model that the adapter records.
-    With ``checks``, the tokenizer is compared with its tokenizer.json, and corrected if they differ.
-
-    Raises:
-        UserError: if the tokenizer cannot be loaded, or lacks an EOS token and ``needs_eos`` is set (encoders do not
-            need EOS).
-    """
-    from transformers import AutoTokenizer, LlamaTokenizer
-
-    if is_adapter(config.model_name_or_path) and not (Path(config.model_name_or_path) / TOKENIZER).is_file():
-        from raft.models.adapter_settings import adapter_base
-
-        config = replace(config, model_name_or_path=adapter_base(config.model_name_or_path, base=base))
-        return load_tokenizer(config, flag=flag, needs_eos=needs_eos, checks=checks)
-    name = config.model_name_or_path
-    tokenizer_files.refuse_missing(name, flag)
-    options: dict[str, Any]
-    tokenizer_class, options = (
-        (LlamaTokenizer, {"add_bos_token": True}) if tokenizer_files.is_bare_llama(name) else (AutoTokenizer, {})
-    )
-    if is_adapter(name) and not text_files.read_json_object(Path(name) / TOKENIZER, flag).get("tokenizer_class"):
-        options |= _class_of_base(config, base, flag)
-    tokenizer: Any = load_pretrained(tokenizer_class, name, flag, trust_remote_code=config.trust_remote_code, **options)
-    if checks:
-        tokenizer_files.verify(tokenizer, name, flag, generates=needs_eos)
-    keep_tags_of_model(tokenizer, name)
-    if needs_eos and config.template == "auto":
-        tokenizer_files.notice_lost_template(tokenizer, name)
-    if config.chat_template_kwargs:
-        set_defaults(tokenizer, config.chat_template_kwargs, warns=needs_eos)
-    if tokenizer.eos_token_id is None and needs_eos:
-        raise UserError(f"{flag}: the tokenizer of {config.model_name_or_path} has no EOS token, which ends responses.")
-    if tokenizer.pad_token_id in (None, tokenizer.eos_token_id):
-        tokenizer.pad_token = pad_token(tokenizer)
-    return tokenizer
-
-
-def _class_of_base(config: ModelConfig, base: str | None, flag: str) -> dict[str, Any]:
-    """Return the option by which AutoTokenizer finds the class of an adapter's tokenizer, and with it its EOS."""
-    from raft.models.adapter_settings import adapter_base
-
-    name = adapter_base(config.model_name_or_path, base=base)
-    if is_adapter(name):
-        return _class_of_base(replace(config, model_name_or_path=name), None, flag)
-    flag = f"{flag}: base model of {config.model_name_or_path}"
-    return {"config": load_config(name, trust_remote_code=config.trust_remote_code, flag=flag)}
-
-
-def pad_token(tokenizer: PreTrainedTokenizerBase) -> str | None:
-    """Select a pad token other than EOS, or fall back to EOS if the vocabulary has none.
-
-    The toolkit finds padding by attention masks, but other programs mask every pad token. If that were EOS, they would
-    never train EOS, and would read the score of a reward model one token too early.
-    """
-    vocabulary, eos = tokenizer.get_vocab(), tokenizer.eos_token
-    return next((token for token in PAD_TOKENS if token in vocabulary and token != eos), eos)
 
 
 def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> Any:
@@ -173,8 +109,6 @@ def check_model_available(name: str, flag: str, *, base: str | None = None) -> N
     if not Path(name).is_dir():
         hub.check_available(name, "models", flag)
     if is_adapter(name):
-        from raft.models.adapter_settings import adapter_base, merge_remedy
-
         path, where = adapter_base(name, base=base), f"{flag}: base model of {named(name)}"
         try:
             check_model_available(path, where)
@@ -228,17 +162,10 @@ def is_encoder(config: ModelConfig, *, base: str | None = None) -> bool:
     name = config.model_name_or_path
     check_model_path(name, MODEL_FLAG)
     if is_adapter(name):
-        from raft.models.adapter_settings import adapter_base
-
         return is_encoder(replace(config, model_name_or_path=adapter_base(name, base=base)))
     settings = text_files.read_json_object(file, MODEL_FLAG) if (file := hub.file_in(name, "config.json")) else {}
     is_masked = str(settings.get("model_type")) in MODEL_FOR_MASKED_LM_MAPPING_NAMES
     return is_masked and not (settings.get("is_decoder") or settings.get("is_encoder_decoder"))
-
-
-def is_adapter(name: str) -> bool:
-    """Whether ``name`` is a directory with a PEFT adapter instead of a full model."""
-    return (Path(name) / "adapter_config.json").is_file()
 
 
 def refuse_attention(error: Exception, requested: str | None, name: str) -> None:
@@ -261,3 +188,12 @@ def refuse_architecture(error: Exception, auto_class: Any, name: str, flag: str)
     if match := re.match(r"Unrecognized configuration class <class '[\w.]*?(\w+)'>", str(error)):
         kind = auto_class.__name__.removeprefix("AutoModelFor")
         raise UserError(f"{flag}: transformers has no {kind} model for {name} ({match[1]}).") from error
+
+
+def check_not_adapter(model: ModelConfig, lora: LoraConfig) -> None:
+    """Raise UserError if LoRA training starts from an adapter: peft does not support nested adapters."""
+    if lora.use_lora and is_adapter(base := model.model_name_or_path):
+        raise UserError(
+            f"{MODEL_FLAG}: got the LoRA adapter {base}, expected a full model with --use_lora (peft does not support "
+            f"nested adapters). Run `raft merge --adapter {base} --output_dir MERGED` first and pass MERGED."
+        )

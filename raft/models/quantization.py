@@ -26,12 +26,19 @@ from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
 from raft.functional.frozen_linear import frozen_linear
 from raft.functional.rounding import narrow
-from raft.models.adapter_settings import DTYPE_KEY, PREFIX, UPDATE_KEY, record_of, recorded_bits, recorded_original
-from raft.models.classes import other_modalities, text_trainable
+from raft.models.adapter_settings import (
+    DTYPE_KEY,
+    PREFIX,
+    UPDATE_KEY,
+    read_record,
+    recorded_bits,
+    recorded_unquantised_fingerprint,
+)
+from raft.models.classes import freeze_other_modalities, other_modalities
+from raft.models.model_files import shapes
 from raft.models.sharding import full_weights
-from raft.models.weights import shapes
 
-BYTES = {4: 0.516, 8: 1.0}
+BYTES_PER_WEIGHT = {4: 0.516, 8: 1.0}
 """Bytes per weight; with 4 bits, every 64 weights share a scale of 8 bits."""
 _NEVER_QUANTISED = {"lm_head", "score", "classifier", "original_module", "modules_to_save", "token_adapter"}
 
@@ -124,7 +131,7 @@ def dequantized(model: Any) -> Any:
         ) from error
     forget_conversions(model)
     warn_once(f"{name} has quantised weights: using them dequantised, which is less exact than its original")
-    return text_trainable(model.requires_grad_(True))
+    return freeze_other_modalities(model.requires_grad_(True))
 
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -363,8 +370,8 @@ def round_base(adapted: Any, adapter: str) -> None:
     Raises:
         UserError: if those values cannot be computed.
     """
-    record, bits = record_of(adapter), recorded_bits(adapter)
-    if not isinstance(bits, int) or bits not in BYTES or recorded_original(adapter):
+    record, bits = read_record(adapter), recorded_bits(adapter)
+    if not isinstance(bits, int) or bits not in BYTES_PER_WEIGHT or recorded_unquantised_fingerprint(adapter):
         return
     update = read_update(adapted) if record.get(UPDATE_KEY, True) else {}
     problem = f"{adapter} was trained on a base in {bits} bits"

@@ -6,6 +6,7 @@ template, so a client that builds the prompt itself does not apply the task twic
 
 import json
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
@@ -15,12 +16,16 @@ from typing import Any, get_type_hints
 
 from raft.core.errors import UserError, brief
 from raft.data.chat.markup import markup_of, record_sampling, stop_strings
-from raft.data.chat.served_tools import TOOL_FORM
+from raft.data.chat.served_tools import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM, with_preamble, with_served_fields
 from raft.data.chat.template_settings import SETTINGS_KEY, set_defaults, settings_of
 from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.tool_calls import uses_tools
 from raft.data.dialogues import PREFILL, Message, user
 from raft.data.reading import PromptTemplate, parse_template
-from raft.models.tool_form import record_tool_form
+from raft.data.rows import Row
+from raft.runs import upgrade
+from raft.runs.run_directory import RunDirectory
+from raft.runs.stored_run import run_of
 
 TASK = "training_task"
 """The key in tokenizer_config.json. A stored model may lack it."""
@@ -185,3 +190,42 @@ def record_task(tokenizer: Any, settings: Mapping[str, Any], shared: Mapping[str
     record_tool_form(tokenizer, shared.get(TOOL_FORM))
     task = asdict(ModelTask.of_run(settings, shared))
     tokenizer.init_kwargs[TASK] = {name: value for name, value in task.items() if value != getattr(ModelTask, name)}
+
+
+def record_tool_form(tokenizer: Any, form: str | None) -> None:
+    """Record a run's tool-call format for its exports. A run without tools passes None, and keeps the model's format.
+
+    If the exported chat template has its own tool-call syntax, that syntax is recorded. Otherwise, every format except
+    ``TAGS`` adds a preamble to the template that writes tools in the Hermes format.
+    """
+    form = form or tokenizer.init_kwargs.get(TOOL_FORM)
+    exported = copy(tokenizer)
+    exported.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
+    if not (form and exported.chat_template):
+        return
+    markup = markup_of(exported)
+    if syntax := markup.call_syntax:
+        is_hermes = re.search(r'<tool_call>\s*\{"name": "\Z', syntax.opening)
+        form = HERMES if is_hermes else OWN_SYNTAX
+        tokenizer.raft_chat_template = with_served_fields(exported.chat_template)
+    elif form != TAGS:
+        form, has_system = HERMES, markup.system_messages == "rendered"
+        tokenizer.raft_chat_template = with_preamble(exported.chat_template, has_system=has_system)
+    tokenizer.init_kwargs[TOOL_FORM] = form
+
+
+def keep_tags_of_model(tokenizer: Any, model: str) -> None:
+    """Use the ``TAGS`` format for tool calls if the model was trained on it, but did not record a format."""
+    if TOOL_FORM not in tokenizer.init_kwargs and upgrade.has_learned_tags(Path(model), run_of(model)):
+        _use_tags_format(tokenizer)
+
+
+def keep_tags_of_run(tokenizer: Any, run: RunDirectory, rows: Iterable[Row], *, has_tools: bool = False) -> None:
+    """Use the ``TAGS`` format for a resumed run that began with it, if the run's flags or rows have tools."""
+    if run.kept.calls_as_tags and (has_tools or any(uses_tools(row.messages) for row in rows)):
+        _use_tags_format(tokenizer)
+
+
+def _use_tags_format(tokenizer: Any) -> None:
+    if not (tokenizer.chat_template and markup_of(tokenizer).call_syntax):
+        tokenizer.init_kwargs[TOOL_FORM] = TAGS

@@ -16,14 +16,13 @@ from raft.core import hub, text_files
 from raft.core.config import HeadInit, LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.core.memory import is_out_of_memory
-from raft.models.adapter_settings import ADAPTER_WEIGHTS, PREFIX, adapter_base
-from raft.models.classes import own_class_for
+from raft.models.adapter_settings import ADAPTER_WEIGHTS, PREFIX, adapter_base, is_adapter
+from raft.models.classes import was_saved_by_remote_class
 from raft.models.loading import cast
+from raft.models.model_files import INDEX, check_weights, pickled_weights, shapes
 from raft.models.on_disk import is_on_demand
-from raft.models.packed_attention import packs
-from raft.models.pretrained import is_adapter
+from raft.models.packed_attention import can_pack
 from raft.models.sharding import full_weights, layer_by_layer
-from raft.models.weights import INDEX, check_weights, pickled_weights, shapes
 
 
 class Float32Head(nn.Linear):
@@ -51,7 +50,7 @@ def use_float32_head(classifier: Any) -> None:
 
 def output_layer(classifier: Any) -> tuple[str, Any]:
     """Find the linear layer that gives a classifier's scores, with its name; the layer is None if it is unknown."""
-    modules = {} if has_own_forward(classifier) else dict(classifier.named_modules())
+    modules = {} if has_custom_forward(classifier) else dict(classifier.named_modules())
     names = ("score", "classifier", "classifier.out_proj")
     return next(((name, modules[name]) for name in names if isinstance(modules.get(name), nn.Linear)), ("", None))
 
@@ -87,7 +86,7 @@ def initialize_head(classifier: Any, how: HeadInit) -> None:
 
 def has_score_head(classifier: Any) -> bool:
     """Whether a classifier applies a ``score`` layer to one token, as decoders do; encoders pool."""
-    return hasattr(classifier, "score") and not has_own_forward(classifier)
+    return hasattr(classifier, "score") and not has_custom_forward(classifier)
 
 
 def skip_padding(classifier: Any, pad_token_id: int | None) -> None:
@@ -96,14 +95,14 @@ def skip_padding(classifier: Any, pad_token_id: int | None) -> None:
         classifier.config.get_text_config().pad_token_id = pad_token_id
 
 
-def has_own_forward(classifier: Any) -> bool:
+def has_custom_forward(classifier: Any) -> bool:
     """Whether a decoder's remote code computes more than a ``score`` layer at the last token."""
     return getattr(classifier, "raft_own_forward", False)
 
 
 @torch.no_grad()
-def note_own_forward(classifier: Any) -> None:
-    """Set :func:`has_own_forward` for remote code, by comparing its output with a plain ``score`` layer on one text."""
+def detect_custom_forward(classifier: Any) -> None:
+    """Set :func:`has_custom_forward` for remote code, by comparing its output with a plain ``score`` layer's."""
     if not type(classifier).__module__.startswith("transformers_modules") or hasattr(classifier, "classifier"):
         return
     ids = torch.arange(10, 18, device=classifier.get_input_embeddings().weight.device)[None]
@@ -188,7 +187,7 @@ class ScoringModel(nn.Module):
         Args:
             input_ids: (B, L).
             attention_mask: (B, L), 1 for real tokens; padding on either side.
-            position_ids, logits_to_keep: from :func:`raft.models.forward.read`, which gets ``logits`` (B, K, 1).
+            position_ids, logits_to_keep: passed only by :func:`raft.models.forward.read_outputs`.
 
         Returns:
             (B,) in fp32.
@@ -226,16 +225,12 @@ def _body(classifier: Any) -> Any:
     return getattr(classifier, classifier.base_model_prefix)
 
 
-def takes_trees(classifier: Any) -> bool:
+def scores_packed_rows(classifier: Any) -> bool:
     """Whether a classifier in eval mode scores packed rows; encoders, which pool, need padded ones."""
-    return has_score_head(classifier) and packs(classifier)
+    return has_score_head(classifier) and can_pack(classifier)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Cast the body of a reward model to its compute dtype, and keep the head in fp32.
-
-
-def loads_narrow(model: ModelConfig, lora: LoraConfig) -> bool:
+def can_load_in_bf16(model: ModelConfig, lora: LoraConfig) -> bool:
     """Whether training can start from a body in bf16. DoRA, PiSSA and OLoRA need fp32 weights to initialise."""
     return model.dtype == "bf16" and not (lora.use_lora and (lora.use_dora or lora.changes_base))
 
@@ -245,7 +240,7 @@ def cast_body(classifier: Any, dtype: torch.dtype) -> None:
 
     An encoder stays in fp32, because its head is more than a linear layer. Remote code expects a single dtype.
     """
-    if has_own_forward(classifier):
+    if has_custom_forward(classifier):
         cast(classifier, dtype)
     elif has_score_head(classifier):
         for part in classifier.children():
@@ -254,12 +249,6 @@ def cast_body(classifier: Any, dtype: torch.dtype) -> None:
         fp32_weights = [weight for weight in classifier.parameters() if weight.dtype == torch.float32]
         cast(torch.nn.ParameterList(fp32_weights), torch.float32)
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Reward models that other tools saved as a language model with a value head.
-#
-# Layouts, from their sources: ``trl/models/modeling_value_head.py`` (0.11), ``llamafactory/train/callbacks.py`` (0.9),
-# ``openrlhf/models/model.py`` (0.11) and ``dschat/utils/model/reward_model.py``.
 
 VALUE_HEAD_FILE = "value_head.safetensors"
 DEEPSPEED_CHAT = "v_head"
@@ -298,8 +287,12 @@ def find_value_head(model: str, flag: str) -> ValueHead | None:
     prefix = settings.get("value_head_prefix")
     if "SequenceClassification" in str(settings.get("architectures")) and not prefix:
         return None
-    is_reward_class = "Reward" in str(settings.get("architectures")) and own_class_for(settings, "AutoModel")
-    if is_reward_class or own_class_for(settings, "AutoModelForSequenceClassification"):  # its code reads the head
+    is_reward_class = "Reward" in str(settings.get("architectures")) and was_saved_by_remote_class(
+        settings, "AutoModel"
+    )
+    if is_reward_class or was_saved_by_remote_class(
+        settings, "AutoModelForSequenceClassification"
+    ):  # its code reads the head
         return None
     files = _files_by_tensor(model, flag)
     names = (prefix, *HEADS, "score" if "RewardModel" in str(settings.get("architectures")) else None)

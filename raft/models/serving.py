@@ -3,19 +3,23 @@
 import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from raft.core import text_files
 from raft.core.errors import UserError
 from raft.core.text_files import entries
-from raft.data.chat.markup import markup_of
-from raft.data.chat.served_tools import HERMES, OWN_SYNTAX, TAGS
+from raft.data.chat.markup import SYSTEM, markup_of, stop_strings
+from raft.data.chat.probes import PROBE
+from raft.data.chat.served_tools import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM
+from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thought_layout import opened_by
 from raft.data.chat.thoughts import THINK, split_thoughts
-from raft.models.adapter_settings import UPDATE_KEY, beyond_plain, bits_for_other_programs, record_of
+from raft.models.adapter_settings import UPDATE_KEY, bits_for_other_programs, non_plain_setting, read_record
 from raft.models.config_json import LENGTH, ORIGINAL, context_in, recorded_positions, scaling_of, text_part
 from raft.models.saved_task import USUAL_CONTEXT, ModelTask
 
@@ -46,7 +50,7 @@ class _TemplateNeeds(NamedTuple):
     needs_types: bool = False
 
 
-def commands(
+def server_commands(
     directory: Path, name: str, task: ModelTask, adapter: Mapping[str, Any], base: str, tool_form: object = None
 ) -> str:
     """Format the commands for vLLM and llama.cpp, and what Ollama's clients must send.
@@ -72,8 +76,8 @@ def commands(
     rank = max([adapter.get("r", 0), *(adapter.get("rank_pattern") or {}).values()])
     limit = next((limit for limit in _VLLM_RANKS if limit >= rank), None)
     merging = " First merge the adapter with `raft merge --dtype bf16`."
-    needs_other_base = bits_for_other_programs(directory) or record_of(directory).get(UPDATE_KEY)
-    if adapter and (limit is None or beyond_plain(adapter) or needs_other_base):
+    needs_other_base = bits_for_other_programs(directory) or read_record(directory).get(UPDATE_KEY)
+    if adapter and (limit is None or non_plain_setting(adapter) or needs_other_base):
         name = "MERGED"
     elif adapter:
         merging = merging.replace("First", "For llama.cpp and Ollama, first")
@@ -193,7 +197,7 @@ def _template_needs(directory: Path, tool_form: object) -> _TemplateNeeds:
 #
 # ``tests/other_programs/test_real_cards.py`` compares these tables with vLLM.
 
-OF_THOUGHTS = {  # by the tag that opens the thoughts
+REASONING_PARSERS = {  # by the tag that opens the thoughts
     THINK: "qwen3",
     "<seed:think>": "seed_oss",
     "<think:opensource>": "hy_v4",
@@ -206,7 +210,7 @@ OF_THOUGHTS = {  # by the tag that opens the thoughts
 }
 _STARTS_IN_THOUGHTS = ("qwen3", "seed_oss", "hy_v4", "kimi_k3")
 """These parsers treat a response without thought markup as all thoughts, so the client gets no answer."""
-OF_CALLS = {  # by a pattern for the text before the first call's name
+TOOL_CALL_PARSERS = {  # by a pattern for the text before the first call's name
     r"<seed:tool_call>": "seed_oss",
     r"<minimax:tool_call>": "minimax_m2",
     r"\]<\]minimax\[>\[": "minimax_m3",
@@ -231,7 +235,9 @@ OF_CALLS = {  # by a pattern for the text before the first call's name
 def parser_of_calls(tokenizer: Any) -> str | None:
     """Name the parser for a template's own syntax; None if none is known."""
     syntax = markup_of(tokenizer).call_syntax
-    return next((name for start, name in OF_CALLS.items() if syntax and re.search(start, syntax.opening)), None)
+    return next(
+        (name for start, name in TOOL_CALL_PARSERS.items() if syntax and re.search(start, syntax.opening)), None
+    )
 
 
 def flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
@@ -244,7 +250,7 @@ def flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
     opening = opened or (layout and layout.opening) or THINK * (THINK in str(tokenizer.chat_template))
     if not opening or opening.startswith("<|channel|>"):  # vLLM parses gpt-oss without a flag
         return "", ""
-    if not (name := OF_THOUGHTS.get(opening)):
+    if not (name := REASONING_PARSERS.get(opening)):
         return "", "No parser of vLLM is known for this model's thoughts, so they stay in `content`."
     flag = f"--reasoning-parser {name}"
     if opened or name not in _STARTS_IN_THOUGHTS:
@@ -265,3 +271,161 @@ def prompt_with(tokenizer: Any, **settings: bool) -> str:
     """Render a question that is long enough to keep the system turn's markup away from the end of the prompt."""
     messages = [{"role": "user", "content": "How do I get over jet lag? " * 4}]
     return str(tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True, **settings))
+
+
+FILE, GGUF = "Modelfile", "model.gguf"
+_SYSTEM, _USER, _ANSWER, _NEXT = (PROBE + letter for letter in "SUAN")
+_PHI_3_TOKENS = {"<unk>", "<s>", "</s>", "<|endoftext|>"}  # llama.cpp requires these in a model named phi3
+PARSED_BY_OLLAMA = ("gpt_oss", "gemma4", "laguna", "nemotron_h")  # model types for which Ollama picks a parser
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The texts that a chat template writes around messages.
+
+    Attributes:
+        start: before the first user message, if there is no system message.
+        to_system, from_system: around a system message, up to the first user message.
+        to_answer, from_answer: around an earlier answer.
+        end: after the last user message.
+    """
+
+    start: str
+    to_system: str
+    from_system: str
+    to_answer: str
+    from_answer: str
+    end: str
+
+    def render(self, system: str | None, turns: Sequence[str]) -> str:
+        """Render a prompt as the Go template of :meth:`in_go` would. The first and last turns are the user's."""
+        text = self.start if system is None else self.to_system + system + self.from_system
+        gaps = [(self.to_answer, self.from_answer)[i % 2] for i in range(len(turns) - 1)]
+        return text + "".join(turn + gap for turn, gap in zip(turns, [*gaps, self.end], strict=True))
+
+    def in_go(self, system: str | None) -> str:
+        """Write the layout as a Go template. ``system`` is the default for conversations without a system message."""
+        start = self.start if system is None else self.to_system + system + self.from_system
+        return f"""{{{{ if .System }}}}{_to_go(self.to_system)}{{{{ .System }}}}{_to_go(self.from_system)}
+{{{{- else }}}}{_to_go(start)}{{{{ end }}}}
+{{{{- range $i, $message := .Messages }}}}
+{{{{- if eq .Role "assistant" }}}}{{{{ .Content }}}}
+{{{{- if gt (len (slice $.Messages $i)) 1 }}}}{_to_go(self.from_answer)}{{{{ end }}}}
+{{{{- else if ne .Role "system" }}}}{{{{ .Content }}}}
+{{{{- if gt (len (slice $.Messages $i)) 1 }}}}{_to_go(self.to_answer)}{{{{ else }}}}{_to_go(self.end)}{{{{ end }}}}
+{{{{- end }}}}
+{{{{- end }}}}"""
+
+
+def write_modelfile(model: Any, tokenizer: Any, directory: Path) -> None:
+    """Add the Modelfile to the directory of a saved language model, and the name that its GGUF file needs."""
+    _name_for_converter(tokenizer, directory)
+    eos_ids = model.generation_config.eos_token_id
+    tokens = [
+        tokenizer.decode([token])
+        for token in (eos_ids if isinstance(eos_ids, list) else [eos_ids])
+        if token is not None
+    ]
+    lines = _lines(tokenizer, tokens, has_parser=model.config.model_type.startswith(PARSED_BY_OLLAMA))
+    (directory / FILE).write_text("\n".join(lines) + "\n", encoding="utf-8", newline="\n")
+
+
+def _name_for_converter(tokenizer: Any, directory: Path) -> None:
+    """Name a model "phi3" if it has Phi-3's tokenizer. Only then does llama.cpp drop spaces after special tokens.
+
+    The converter takes the name from config.json, and otherwise from the folder.
+    """
+    rstrip_by_token = {token.content: token.rstrip for token in getattr(tokenizer, "added_tokens_decoder", {}).values()}
+    if rstrip_by_token.get("<|end|>") and rstrip_by_token.keys() >= _PHI_3_TOKENS:
+        file = directory / "config.json"
+        config = json.loads(file.read_bytes()) | {"_name_or_path": "phi3"}  # it would turn phi-3 into "Phi 3"
+        file.write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+
+
+def _lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> Iterator[str]:
+    tokenizer = copy(tokenizer)
+    tokenizer.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
+    system, layout = getattr(tokenizer, "init_kwargs", {}).get(SYSTEM), layout_of(tokenizer)
+    if system and layout and _is_trimmed(system, ConversationTemplate(tokenizer)):
+        system = system.strip()  # as the chat template does
+    yield "# For Ollama. In this directory:"
+    yield f"#   python llama.cpp/convert_hf_to_gguf.py . --outtype q8_0 --outfile {GGUF}"
+    yield "#   ollama create NAME"
+    if getattr(tokenizer, "init_kwargs", {}).get(TOOL_FORM):
+        yield "# The model was trained with tools, which this file does not support. See README.md."
+    yield f"FROM ./{GGUF}"
+    if layout:
+        yield f'TEMPLATE """{layout.in_go(None if _can_quote(system or "") else system)}"""'
+        if not has_parser:
+            # From 0.30, Ollama prefers the GGUF's template if that knows tools or thoughts, and then turns thinking on.
+            yield "# Keep the next line: without a parser, Ollama may ignore the template above."
+            # A reasoning parser treats all text before </think> as thoughts, so the prompt must open <think>.
+            yield f"PARSER {'qwen3-vl-thinking' if opened_by(layout.end) == THINK else 'passthrough'}"
+    elif tokenizer.chat_template:
+        yield "# The chat template could not be translated, so Ollama chooses one. Check it with raft compare."
+    else:
+        yield "TEMPLATE {{ .Prompt }}"
+    if system and _can_quote(system):
+        yield f'SYSTEM """{system}"""'
+    elif system and not layout:
+        yield f"# Send this system message, which a Modelfile cannot express: {json.dumps(system)}"
+    for text in filter(None, dict.fromkeys([*end_tokens, *stop_strings(tokenizer)])):
+        if _can_quote(text):
+            yield f'PARAMETER stop """{text}"""'
+        else:
+            yield f"# Send this stop string, which a Modelfile cannot express: {json.dumps(text)}"
+    yield "PARAMETER repeat_penalty 1"
+    task = ModelTask.of_tokenizer(tokenizer)
+    if task is None:
+        return
+    if task.context:
+        yield f"PARAMETER num_ctx {task.context}"
+    yield f"PARAMETER top_p {task.top_p}"
+    yield f"PARAMETER top_k {task.top_k}"
+    if task.temperature is not None:
+        yield f"PARAMETER temperature {task.temperature}"
+        yield f"PARAMETER num_predict {task.max_new_tokens}"
+
+
+def _is_trimmed(system: str, template: ConversationTemplate) -> bool:
+    """Whether the chat template strips the white space around the system message."""
+    conversations = (
+        [{"role": "system", "content": text}, {"role": "user", "content": _USER}] for text in (system, system.strip())
+    )
+    return len({*map(template.render_prompt, conversations)}) == 1
+
+
+def layout_of(tokenizer: Any) -> Layout | None:
+    """Find the layout of a tokenizer's chat template; None if no layout reproduces the template's prompts."""
+    if not tokenizer.chat_template:
+        return None
+    template = ConversationTemplate(tokenizer)
+    adds_bos = tokenizer.bos_token and tokenizer("a").input_ids[:1] == [tokenizer.bos_token_id]
+
+    def render(system: str | None, turns: Sequence[str]) -> str:
+        messages = [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(turns)]
+        text = template.render_prompt([{"role": "system", "content": system}, *messages] if system else messages)
+        return text.removeprefix(tokenizer.bos_token) if adds_bos else text  # Ollama adds it
+
+    with suppress(UserError, ValueError, TypeError):  # the template rejects, repeats or omits a message
+        to_system, after_system = render(_SYSTEM, [_USER]).split(_SYSTEM)
+        start, after_user = render(None, [_USER, _ANSWER, _NEXT]).split(_USER)
+        to_answer, after_answer = after_user.split(_ANSWER)
+        layout = Layout(start, to_system, after_system.partition(_USER)[0], to_answer, *after_answer.split(_NEXT, 1))
+        cases = [(system, ["One", "Two", "Three", "Four", "Five"][:n]) for system in (None, "Zero") for n in (1, 5)]
+        return layout if all(layout.render(*case) == render(*case) for case in cases) else None
+    return None
+
+
+def _to_go(text: str) -> str:
+    """Write a text as a Go string literal, escaping every character that a Modelfile would change."""
+    escaped = (
+        {"\n": "\\n", "\\": "\\\\", '"': "\\x22"}.get(char, char if char.isprintable() else f"\\U{ord(char):08x}")
+        for char in text
+    )
+    return '{{ "' + "".join(escaped) + '" }}'
+
+
+def _can_quote(text: str) -> bool:
+    """Whether a text stays the same between triple quotes: a Modelfile has no escapes, and drops unusual spaces."""
+    return '"""' not in text and all(char.isprintable() or char in "\n\t" for char in text)

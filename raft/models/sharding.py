@@ -16,7 +16,9 @@ from torch import nn
 
 from raft.core import distributed
 from raft.core.internals.of_deepspeed import full_shape, gather, is_partitioned, release, shard_of
-from raft.core.internals.of_transformers import deepspeed_settings
+from raft.core.internals.of_transformers import (
+    deepspeed_settings,
+)
 from raft.core.internals.peft_layers import has_rows_apart
 
 _M_MMAP_THRESHOLD = -3  # of mallopt(3)
@@ -150,3 +152,73 @@ def _gather_next(needed: int) -> int:
         if layer_number != needed:
             release(parameters)
     return layer_number
+
+
+@contextmanager
+def moved_to(model: nn.Module, device: torch.device) -> Iterator[None]:
+    """Move a frozen model to a device in this block. Afterwards it uses its original tensors, with no copy back."""
+    weights = [(parameter, parameter.data) for parameter in model.parameters()]
+    original_device = weights[0][1].device
+    model.to(device)
+    try:
+        yield
+    finally:
+        for parameter, data in weights:
+            parameter.data = data
+        model.to(original_device)  # the buffers
+
+
+@contextmanager
+def streamed_to(model: nn.Module, device: torch.device) -> Iterator[Any]:
+    """Move each layer to the device while it runs. A forward pass copies each weight once, like ``moved_to``.
+
+    Embeddings and head stay on the device, because a model's code may read its device from them.
+    """
+    if is_sharded(model) or next(model.parameters()).device == device:
+        with moved_to(model, device):
+            yield model
+        return
+    with ExitStack() as stack:
+        for layer in _transformer_layers(model):
+            _move_while_running(layer, device, stack)
+        stack.enter_context(moved_to(nn.ParameterList(_outside_layers(model)), device))
+        for module in model.modules():
+            for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
+                setattr(module, name, buffer.to(device))
+                stack.callback(_move_buffer, module, name, buffer.device)
+        yield model
+
+
+def num_streamed(model: nn.Module) -> int:
+    """Count the peak number of parameters that :func:`streamed_to` keeps on the device."""
+    return _num_weights(_outside_layers(model)) + max(
+        (_num_weights(layer.parameters()) for layer in _transformer_layers(model)), default=0
+    )
+
+
+def _move_while_running(layer: nn.Module, device: torch.device, hooks: ExitStack) -> None:
+    on_device, weights = hooks.enter_context(ExitStack()), nn.ParameterList(layer.parameters())
+    hooks.enter_context(layer.register_forward_pre_hook(lambda *_: on_device.enter_context(moved_to(weights, device))))
+    hooks.enter_context(layer.register_forward_hook(lambda *_: on_device.close()))
+
+
+def _move_buffer(module: nn.Module, name: str, device: torch.device) -> None:
+    """Look the buffer up again, because dynamic RoPE replaces it."""
+    setattr(module, name, module.get_buffer(name).to(device))
+
+
+def _transformer_layers(module: nn.Module) -> Iterator[nn.Module]:
+    for child in module.children():
+        if isinstance(module, nn.ModuleList) and not isinstance(child, nn.ModuleList) and [*child.parameters()]:
+            yield child
+        else:
+            yield from _transformer_layers(child)
+
+
+def _outside_layers(model: nn.Module) -> list[nn.Parameter]:
+    inside = {weight for layer in _transformer_layers(model) for weight in layer.parameters()}
+    return [weight for weight in model.parameters() if weight not in inside]
+
+
+def _num_weights(weights: Iterable[nn.Parameter]) -> int:
+    return sum(weight.numel() for weight in weights)

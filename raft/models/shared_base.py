@@ -20,19 +20,20 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.internals.of_peft import add_adapter, add_adapters_before_rounding
 from raft.core.precision import Dtype, StoredDtype
+from raft.models.adapter_loading import check_loaded_keys
 from raft.models.adapter_settings import (
     ADAPTER_WEIGHTS,
-    FINGERPRINT_FILE,
     PREFIX,
+    RECORD_FILE,
     adapter_base,
-    beyond_plain,
     has_rounded_base,
+    is_adapter,
+    non_plain_setting,
     read_settings,
     recorded_bits,
     recorded_fingerprint,
 )
-from raft.models.lora import check_loaded_keys, ignore_corrected_settings
-from raft.models.pretrained import is_adapter
+from raft.models.lora import ignore_corrected_settings
 from raft.models.scoring import Float32Head
 
 
@@ -65,7 +66,7 @@ class SharedBase:
         records = (recorded_fingerprint(adapter), fingerprint) if policy_fingerprint else ()  # raft plan may lack it
         recorded = [record for record in records if record is not None]
         if not recorded and base != self.name and Path(base).resolve() != Path(self.name).resolve():
-            return f"its base is {base}, and without {FINGERPRINT_FILE} it cannot be compared with {self.name}"
+            return f"its base is {base}, and without {RECORD_FILE} it cannot be compared with {self.name}"
         if mismatched := [record for record in recorded if record != policy_fingerprint]:
             return f"its base has fingerprint {mismatched[0]}, the policy's has {policy_fingerprint}"
         bits = self.policy.raft_base_bits
@@ -192,7 +193,7 @@ def _add_saved_adapter(policy: Any, name: str, adapter: str, matrices: dict[str,
 def _why_not_plain_lora(adapter: str) -> str | None:
     if not (Path(adapter) / ADAPTER_WEIGHTS).is_file():
         return f"it has no {ADAPTER_WEIGHTS}"
-    if reason := beyond_plain(read_settings(adapter)):
+    if reason := non_plain_setting(read_settings(adapter)):
         return f"it is not plain LoRA: {reason}"
     matrices, head = _load_tensors(adapter)
     if "weight" not in head:

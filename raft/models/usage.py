@@ -15,11 +15,10 @@ from raft.data.chat.served_tools import TOOL_FORM
 from raft.data.rows import CHOICES, plain_name
 from raft.models import serving
 from raft.models.adapter_settings import bits_for_other_programs
+from raft.models.model_files import GENERATION, main_dtype
 from raft.models.saved_task import ModelTask
-from raft.models.tokenizer_files import SETTINGS
-from raft.models.weights import main_dtype
+from raft.models.tokenizer import TOKENIZER_CONFIG
 
-GENERATION = "generation_config.json"
 _EXAMPLE_MESSAGE = "How do I get over jet lag?"
 _EXAMPLE_SCHEMA = "CREATE TABLE flights (origin TEXT, hours INTEGER);"
 _PIPELINE_CALL = 'chat = pipeline("text-generation", '
@@ -27,7 +26,7 @@ _PIPELINE_CALL = 'chat = pipeline("text-generation", '
 
 def usage_card(directory: Path, place: Path) -> str:
     """Format a model card without results. The model is in ``directory`` now, and will be moved to ``place``."""
-    return f"# {place.name}\n\n{answering_example(directory, public(str(place)))}\n"
+    return f"# {place.name}\n\n{answering_example(directory, without_private_paths(str(place)))}\n"
 
 
 def answering_example(directory: Path, name: str, *, system: str | None = None, task: ModelTask | None = None) -> str:
@@ -40,9 +39,9 @@ def answering_example(directory: Path, name: str, *, system: str | None = None, 
     def read(file: str) -> dict[str, Any]:
         return text_files.read_json_object(directory / file) if (directory / file).is_file() else {}
 
-    settings, adapter = read(SETTINGS), read("adapter_config.json")
+    settings, adapter = read(TOKENIZER_CONFIG), read("adapter_config.json")
     task = ModelTask.read(settings, directory) or task or ModelTask()
-    code = example(
+    code = python_example(
         name,
         is_adapter=bool(adapter),
         system=settings.get(SYSTEM) or system,
@@ -53,11 +52,11 @@ def answering_example(directory: Path, name: str, *, system: str | None = None, 
         dtype="bfloat16" if main_dtype(directory) == "BF16" else "float32",  # weights are saved as they were trained
         bits=bits_for_other_programs(directory),
     )
-    base = public(str(adapter.get("base_model_name_or_path")))
-    return f"{code}\n\n{serving.commands(directory, name, task, adapter, base, settings.get(TOOL_FORM))}"
+    base = without_private_paths(str(adapter.get("base_model_name_or_path")))
+    return f"{code}\n\n{serving.server_commands(directory, name, task, adapter, base, settings.get(TOOL_FORM))}"
 
 
-def example(
+def python_example(
     published_as: str,
     *,
     is_adapter: bool,
@@ -193,7 +192,7 @@ def _literal(value: object) -> str:
     return json.dumps(value, ensure_ascii=False).replace("`", "\\x60")
 
 
-def public(text: str) -> str:
+def without_private_paths(text: str) -> str:
     """Shorten the absolute paths in a setting, which may list several, since cards are published."""
     return re.sub(r"(?:^|(?<=[,=])|(?<=, ))/[^,]*", lambda match: _public_path(Path(match[0])), text)
 

@@ -17,9 +17,9 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-from raft.models.adapter_settings import adapter_base
-from raft.models.pretrained import MODEL_FLAG, is_adapter
-from raft.models.weights import check_weights, read_header, shapes, weight_files
+from raft.models.adapter_settings import adapter_base, is_adapter
+from raft.models.model_files import check_weights, read_header, shapes, weight_files
+from raft.models.pretrained import MODEL_FLAG
 
 NUM_SAMPLED = 101  # matrices; a prime, so that sampling does not pick the same matrix in every layer
 NUM_PIECES, PIECE_LENGTH = 32, 1024  # of each sampled matrix

@@ -17,8 +17,9 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError, brief
 from raft.core.http_client import check_reachable
 from raft.core.origins import Given
+from raft.models.adapter_settings import is_adapter
 from raft.models.endpoints.hosted_services import TIMEOUT, DefaultTimeout
-from raft.models.pretrained import check_model_available, is_adapter, is_encoder, load_config
+from raft.models.pretrained import check_model_available, is_encoder, load_config
 from raft.rewards.builtin_rules import RULES, DeclaredRule, declared, load_rule, start_rule
 from raft.rewards.functions.loading import load_function
 from raft.rewards.functions.trl_arguments import source_text
@@ -56,12 +57,12 @@ class ModelKind(Kind):
 
     def may_pool(self, policy: ModelConfig) -> bool:
         """Whether the model may pool the whole text into one score, in which case it cannot initialise a critic."""
-        from raft.models.classes import needs_own_code
+        from raft.models.classes import needs_remote_code
 
         path = self.spec.target
         if is_adapter(path):
             return False
-        if needs_own_code(load_config(path, trust_remote_code=policy.trust_remote_code)):
+        if needs_remote_code(load_config(path, trust_remote_code=policy.trust_remote_code)):
             return True
         return is_encoder(replace(policy, model_name_or_path=path))
 
@@ -258,7 +259,7 @@ class RemoteKind(Kind):
     def load(self, loading: Loading) -> RewardSource:
         from raft.core.config import ModelConfig
         from raft.data.chat.templates import ConversationTemplate
-        from raft.models.pretrained import load_tokenizer
+        from raft.models.tokenizer import load_tokenizer
         from raft.rewards.remote.client import LlamaFactorySource, RemoteSource
 
         address, flag = self.spec.target, self.spec.flag

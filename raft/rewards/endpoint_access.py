@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from raft.core.errors import UserError
 from raft.core.http_client import SHORTEST_SECRET, RemoteSettings, is_loopback, port_of
-from raft.models.endpoints.answer_cache import ThriftyEndpoint
+from raft.models.endpoints.answer_cache import CachedEndpoint
 from raft.models.endpoints.hosted_services import ServiceClient
 from raft.rewards.remote.client import token_of_environment
 from raft.rewards.spec import KEY_VARIABLE, RewardSpec
@@ -22,9 +22,9 @@ _AZURE_DOMAINS = (  # Azure's AI services only. Other Azure hosts, such as VMs a
 )
 
 
-def open_endpoint(spec: RewardSpec, settings: RemoteSettings, *, is_judge: bool) -> ThriftyEndpoint:
+def open_endpoint(spec: RewardSpec, settings: RemoteSettings, *, is_judge: bool) -> CachedEndpoint:
     client = ServiceClient(spec.target, settings, token=_key_of(spec), flag=spec.flag)
-    endpoint = ThriftyEndpoint(client, spec.options["model"], spec.extra_body)
+    endpoint = CachedEndpoint(client, spec.options["model"], spec.extra_body)
     endpoint.is_judge, endpoint.reuses = is_judge, {"true": True, "false": False}.get(spec.options.get("cache", ""))
     return endpoint
 

@@ -7,8 +7,7 @@ import torch
 
 from raft.data.tokens.batching import Batching, padded
 from raft.data.tokens.encoding import TokenRow
-from raft.models.forward import split_at_rope_switch
-from raft.models.logprobs import policy_statistics
+from raft.models.forward import policy_statistics, split_at_rope_switch
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
 
@@ -26,14 +25,14 @@ def sampled_kl(
     """Sample a response to each prompt at temperature 1, and compare the policies at its tokens; on this rank only.
 
     Args:
-        policy, reference: as for :func:`raft.models.logprobs.reference_policy`; eval mode, full weights.
+        policy, reference: as for :func:`raft.models.forward.reference_policy`; eval mode, full weights.
         prompts: token IDs.
         max_tokens: maximum response length.
         seed: the same seed gives the same random numbers.
         batching: how the rows are batched for the comparison; None: padded.
 
     Returns:
-        ``kl``, ``kl_response`` and ``entropy``: see :func:`raft.models.logprobs.policy_statistics`.
+        ``kl``, ``kl_response`` and ``entropy``: see :func:`raft.models.forward.policy_statistics`.
     """
     uniforms = torch.rand(len(prompts), max_tokens, generator=torch.Generator().manual_seed(seed))
     sampling = SamplingParams(max_tokens=max_tokens)

@@ -35,8 +35,7 @@ from raft.data.chat import jinja_template
 from raft.engine.checkpoint import check_resumable
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
-from raft.models.lora import check_not_adapter
-from raft.models.pretrained import silence_libraries
+from raft.models.pretrained import check_not_adapter, silence_libraries
 from raft.rewards.references import with_references
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import resume_policy, stored_run, upgrade

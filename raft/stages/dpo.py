@@ -24,21 +24,28 @@ from raft.data.rows import Row
 from raft.data.tokens.batching import PACKED, Batching, padded
 from raft.data.tokens.encoding import refuse_unknown_ids
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
-from raft.engine.build import Tokens, build_policy, load_frozen, num_embeddings, supports_prefix_sharing
+from raft.engine.build import (
+    TokenChooser,
+    build_policy,
+    load_frozen,
+    num_embeddings,
+    preference_batching,
+    supports_prefix_sharing,
+)
 from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps
-from raft.engine.preferences import add_reference, preference_batching, preference_loss, uses_reference
+from raft.engine.losses import add_reference, preference_loss, uses_reference
 from raft.engine.retention import write_freeing_space
 from raft.engine.sums import Sums
 from raft.models.auto import check_fits_context
+from raft.models.config_json import check_context_length, max_context_length
 from raft.models.forward import split_at_rope_switch
-from raft.models.loading import check_context_length, disable_dropout, max_context_length
-from raft.models.pretrained import load_tokenizer
+from raft.models.loading import disable_dropout
+from raft.models.saved_task import keep_tags_of_run
 from raft.models.sharding import layer_by_layer
-from raft.models.tokenizer_export import with_ordinary
-from raft.models.tool_form import keep_tags_of_run
+from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
 from raft.rollout.kl import sampled_kl
 from raft.rollout.samplers.saved_model import check_tokenizer_matches_model
 from raft.runs import resume_policy
@@ -75,7 +82,7 @@ def main(config: DPOConfig) -> Path:
     data = load_data_set(config, {"preference"}, run)
     new_tokens = NewTokens.find(config, run, tokenizer, data.rows)
     config = new_tokens.recorded_in(config)
-    tokenizer = with_ordinary(tokenizer, config.model, new_tokens.ordinary)
+    tokenizer = with_ordinary_tokens(tokenizer, config.model, new_tokens.ordinary)
     keep_tags_of_run(tokenizer, run, data.rows)
     template = ConversationTemplate(tokenizer, config.model.template)
     config = with_thinking_of_data(config, data, template, resumes=run.resumes)
@@ -171,7 +178,7 @@ def build_engine(
     config: DPOConfig,
     train: Sequence[PreferencePair],
     held_out: Sequence[PreferencePair],
-    tokens: Tokens = lambda model: (),
+    tokens: TokenChooser = lambda model: (),
 ) -> Engine:
     """Load the policy into its engine; UserError if it has no embedding or position for a token of the pairs."""
     steps, name = count_steps(len(train), config.training), config.model.model_name_or_path

@@ -31,7 +31,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.data.tokens.prefix_tree import SoftLimit
 from raft.engine.settings import deepspeed_config
-from raft.models.lora import load_merged_config
+from raft.models.adapter_loading import load_merged_config
 from raft.models.pretrained import is_encoder
 from raft.rollout.decoding.backend_config import refuse_for_vllm
 from raft.rollout.decoding.vllm_start import NATIVE, check_vllm

@@ -33,16 +33,16 @@ from raft.models.pretrained import MODEL_FLAG, is_encoder
 from raft.models.quantization import dequantized, is_published_quantised, read_update
 from raft.models.scoring import (
     ScoringModel,
+    can_load_in_bf16,
     cast_body,
     has_score_head,
     head_modules,
     initialize_head,
-    loads_narrow,
     output_layer,
     skip_padding,
     use_float32_head,
 )
-from raft.models.usage import public
+from raft.models.usage import without_private_paths
 from raft.rewards.models.compatibility import check_tokenizer_matches_classifier, default_max_length
 from raft.rewards.models.contract import LEAST_MARGIN, RewardContract, doubt_about
 from raft.rewards.models.contract_tokenizer import HELLO
@@ -76,7 +76,7 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     """
     torch.manual_seed(config.run.seed)
     head_options: dict[str, Any] = {"num_labels": num_labels} if num_labels else {}
-    loads_in_bf16 = loads_narrow(config.model, config.lora)
+    loads_in_bf16 = can_load_in_bf16(config.model, config.lora)
     with loading_for(config.training, config.model):
         classifier: Any = load_classifier(config.model, on_disk=loads_in_bf16, **head_options)
     if is_on_demand(classifier):
@@ -149,7 +149,7 @@ def usage_section(contract: RewardContract, tokenizer: Any, classifier: Any, fol
     if contract.base_model and hasattr(classifier, "raft_value_head"):
         return "Its base has another tool's layout. For transformers, first merge the adapter with `raft merge`."
     bits = 0 if not bits or is_published_quantised(classifier) or read_update(classifier) else bits
-    return scoring_example(contract, tokenizer, classifier.config, public(str(folder)), bits=bits)
+    return scoring_example(contract, tokenizer, classifier.config, without_private_paths(str(folder)), bits=bits)
 
 
 def card(contract: RewardContract, config: RewardModelingConfig, usage: str = "", *, caveat: str = "") -> str:

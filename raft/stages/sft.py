@@ -28,10 +28,9 @@ from raft.engine.loop import count_steps
 from raft.engine.losses import itemised_token_loss, next_token_loss
 from raft.engine.retention import write_freeing_space
 from raft.engine.sums import Sums
-from raft.models.loading import check_context_length, max_context_length
-from raft.models.pretrained import load_tokenizer
-from raft.models.tokenizer_export import with_ordinary
-from raft.models.tool_form import keep_tags_of_run
+from raft.models.config_json import check_context_length, max_context_length
+from raft.models.saved_task import keep_tags_of_run
+from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
 from raft.runs.resume_policy import batch_size_flags
 from raft.runs.run_directory import RunDirectory
 from raft.stages.common import open_run
@@ -133,7 +132,7 @@ def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
     data = load_data_set(config, KINDS, run)
     new_tokens = NewTokens.find(config, run, tokenizer, data.rows)
     config = new_tokens.recorded_in(config)
-    tokenizer = with_ordinary(tokenizer, config.model, new_tokens.ordinary)
+    tokenizer = with_ordinary_tokens(tokenizer, config.model, new_tokens.ordinary)
     keep_tags_of_run(tokenizer, run, data.rows)
     record_sampling(tokenizer, system=config.reading.system_message)  # trained responses end with the end token
     is_chat_model = bool(tokenizer.chat_template)  # before the run gives it a template

@@ -28,7 +28,7 @@ from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
 from raft.engine.losses import evaluation_batches, micro_batches
 from raft.engine.sums import LossFn, Sums
-from raft.models.loading import max_context_length
+from raft.models.config_json import max_context_length
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams
 from raft.stages.offline.checks import TOO_LARGE, Forgetting, fits_whole

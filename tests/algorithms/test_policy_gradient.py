@@ -28,7 +28,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.engine.losses import next_token_loss
 from raft.functional.logprobs import logprobs_without, token_logprobs
 from raft.functional.selection import shuffled
-from raft.models.logprobs import SampledFrom, logprobs_per_token
+from raft.models.forward import SampledFrom, logprobs_per_token
 from raft.rewards.config import RewardConfig
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft, skip_reports

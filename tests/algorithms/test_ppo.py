@@ -19,7 +19,7 @@ from raft.core.errors import UserError
 from raft.data.tokens.batching import collate
 from raft.data.tokens.encoding import TokenRow
 from raft.models.critic import Critic
-from raft.models.logprobs import SampledFrom
+from raft.models.forward import SampledFrom
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 

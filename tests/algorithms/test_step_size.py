@@ -19,7 +19,7 @@ from raft.core.argument import to_yaml
 from raft.core.errors import UserError
 from raft.data.tokens.encoding import TokenRow
 from raft.evaluation.changes import causes_of_no_change
-from raft.models.logprobs import kl_since
+from raft.models.forward import kl_since
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import LEAN, rows_of, undrawn  # noqa: F401
 from tests.algorithms.test_step_size_at_scale import ENGINE

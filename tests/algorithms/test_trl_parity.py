@@ -11,7 +11,7 @@ from raft.algorithms.policy_gradient import PolicyGradient
 from raft.data.tokens.batching import collate
 from raft.data.tokens.encoding import TokenRow
 from raft.functional.policy_loss import Aggregation
-from raft.models.logprobs import SampledFrom
+from raft.models.forward import SampledFrom
 
 pytest.importorskip("trl", reason="TRL is not installed")
 

@@ -17,7 +17,7 @@ from raft.algorithms.ppo_config import IterationConfig, PpoConfig, PpoRunConfig
 from raft.data.tokens.batching import collate, padded
 from raft.data.tokens.encoding import TokenRow
 from raft.models.critic import Critic
-from raft.models.logprobs import SampledFrom, logprobs_per_token
+from raft.models.forward import SampledFrom, logprobs_per_token
 from tests.algorithms.test_ppo import FakeRun, sample
 from tests.conftest import build_model
 

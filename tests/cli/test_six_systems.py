@@ -19,7 +19,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
 from raft.data.tokens.batching import PACKED, of_pairs, padded
 from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
-from raft.engine.preferences import pair_logprobs
+from raft.engine.losses import pair_logprobs
 from tests import families
 from tests.processes import ROOT
 

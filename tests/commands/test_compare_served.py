@@ -14,7 +14,7 @@ from transformers import AutoTokenizer
 from raft.cli.main import main
 from raft.data.chat.markup import record_sampling
 from raft.data.chat.template_settings import with_defaults
-from raft.models.modelfile import layout_of, write_modelfile
+from raft.models.serving import layout_of, write_modelfile
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import skip_curves
 from tests.other_programs.test_services import server  # noqa: F401

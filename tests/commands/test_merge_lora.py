@@ -19,7 +19,7 @@ from raft.commands.merge import main
 from raft.commands.model_configs import MergeConfig
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.models import lora
+from raft.models import adapter_loading
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
@@ -312,13 +312,15 @@ def test_a_saved_model_that_differs_is_removed(
 
 def test_tolerance() -> None:
     largest = torch.tensor([3.0, -50.0])
-    assert lora.refuse_difference(largest, largest + torch.tensor([0.0, 0.004]), "") == pytest.approx(0.004, rel=1e-3)
+    assert adapter_loading.refuse_difference(largest, largest + torch.tensor([0.0, 0.004]), "") == pytest.approx(
+        0.004, rel=1e-3
+    )
     with pytest.raises(UserError, match=r"expected a relative difference of at most 0\.0001"):
-        lora.refuse_difference(largest, largest + torch.tensor([0.0, 0.006]), "")
+        adapter_loading.refuse_difference(largest, largest + torch.tensor([0.0, 0.006]), "")
     with pytest.raises(UserError, match=r"by 2\.\d+e-04"):  # below 1 the tolerance is absolute
-        lora.refuse_difference(torch.tensor([0.1]), torch.tensor([0.1002]), "")
+        adapter_loading.refuse_difference(torch.tensor([0.1]), torch.tensor([0.1002]), "")
     with pytest.raises(UserError, match="by nan"):
-        lora.refuse_difference(torch.tensor([0.1]), torch.tensor([float("nan")]), "")
+        adapter_loading.refuse_difference(torch.tensor([0.1]), torch.tensor([float("nan")]), "")
 
 
 def test_only_rank_0_merges(adapter: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,10 +17,9 @@ from raft.data.chat.tokenizing import Rendering
 from raft.data.chat.tool_calls import Call
 from raft.data.formats import parse_row
 from raft.data.tokens.encoding import encode_rows
-from raft.models.modelfile import layout_of
-from raft.models.pretrained import load_tokenizer
 from raft.models.saved_task import record_task
-from raft.models.tokenizer_export import export_tokenizer
+from raft.models.serving import layout_of
+from raft.models.tokenizer import export_tokenizer, load_tokenizer
 from raft.runs.files import write_json, write_jsonl
 from tests.conftest import CHAT_TEMPLATE
 from tests.thinkers import thinker

@@ -7,7 +7,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
 from raft.data.chat.tool_calls import UNREADABLE, Call, with_calls, with_tools
 from raft.models.saved_task import ModelTask
-from raft.models.serving import commands
+from raft.models.serving import server_commands
 from raft.runs import upgrade
 
 KINDS = {
@@ -97,7 +97,7 @@ def test_references_that_the_parser_ignores_are_reported(tiny_model, tmp_path):
         assert ("$ref" in str([*template.remarks(nested)])) == is_lost
         assert not [*template.remarks(asked())]
         template.tokenizer.save_pretrained(tmp_path)
-        assert ("$ref" in commands(tmp_path, "model", ModelTask(), {}, "", "own")) == is_lost
+        assert ("$ref" in server_commands(tmp_path, "model", ModelTask(), {}, "", "own")) == is_lost
 
 
 def test_arguments_that_the_template_drops_are_reported(tiny_model):

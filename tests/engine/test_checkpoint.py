@@ -16,8 +16,13 @@ from hypothesis import strategies as st
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed.resharding import copy_flat_range, reshard_stage_1_2, reshard_stage_3
 from raft.engine import checkpoint
-from raft.engine.checkpoint import check_resumable, load_latest, save_checkpoint
-from raft.engine.state import follow_schedule, seed_for_new_world_size
+from raft.engine.checkpoint import (
+    check_resumable,
+    follow_schedule,
+    load_latest,
+    save_checkpoint,
+    seed_for_new_world_size,
+)
 from raft.runs.manifest import write_manifest
 from raft.runs.run_directory import RunDirectory
 from tests.engine.cases import NEVER_SAVED, ON_ONE, ON_TWO, SAVED, Results, on_both
@@ -214,6 +219,13 @@ class FailingEngine(FakeEngine):
     def save_state(self, directory: Path) -> None:
         super().save_state(directory)
         raise OSError("no space left on device")
+
+
+@pytest.fixture(autouse=True)
+def fake_engines_save_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Real engines run only in subprocesses, which this does not affect."""
+    monkeypatch.setattr(checkpoint, "save_engine", lambda engine, directory: engine.save_state(directory))
+    monkeypatch.setattr(checkpoint, "load_engine", lambda engine, directory: engine.load_state(directory))
 
 
 def names(checkpoints: Path) -> list[str]:

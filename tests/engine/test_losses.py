@@ -18,7 +18,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.engine import losses
 from raft.engine.build import text_batching
 from raft.models.auto import load_causal_lm
-from raft.models.logprobs import SampledFrom
+from raft.models.forward import SampledFrom
 from raft.models.lora import attach
 
 ROWS = [TokenRow([5, 60, 61, 62, 200, 7], [False, False, True, True, True, True]), TokenRow([9, 8, 7], 3 * [True])]

@@ -15,7 +15,7 @@ from raft.engine.build import build_policy
 from raft.engine.engine import Engine
 from raft.engine.loop import Replay, train_steps
 from raft.engine.losses import next_token_loss
-from raft.models.logprobs import policy_statistics
+from raft.models.forward import policy_statistics
 
 
 def row(first: int, num_prompt: int, num_response: int) -> TokenRow:

@@ -14,8 +14,9 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.internals.of_peft import add_adapters_before_rounding, merged_copies
 from raft.engine.engine import Engine
+from raft.models.adapter_loading import load_adapter, merged_weights
 from raft.models.auto import load_causal_lm
-from raft.models.lora import attach, load_adapter, merged_weights
+from raft.models.lora import attach
 from raft.rewards.models.reward_model import load_reward_model
 from tests.conftest import SENTENCES, run_ranks
 from tests.families import raft

@@ -36,11 +36,12 @@ from raft.commands.model_configs import MergeConfig
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.models import adapter_settings, auto
+from raft.models.adapter_loading import load_adapter, load_merged_config, merged_weights
 from raft.models.adapter_settings import ADAPTER_WEIGHTS, adapter_base, read_settings
 from raft.models.auto import load_causal_lm, load_merged
-from raft.models.lora import attach, load_adapter, load_merged_config, merged_weights
-from raft.models.pretrained import load_tokenizer
+from raft.models.lora import attach
 from raft.models.shared_base import SharedBase, load_on_shared_base
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.decoding.backend_config import BackendConfig
@@ -484,7 +485,7 @@ def test_settings_that_peft_rejects_are_a_one_line_error(
 
 def test_every_setting_of_the_installed_peft_is_known() -> None:
     """A later peft may have new, untested settings: they are rejected, and this test lists them."""
-    known = adapter_settings.PLAIN | adapter_settings.MERGED | adapter_settings.DETAILS
+    known = adapter_settings.PLAIN_LORA_SETTINGS | adapter_settings.MERGEABLE_SETTINGS | adapter_settings.SUB_OPTIONS
     refused = {key for kind in REFUSED.values() for settings in kind for key in settings} - {"of_next_year"}
     assert {field.name for field in fields(peft.LoraConfig)} <= known | refused
 
@@ -493,7 +494,7 @@ def test_disabled_settings_are_accepted(tmp_path: Path) -> None:
     settings = json.loads(json.dumps(peft.LoraConfig(task_type="CAUSAL_LM").to_dict(), default=list))
     adapter = write_settings(tmp_path / "adapter", **settings | {"base_model_name_or_path": "mine"})
     assert adapter_base(adapter) == "mine"
-    assert adapter_settings.beyond_plain(read_settings(adapter)) is None
+    assert adapter_settings.non_plain_setting(read_settings(adapter)) is None
 
 
 @pytest.mark.parametrize(

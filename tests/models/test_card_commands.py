@@ -9,7 +9,7 @@ import pytest
 from raft.data.chat.served_tools import HERMES, TOOL_FORM
 from raft.data.chat.template_settings import set_defaults
 from raft.models.saved_task import TASK, record_task
-from raft.models.tokenizer_export import export_tokenizer
+from raft.models.tokenizer import export_tokenizer
 from raft.models.usage import usage_card, with_model_name
 from raft.runs.files import write_json
 from tests.thinkers import thinker

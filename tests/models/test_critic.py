@@ -14,9 +14,8 @@ from raft.data.tokens.batching import collate, collate_packed, padded
 from raft.data.tokens.encoding import TokenRow
 from raft.models.auto import load_causal_lm
 from raft.models.critic import VALUES, Critic, critic_on_shared_base, load_critic
-from raft.models.forward import target_logits
+from raft.models.forward import logprobs_per_token, target_logits
 from raft.models.loading import disable_dropout
-from raft.models.logprobs import logprobs_per_token
 from raft.models.lora import attach
 from raft.models.scoring import ScoringModel
 from raft.models.shared_base import SharedBase

@@ -12,7 +12,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from raft.cli.main import main
-from raft.models.export_check import FILE, checked_names
+from raft.models.export_check import FAULTS_FILE, checked_names
 from raft.runs.files import write_jsonl
 from tests import families
 from tests.conftest import SENTENCES
@@ -75,7 +75,7 @@ def test_every_family_is_saved_as_its_base_is(family, zero, weights, tokens, cap
     size = len(transformers.AutoTokenizer.from_pretrained("base"))
     rows = dict.fromkeys((size, 1024), size + 1) if tokens == "added" else {}  # Gemma 4 has a second table
     assert shapes(saved) == {name: [rows.get(n, n) for n in shape] for name, shape in shapes("base").items()}
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
     assert "check of the saved files" not in capsys.readouterr().err
 
 
@@ -96,7 +96,7 @@ def test_wrong_names_are_reported_and_can_be_repaired(family, as_before, capsys)
 
     raft("convert run --model_name_or_path base --output_dir repaired")
     assert shapes("repaired") == shapes("base")
-    assert not Path("repaired", FILE).exists()
+    assert not Path("repaired", FAULTS_FILE).exists()
     assert torch.equal(logits("repaired"), logits("run/final"))
     assert not torch.allclose(logits("repaired"), logits("base"), atol=1e-3)
 
@@ -164,13 +164,13 @@ def test_added_tokens_keep_the_files_of_the_base(with_pieces):
     raft("merge --adapter run/final --output_dir merged")
     for folder in ("run/final", "merged"):
         assert_has_pieces(folder)
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
 
 
 @pytest.mark.parametrize("flags", ["", "--use_lora"])
 def test_lost_files_are_reported_and_can_be_repaired(with_pieces, flags, monkeypatch, capsys):
     with monkeypatch.context() as as_before:
-        as_before.setattr("raft.models.tokenizer_files._complete_changed", lambda *arguments: None)
+        as_before.setattr("raft.models.tokenizer._complete_changed", lambda *arguments: None)
         sft(f"--model_name_or_path base --add_tokens <label> {flags}")
     assert "it lacks the base's tokenizer.model" in capsys.readouterr().err
     assert not Path("run/final/tokenizer.model").exists()
@@ -193,7 +193,7 @@ def test_a_tokenizer_like_that_of_phi_3_gives_its_name_to_the_model(with_pieces,
     raft("merge --adapter run/final --output_dir merged")
     sft("--model_name_or_path merged", output="full")
     assert [settings(folder).get("_name_or_path") for folder in ("merged", "full/final")] == [name] * 2
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
 
 
 def test_another_model_is_not_taken_for_the_base(with_pieces, tiny_model, capsys):
@@ -230,7 +230,7 @@ def test_a_context_that_its_makers_extend_stays_so_in_the_original(long_rows, ca
         assert_is_extended(folder)
     assert torch.equal(logits("merged", 600), logits("control", 600))
     assert not torch.allclose(logits("merged", 600), logits("base", 600), atol=0.1)
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
 
 
 def test_a_context_that_is_extended_after_training_stays_extended(long_rows, capsys):
@@ -269,7 +269,7 @@ def test_a_scaling_keeps_the_keys_that_it_was_published_with():
     as_published("base", rope_scaling=published, original_max_position_embeddings=128)
     sft("--model_name_or_path base")
     assert settings("run/final")["rope_scaling"] == published
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
 
 
 def test_tied_weights_may_have_either_name_in_the_base():
@@ -278,7 +278,7 @@ def test_tied_weights_may_have_either_name_in_the_base():
     tensors["lm_head.weight"] = tensors.pop("model.embed_tokens.weight")
     save_file(tensors, "base/model.safetensors", {"format": "pt"})
     sft("--model_name_or_path base")
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
 
 
 def test_a_flat_vision_model_with_yarn_can_be_loaded():
@@ -291,7 +291,7 @@ def test_a_flat_vision_model_with_yarn_can_be_loaded():
     Path("base/config.json").write_text(json.dumps(flat))
     sft("--model_name_or_path base --rope_scaling yarn:4")
     assert transformers.AutoConfig.from_pretrained("run/final").text_config.rope_parameters["factor"] == 4
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
 
 
 @pytest.mark.parametrize("zero", ["zero0", "zero3"])
@@ -311,7 +311,7 @@ def test_an_edit_of_rope_parameters_is_saved_or_named(old, capsys):
     sft("--model_name_or_path base")
     assert settings("run/final")["rope_scaling"].get("factor") == (None if old else 4)
     assert ("Only rope_scaling counts" in capsys.readouterr().err) == bool(old)
-    assert not [*Path().rglob(FILE)]
+    assert not [*Path().rglob(FAULTS_FILE)]
 
 
 def test_the_scaling_of_a_script_is_migrated(capsys):

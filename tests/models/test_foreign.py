@@ -22,8 +22,7 @@ from raft.data.chat.sampled_text import answer_text
 from raft.data.chat.templates import ConversationTemplate
 from raft.models.auto import load_causal_lm
 from raft.models.critic import load_critic
-from raft.models.pretrained import load_tokenizer
-from raft.models.tokenizer_files import save_tokenizer
+from raft.models.tokenizer import load_tokenizer, save_tokenizer
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
 from tests import families

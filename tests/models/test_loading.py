@@ -22,10 +22,12 @@ from raft.cli.arguments import from_dict
 from raft.core.argument import to_dict
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
+from raft.models.adapter_settings import is_adapter
 from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.loading import cast, fingerprint
 from raft.models.lora import attach
-from raft.models.pretrained import is_adapter, load_config, load_tokenizer
+from raft.models.pretrained import load_config
+from raft.models.tokenizer import load_tokenizer
 from raft.runs.resume_policy import apply_recorded_settings, check_settings_unchanged
 from raft.stages.planning.meta_models import score_model
 from raft.stages.sft_config import SFTConfig

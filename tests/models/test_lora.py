@@ -13,9 +13,10 @@ from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM
 
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
-from raft.models.adapter_settings import adapter_base
+from raft.models.adapter_loading import check_base_fingerprint, load_adapter
+from raft.models.adapter_settings import adapter_base, adapter_task
 from raft.models.auto import load_causal_lm, load_classifier, load_merged
-from raft.models.lora import adapt, adapter_task, attach, check_base_fingerprint, load_adapter
+from raft.models.lora import adapt, attach
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
 from tests.adapters import build_adapter

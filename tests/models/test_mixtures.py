@@ -10,9 +10,10 @@ from safetensors.torch import load_file
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_transformers import as_in_files
-from raft.models.adapter_settings import as_trained
+from raft.models.adapter_loading import merged_weights
 from raft.models.auto import load_causal_lm
-from raft.models.lora import attach, merged_weights
+from raft.models.classes import matching_stored_weights
+from raft.models.lora import attach
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests import families
@@ -90,7 +91,7 @@ def test_a_layer_that_mamba_bypasses_is_named(tmp_path, capsys):
 
 def test_a_resumed_run_keeps_the_targets_that_it_has_trained(tmp_path):
     stored, _ = adapted("Nemotron-H MoE", tmp_path, "shared_experts.up_proj", "down_proj")
-    with as_trained(name for name, weight in stored.named_parameters() if weight.requires_grad):
+    with matching_stored_weights(name for name, weight in stored.named_parameters() if weight.requires_grad):
         found = endings(changed("Nemotron-H MoE", tmp_path, "up_proj", "down_proj"))
     assert found == {"shared_experts.up_proj", "shared_experts.down_proj", "experts.down_proj"}
 

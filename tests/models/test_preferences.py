@@ -19,7 +19,7 @@ from transformers import (
 from raft.core.config import LoraConfig, PreferenceLossConfig
 from raft.data.tokens.batching import PACKED, Batch, of_pairs, padded
 from raft.data.tokens.preferences import PreferencePair
-from raft.engine.preferences import pair_logprobs, preference_loss
+from raft.engine.losses import pair_logprobs, preference_loss
 from raft.functional.losses import LOSSES, REFERENCE_FREE
 from raft.models.loading import disable_dropout
 from raft.models.lora import attach

@@ -14,7 +14,7 @@ from raft.core.errors import UserError
 from raft.core.internals.of_peft import matrix_of
 from raft.models.auto import load_causal_lm
 from raft.models.lora import attach
-from raft.models.quantization import BYTES, Linear8bit, quantizable_layers, quantize
+from raft.models.quantization import BYTES_PER_WEIGHT, Linear8bit, quantizable_layers, quantize
 from raft.models.weight_size import weight_size
 from tests.adapters import save_pretrained
 
@@ -73,7 +73,7 @@ def test_all_linear_layers_but_the_head_are_quantised(tiny_model: str, bits: int
         for name, parameter in quantized.named_parameters()
         if name.rpartition(".")[0] in names and not name.endswith("scale")
     )
-    assert stored == weights * {4: 0.5, 8: 1}[bits] <= weights * BYTES[bits]
+    assert stored == weights * {4: 0.5, 8: 1}[bits] <= weights * BYTES_PER_WEIGHT[bits]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -113,7 +113,7 @@ def test_a_model_without_linear_layers_is_refused() -> None:
     ids=str,
 )
 def test_merging_restores_each_kind_of_adapter(tiny_model: str, tmp_path: Path, settings: dict[str, Any]) -> None:
-    from raft.models.pretrained import load_tokenizer
+    from raft.models.tokenizer import load_tokenizer
 
     trained = policy(tiny_model, **settings).eval()
     expected = trained(input_ids=IDS).logits

@@ -26,13 +26,7 @@ from raft.functional.losses import bradley_terry_loss
 from raft.models.forward import row_scores
 from raft.models.loading import cast
 from raft.models.lora import attach
-from raft.models.scoring import (
-    Float32Head,
-    ScoringModel,
-    initialize_head,
-    takes_trees,
-    use_float32_head,
-)
+from raft.models.scoring import Float32Head, ScoringModel, initialize_head, scores_packed_rows, use_float32_head
 from raft.rewards.models.reward_model import load_reward_model
 
 EOS, PAD = 2, 0
@@ -198,7 +192,7 @@ def scores_and_gradients(model: Any, sharing: bool) -> tuple[torch.Tensor, dict[
 )
 def test_sharing_changes_neither_scores_nor_gradients(config: Any, lora: bool) -> None:
     model = build(config)
-    assert takes_trees(model)
+    assert scores_packed_rows(model)
     if lora:
         model = attach(model, LoraConfig(use_lora=True), task="SEQ_CLS", modules_to_save=["score"]).eval()
     plain, expected = scores_and_gradients(model, sharing=False)
@@ -228,17 +222,17 @@ def test_sharing_changes_neither_scores_nor_gradients(config: Any, lora: bool) -
     ids=lambda config: config.model_type,
 )
 def test_unsupported_models(config: Any) -> None:
-    assert not takes_trees(build(config))
+    assert not scores_packed_rows(build(config))
 
 
 def test_a_disabled_window_is_supported() -> None:
-    assert takes_trees(build(Qwen2Config(**LLAMA_LIKE, use_sliding_window=False, sliding_window=4)))
+    assert scores_packed_rows(build(Qwen2Config(**LLAMA_LIKE, use_sliding_window=False, sliding_window=4)))
 
 
 def test_eager_attention_is_unsupported(classifier: Any) -> None:
-    assert takes_trees(classifier)
+    assert scores_packed_rows(classifier)
     classifier.config._attn_implementation = "eager"
-    assert not takes_trees(classifier)
+    assert not scores_packed_rows(classifier)
 
 
 def test_running_out_of_memory_is_an_error(classifier: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +241,7 @@ def test_running_out_of_memory_is_an_error(classifier: Any, monkeypatch: pytest.
 
     monkeypatch.setattr(type(classifier.model), "forward", full)
     with pytest.raises(torch.OutOfMemoryError):
-        takes_trees(classifier)
+        scores_packed_rows(classifier)
 
 
 # ---------------------------------------------------------------- several texts with a shared prefix
@@ -274,7 +268,7 @@ def test_a_shared_prefix_does_not_change_scores(classifier: Any) -> None:
 @torch.no_grad()
 def test_a_shared_prefix_in_other_architectures(config: Any) -> None:
     classifier = build(config)
-    assert takes_trees(classifier)
+    assert scores_packed_rows(classifier)
     expected = []
     for owner, tail in TAILS:
         ids = torch.tensor([PREFIXES[owner] + tail])

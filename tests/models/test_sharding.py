@@ -20,10 +20,11 @@ import torch
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.engine.build import build_policy, load_frozen
+from raft.engine.checkpoint import load_engine, save_engine
 from raft.engine.export import export
 from raft.engine.build import loading_for
 from raft.models.critic import load_critic
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.models.sharding import layer_by_layer
 
 def anonymous():  # resident memory without files, which the system can drop
@@ -69,10 +70,10 @@ lora = LoraConfig(use_lora=True, lora_r=4)
 name = "policy with adapters"
 with Peak():
     engine = build_policy(model, lora, training, seed=0, total_steps=1)
-engine.save_state(directory / "state")
+save_engine(engine, directory / "state")
 name = "resuming"
 with Peak():
-    engine.load_state(directory / "state")
+    load_engine(engine, directory / "state")
 export(engine, load_tokenizer(model), directory / "adapter", card="", base_model=model.model_name_or_path)
 del engine
 name = "critic"

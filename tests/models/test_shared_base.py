@@ -18,14 +18,15 @@ from raft.core.precision import Dtype, StoredDtype
 from raft.data.tokens.batching import padded
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.build import build_policy
+from raft.engine.checkpoint import load_engine, save_engine
 from raft.engine.engine import Engine
 from raft.engine.export import export
 from raft.models.auto import load_causal_lm
+from raft.models.forward import response_logprobs
 from raft.models.loading import DTYPES
-from raft.models.logprobs import response_logprobs
 from raft.models.lora import attach
-from raft.models.pretrained import load_tokenizer
 from raft.models.shared_base import SharedBase, SharedBaseClassifier, active_adapter, load_on_shared_base
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
@@ -230,14 +231,14 @@ def test_checkpoints_and_exports_contain_only_the_policy(tiny_model: str, reward
     for name in ("adapter_model.safetensors", "adapter_config.json", "raft_adapter.json"):
         assert (tmp_path / "alone" / name).read_bytes() == (tmp_path / "shared" / name).read_bytes()
 
-    engine.save_state(tmp_path / "state")
+    save_engine(engine, tmp_path / "state")
     saved = torch.load(tmp_path / "state/engine/mp_rank_00_model_states.pt", weights_only=True)["module"]
     assert not any("reward_" in name for name in saved)
     expected_scores, trained = scores(model), [p for p in engine.module.parameters() if p.requires_grad]
     expected = [parameter.detach().clone() for parameter in trained]
     for parameter in trained:
         parameter.data.zero_()
-    engine.load_state(tmp_path / "state")
+    load_engine(engine, tmp_path / "state")
     assert all(map(torch.equal, trained, expected, strict=True))
     assert scores(model) == expected_scores
 

@@ -13,9 +13,8 @@ from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
 from raft.data.tokens.prefix_tree import Segment
 from raft.models import packed_attention
-from raft.models.forward import read, row_scores
-from raft.models.logprobs import PLAIN
-from raft.models.packed_attention import enable_checkpointing, packs
+from raft.models.forward import PLAIN_SAMPLING, read_outputs, row_scores
+from raft.models.packed_attention import can_pack, enable_checkpointing
 from raft.models.scoring import ScoringModel
 
 START = [*range(10, 17)]
@@ -53,7 +52,7 @@ def test_a_tree_equals_separate_rows(tiny_model, kernel, scores, recomputes, in_
     model = (AutoModelForSequenceClassification if scores else AutoModelForCausalLM).from_pretrained(tiny_model)
     if in_one_call:
         kernel()
-    assert packs(model)
+    assert can_pack(model)
     if recomputes:
         enable_checkpointing(model)
     model.train()
@@ -64,7 +63,7 @@ def test_a_tree_equals_separate_rows(tiny_model, kernel, scores, recomputes, in_
         expected = [model(torch.tensor([text])).logits[0, 0] for text in TEXTS]
     else:
         batch = PACKED.collate([TokenRow(text, [False] * (len(text) - 2) + [True] * 2) for text in TEXTS])
-        found = batch.sum_by_row(read(model, batch, PLAIN.logprobs))
+        found = batch.sum_by_row(read_outputs(model, batch, PLAIN_SAMPLING.logprobs))
         expected = [model(torch.tensor([text])).logits[0].log_softmax(-1)[[-3, -2], text[-2:]].sum() for text in TEXTS]
     assert batch.input_ids.numel() < 0.7 * sum(map(len, TEXTS))
     results = [
@@ -77,7 +76,7 @@ def test_a_tree_equals_separate_rows(tiny_model, kernel, scores, recomputes, in_
 @pytest.mark.parametrize("fault", ["mask", "gradient", "missing"])
 def test_a_kernel_that_fails_its_test_is_not_used(tiny_model, kernel, fault, capsys):
     kernel(fault)
-    assert not packs(AutoModelForCausalLM.from_pretrained(tiny_model))
+    assert not can_pack(AutoModelForCausalLM.from_pretrained(tiny_model))
     assert "rows are padded" in capsys.readouterr().err
 
 

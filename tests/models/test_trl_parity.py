@@ -12,7 +12,7 @@ from raft.core.config import PreferenceLossConfig
 from raft.data.tokens.batching import PACKED, of_pairs
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.preferences import PreferencePair
-from raft.engine.preferences import preference_loss, with_reference_logprobs
+from raft.engine.losses import preference_loss, with_reference_logprobs
 
 pytest.importorskip("trl", reason="TRL is not installed")
 

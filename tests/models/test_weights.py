@@ -11,10 +11,11 @@ from safetensors.torch import save
 
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
+from raft.models.adapter_loading import load_adapter
+from raft.models.adapter_settings import num_labels, recorded_fingerprint
 from raft.models.auto import load_causal_lm
-from raft.models.lora import load_adapter, num_labels, recorded_fingerprint
+from raft.models.model_files import INDEX, check_weights, shapes
 from raft.models.pretrained import load_config
-from raft.models.weights import INDEX, check_weights, shapes
 
 VALID = save({"a": torch.zeros(2, 3), "b.score.weight": torch.zeros(5, 1)})  # 24 + 20 bytes of tensors
 

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 from raft.core.config import ModelConfig
 from raft.models import export_check, on_disk
 from raft.models.auto import load_causal_lm
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from tests import families
 from tests.adapters import save_pretrained
 from tests.families import raft

@@ -14,8 +14,8 @@ from transformers import AutoModelForCausalLM
 
 from raft.core.config import ModelConfig
 from raft.data.chat.templates import ConversationTemplate
-from raft.models.pretrained import load_tokenizer
-from raft.models.serving import OF_CALLS, OF_THOUGHTS
+from raft.models.serving import REASONING_PARSERS, TOOL_CALL_PARSERS
+from raft.models.tokenizer import load_tokenizer
 from raft.rollout.samplers.endpoint import as_openai
 from raft.runs.files import write_jsonl
 from tests.data.test_served_tools import EPISODE, PARAMETERS, QUESTION, SYSTEM, calling, read
@@ -72,8 +72,8 @@ def test_vllm_has_the_parsers_that_cards_name():
     from vllm.reasoning import ReasoningParserManager
     from vllm.tool_parsers import ToolParserManager
 
-    assert {*OF_THOUGHTS.values()} <= {*ReasoningParserManager.list_registered()}
-    assert {*OF_CALLS.values()} <= {*ToolParserManager.list_registered()}
+    assert {*REASONING_PARSERS.values()} <= {*ReasoningParserManager.list_registered()}
+    assert {*TOOL_CALL_PARSERS.values()} <= {*ToolParserManager.list_registered()}
 
 
 def test_yarn_with_an_adapter():

@@ -22,7 +22,7 @@ from raft.core import http_client
 from raft.core.errors import UserError
 from raft.evaluation.model_card import front_matter
 from raft.models.adapter_settings import adapter_base
-from raft.models.loading import widen
+from raft.models.loading import wrap_flash_attention
 from raft.rewards.config import RewardConfig
 from raft.rewards.loading import load_source
 from raft.rewards.models.contract import RewardContract
@@ -193,7 +193,7 @@ def test_a_contract_is_absent_only_if_the_hub_says_so(cached, server, monkeypatc
 def test_flash_attention_gets_no_fp32():
     seen, states = [], torch.zeros(1, 1, 2, 4, device="meta")
     AttentionInterface.register("test_kernel", lambda module, *inputs: (seen.extend(inputs[:3]) or inputs[0], None))
-    widen("test_kernel")
+    wrap_flash_attention("test_kernel")
     assert AttentionInterface()["test_kernel"](None, states, states, states, None)[0].dtype == torch.float32
     assert [one.dtype for one in seen] == [torch.bfloat16] * 3
 

@@ -29,7 +29,7 @@ from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.models.auto import load_classifier
 from raft.models.lora import attach
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.loading import load_source
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.reward_model import RewardModel, load_reward_model

@@ -20,7 +20,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, Llama
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
-from raft.models.lora import attach, merged_weights
+from raft.models.adapter_loading import merged_weights
+from raft.models.lora import attach
 from raft.rollout.decoding.backend import Backend, NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.rollout import rollout

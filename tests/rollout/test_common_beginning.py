@@ -7,7 +7,7 @@ import torch
 
 from raft.core.config import ModelConfig
 from raft.models.auto import load_causal_lm
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.parameters import SamplingParams

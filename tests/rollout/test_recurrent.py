@@ -9,7 +9,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.models.auto import load_causal_lm
 from raft.models.forward import target_logits
 from raft.models.kv_cache import measured_cache_bytes
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.rollout.decoding import generate as sampler
 from raft.rollout.decoding import other_decoders
 from raft.rollout.parameters import SamplingParams

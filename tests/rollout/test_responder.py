@@ -9,7 +9,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
-from raft.models.loading import max_context_length
+from raft.models.config_json import max_context_length
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.samplers.responder import Responder, fit, load_responder, load_template

@@ -13,8 +13,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
 from raft.data.tokens.batching import padded
 from raft.data.tokens.encoding import TokenRow
-from raft.models.forward import target_logits
-from raft.models.logprobs import response_logprobs
+from raft.models.forward import response_logprobs, target_logits
 from raft.rollout.decoding import generate as sampler
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.decoding.rollout import default_rollout_batch_size, plan_chunks, rollout
@@ -280,7 +279,7 @@ def test_response_logprobs_against_whole_unpadded_sequences(
             raise torch.OutOfMemoryError("CUDA out of memory")
         return target_logits(model, batch)
 
-    monkeypatch.setattr("raft.models.logprobs.target_logits", small)
+    monkeypatch.setattr("raft.models.forward.target_logits", small)
     model, tokenizer = (
         AutoModelForCausalLM.from_pretrained(tiny_model).eval(),
         AutoTokenizer.from_pretrained(tiny_model),

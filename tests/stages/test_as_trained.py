@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.cli.main import main
 from raft.core.config import ModelConfig
 from raft.data.chat.templates import ConversationTemplate
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import published
 from tests.conftest import ROOT

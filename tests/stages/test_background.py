@@ -9,7 +9,7 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 from raft.cli.main import main
-from raft.engine import state as state_module
+from raft.engine import checkpoint as state_module
 from raft.runs import manifest
 from raft.runs.files import read_jsonl
 from raft.runs.run_directory import Backlog

@@ -42,13 +42,13 @@ LEAN = ("--skip", "best", "checks", "report")
 
 RESUME = """
 import sys
-import raft.engine.preferences
+import raft.engine.losses
 from raft.cli.main import main
 
 def recompute(*arguments, **options):
     raise AssertionError("the reference log-probabilities are in the journal")
 
-raft.engine.preferences.halve_on_oom = recompute
+raft.engine.losses.halve_on_oom = recompute
 sys.exit(main(sys.argv[1:]))
 """
 

@@ -207,7 +207,7 @@ def test_the_trial_is_quick_and_leaves_nothing(tiny_model: str, tmp_path: Path) 
 
     from raft.core.config import ModelConfig, RunConfig
     from raft.models.auto import load_causal_lm
-    from raft.models.pretrained import load_tokenizer
+    from raft.models.tokenizer import load_tokenizer
 
     config: Any = SimpleNamespace(model=ModelConfig(model_name_or_path=tiny_model), run=RunConfig())
     model, run = load_causal_lm(config.model), RunDirectory(tmp_path / "runs/run")

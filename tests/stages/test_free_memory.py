@@ -151,7 +151,7 @@ def test_a_quantised_model_never_has_all_weights_in_fp32_and_is_the_same(stored,
     monkeypatch.setattr(build, "attach", noting)
     lean = build.load_trainable(model, lora, seed=0)
     assert loaded == [stored]
-    monkeypatch.setattr(build, "narrow_dtype", lambda *_: None)
+    monkeypatch.setattr(build, "stored_16bit_dtype", lambda *_: None)
     plain = build.load_trainable(model, lora, seed=0)
     assert loaded == [stored, torch.float32]
     torch.testing.assert_close(lean.state_dict(), plain.state_dict(), atol=0, rtol=0)

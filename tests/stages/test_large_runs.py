@@ -116,6 +116,7 @@ from raft.data.tokens.batching import collate
 from raft.data.tokens.encoding import TokenRow
 from raft.engine import losses
 from raft.engine.build import build_policy
+from raft.engine.checkpoint import load_engine, save_engine
 
 folder, dtype, lora = Path(sys.argv[1]), sys.argv[2], LoraConfig(use_lora=sys.argv[3] == "True")
 distributed.initialize()
@@ -138,20 +139,20 @@ for i in range(7):
 first = start(0)
 step(first), step(first)
 before, moves = weights(first), []
-first.save_state(folder / "0")
+save_engine(first, folder / "0")
 for i, stage in enumerate([2, 3, 0, 3, "2_offload", 0]):
     distributed.barrier()
     engine = start(stage)
-    engine.load_state(folder / str(i))
+    load_engine(engine, folder / str(i))
     assert torch.equal(before, weights(engine)), stage
-    engine.save_state(folder / str(i + 1))
+    save_engine(engine, folder / str(i + 1))
     metrics = step(engine)
     moves.append((weights(engine) - before).float())
 assert step(first) == metrics and torch.equal(weights(first), weights(engine))
 assert all((move - moves[-1]).norm() < 0.1 * moves[-1].norm() for move in moves)
 """
 IN_CHUNKS = """
-from raft.models.logprobs import PLAIN
+from raft.models.forward import PLAIN_SAMPLING
 whole, chunked, sizes, loss = start(3), start(3), [], losses.sft_loss
 expected = [step(whole) for _ in range(3)]
 losses.MAX_LOGITS = 8 * whole.module.config.vocab_size

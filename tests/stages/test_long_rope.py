@@ -8,8 +8,7 @@ from transformers import AutoTokenizer, Phi3Config, Phi3ForCausalLM, Phi3ForSequ
 
 from raft.data.tokens.batching import PACKED, padded, shard_rows
 from raft.data.tokens.encoding import TokenRow
-from raft.models.forward import split_at_rope_switch
-from raft.models.logprobs import response_logprobs
+from raft.models.forward import response_logprobs, split_at_rope_switch
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
 from tests.stages.test_rejection_sampling import raft, read_jsonl, work, write_jsonl  # noqa: F401

@@ -21,7 +21,7 @@ from raft.cli import main as cli
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.engine.engine import Engine
-from raft.models import logprobs
+from raft.models import forward
 from raft.rewards.config import RewardConfig
 from raft.rollout.decoding.backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
@@ -165,7 +165,7 @@ def test_killed_anywhere_and_resumed(
     whole, more = (ppo(f"{name}-whole", **changes) if changes else shared), {"save_steps": 1, **changes}
     sampled = counted(monkeypatch, NativeBackend, "generate", 2, _die)  # the first is the held-out evaluation
     assert ppo(f"{name}-killed", code=130, **more)
-    read = counted(monkeypatch, logprobs, "halve_on_oom", 3, _die)  # policy, reference, values
+    read = counted(monkeypatch, forward, "halve_on_oom", 3, _die)  # policy, reference, values
     ppo(f"{name}-killed", "--resume", code=130, **more)
     steps = counted(monkeypatch, Engine, "take_step", 4, _die)  # the critic has taken the second step, the policy not
     ppo(f"{name}-killed", "--resume", code=130, **more)

@@ -11,7 +11,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.data.chat import jinja_template
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import ContractTokenizer
 from raft.rewards.models.reward_model import RewardModel, load_reward_model

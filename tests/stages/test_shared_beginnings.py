@@ -21,7 +21,7 @@ from raft.engine.engine import Engine
 from raft.engine.loop import train_steps
 from raft.engine.losses import micro_batches, next_token_loss
 from raft.models import forward
-from raft.models.logprobs import kl_since, record_of
+from raft.models.forward import kl_since, record_predictions
 from raft.stages import fitting
 from raft.stages.align import AlignConfig
 from raft.stages.dpo_config import DPOConfig
@@ -146,10 +146,10 @@ def test_a_step_is_measured_in_one_pass(tiny_model, passes):
     model, moved = (AutoModelForCausalLM.from_pretrained(tiny_model) for _ in range(2))
     moved.model.norm.weight.mul_(1.5)
     rows = [row(-i, beginning=400, response=2 + i) for i in range(8)]
-    kl = kl_since(record_of(model, rows, PACKED), moved, rows, PACKED)
+    kl = kl_since(record_predictions(model, rows, PACKED), moved, rows, PACKED)
     assert passes == [400 + 8 * 10 + sum(range(2, 10))] * 2
     unshared = replace(PACKED, beginnings=None)
-    assert kl_since(record_of(model, rows, unshared), moved, rows, unshared) == pytest.approx(kl, rel=1e-3)
+    assert kl_since(record_predictions(model, rows, unshared), moved, rows, unshared) == pytest.approx(kl, rel=1e-3)
     assert len(passes) == 2 + 2 * 4
 
 

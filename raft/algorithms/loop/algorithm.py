@@ -16,7 +16,7 @@ from raft.algorithms.loop.second_try import SecondTry
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.engine.engine import Engine
-from raft.models.logprobs import SampledFrom
+from raft.models.forward import SampledFrom
 from raft.rollout.prompts import Guide
 from raft.rollout.samples import POLICY, Sample
 

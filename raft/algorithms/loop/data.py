@@ -36,7 +36,7 @@ from raft.engine.build import (
 from raft.engine.engine import Engine
 from raft.engine.loop import Replay
 from raft.models.auto import check_fits_context
-from raft.models.loading import check_context_length
+from raft.models.config_json import check_context_length
 from raft.rollout.length_limits import given_limits
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts
 from raft.runs.resume_policy import digest

@@ -17,7 +17,7 @@ from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow, encode_rows
 from raft.engine.engine import Engine
-from raft.models.logprobs import (
+from raft.models.forward import (
     RESPONSE_POSITION,
     SampledFrom,
     logprobs_per_token,

@@ -37,10 +37,10 @@ from raft.data import seen_prompts
 from raft.data.databases import PLACE, databases_at
 from raft.data.files.locations import files_of, listed_paths, without_split
 from raft.data.files.values import in_memory, is_local, iter_values, suffix_of
-from raft.models.adapter_settings import FINGERPRINT_FILE, adapter_base
-from raft.models.pretrained import check_model_path, is_adapter, model_in
-from raft.models.tokenizer_files import VOCABULARIES
-from raft.models.weights import INDEX
+from raft.models.adapter_settings import RECORD_FILE, adapter_base, is_adapter
+from raft.models.model_files import INDEX
+from raft.models.pretrained import check_model_path, model_in
+from raft.models.tokenizer import VOCABULARIES
 from raft.rewards.functions.loading import load_module, registered, source_code
 from raft.rewards.models.contract import FILE as CONTRACT
 from raft.rewards.spec import FILE_OPTIONS, FUNCTION, RewardSpec, parse_specs
@@ -62,7 +62,7 @@ Parts = dict[str, Any]
 MODEL_FILES = (
     *("config.json", "generation_config.json", "adapter_config.json", "tokenizer_config.json", *VOCABULARIES),
     *("special_tokens_map.json", "added_tokens.json", "chat_template.*", "*.py", "*.safetensors"),
-    *(FINGERPRINT_FILE, CONTRACT, seen_prompts.FILE),
+    *(RECORD_FILE, CONTRACT, seen_prompts.FILE),
 )
 """The files that loading a model reads. Cards, logs and the state of an optimizer may be on one node only."""
 NOT_CACHED = "not in the hub's cache"

@@ -45,7 +45,7 @@ from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, Sums
 from raft.models.endpoints import answer_cache
-from raft.models.logprobs import SampledFrom, reference_policy
+from raft.models.forward import SampledFrom, reference_policy
 from raft.models.sharding import layer_by_layer
 from raft.rollout.samples import Sample, first_tries
 from raft.runs.journal import compute_once

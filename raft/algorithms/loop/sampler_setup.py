@@ -30,7 +30,8 @@ from raft.engine.build import (
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.functional.engine_memory import gathers_whole
-from raft.models.loading import DTYPES, check_context_length, max_context_length
+from raft.models.config_json import check_context_length, max_context_length
+from raft.models.loading import DTYPES
 from raft.models.pretrained import MODEL_FLAG
 from raft.rollout.decoding.backend import Backend, load_backend
 from raft.rollout.decoding.capacity import (

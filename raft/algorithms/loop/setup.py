@@ -48,11 +48,11 @@ from raft.engine.build import (
 from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
 from raft.engine.loop import Replay
-from raft.models.loading import max_context_length
-from raft.models.logprobs import SampledFrom
-from raft.models.pretrained import load_tokenizer
+from raft.models.config_json import max_context_length
+from raft.models.forward import SampledFrom
+from raft.models.lora import refuse_untrained_end
 from raft.models.shared_base import SharedBase
-from raft.models.vocabulary import refuse_untrained_end
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.loading import checked_as_stored, describe_default, load_judges, load_rewards
 from raft.rewards.models.contract import doubt_about, refuse_incomplete

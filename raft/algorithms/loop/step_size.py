@@ -23,7 +23,7 @@ from raft.core import distributed
 from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import TokenRow
 from raft.engine.engine import Engine
-from raft.models.logprobs import Record, kl_since, record_of, rounding_kl
+from raft.models.forward import Predictions, kl_since, record_predictions, rounding_kl
 
 _STATE_KEY = "step_size"  # the key of the state in the run's progress
 
@@ -226,7 +226,7 @@ class StepSize(ABC):
 
     def _record(self) -> None:
         """Record the policy's predictions, and measure how much rounding changes them."""
-        self._state.record = self._with_policy(lambda policy: record_of(policy, self._probes, self._batching))
+        self._state.record = self._with_policy(lambda policy: record_predictions(policy, self._probes, self._batching))
         if self._config.model.dtype == "bf16":
             self._state.rounding_kl = self._compare(rounding_kl) / self._num_tokens
 
@@ -242,7 +242,7 @@ class StepSize(ABC):
         per_token = max(measured - (state.rounding_kl or 0.0), measured / 10, 1e-12)
         return per_token * self._evidence.num_tokens
 
-    def _compare(self, kl_of: Callable[[Record, Any, Sequence[TokenRow], Batching], float]) -> float:
+    def _compare(self, kl_of: Callable[[Predictions, Any, Sequence[TokenRow], Batching], float]) -> float:
         record = self._state.record
         assert record is not None
         return self._with_policy(lambda policy: kl_of(record, policy, self._probes, self._batching))
@@ -455,7 +455,7 @@ class StepState:
     rounding_kl: float | None = None
     has_warned: bool = False
     num_iterations: int = 0
-    record: Record | None = None
+    record: Predictions | None = None
     rates: Sequence[float] = ()
     peaks: Sequence[float] = ()
     num_warming_up: int = 0

@@ -24,8 +24,8 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.split import spread
 from raft.engine.engine import Engine
-from raft.models.loading import max_context_length
-from raft.models.lora import load_merged_config
+from raft.models.adapter_loading import load_merged_config
+from raft.models.config_json import max_context_length
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.length_limits import is_chosen, response_limit
 from raft.rollout.parameters import GeneratedResponse, SamplingParams

@@ -30,7 +30,7 @@ from raft.data.seen_prompts import as_in_run
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.large_data import compacted
 from raft.engine.export import adopt_template
-from raft.models.tool_form import keep_tags_of_run
+from raft.models.saved_task import keep_tags_of_run
 from raft.rewards.candidate import with_all_columns
 from raft.rewards.functions.loading import source_code
 from raft.rollout.episodes.agent import Agent, load_agent

@@ -21,8 +21,8 @@ from raft.data.reading import PromptTemplate
 from raft.data.rows import Row
 from raft.data.seen_prompts import FIVE_PERCENT, UNRECORDED, Digests
 from raft.data.split import SamePrompts
-from raft.models.adapter_settings import local_base, read_settings
-from raft.models.pretrained import is_adapter, model_in
+from raft.models.adapter_settings import is_adapter, local_base, read_settings
+from raft.models.pretrained import model_in
 from raft.rollout.prompts import Prompt, draw_prompts
 
 _MIN_SPLIT_PERCENTAGE = 5.0  # a split with a larger percentage includes the rows of this one

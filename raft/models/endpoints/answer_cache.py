@@ -1,6 +1,6 @@
 """Cache an endpoint's answers on disk, and forecast a run's requests and tokens.
 
-:class:`ThriftyEndpoint` uses the cache, and counts every answer towards the forecast.
+:class:`CachedEndpoint` uses the cache, and counts every answer towards the forecast.
 """
 
 import hashlib
@@ -29,7 +29,7 @@ _CHARACTERS_PER_TOKEN = 4  # if the server reports no tokens
 _TOKENS_FOR_THOUGHTS = 2048  # minimum token limit once the model has reasoned, as reasoning varies widely in length
 
 
-class ThriftyEndpoint(ChatEndpoint):
+class CachedEndpoint(ChatEndpoint):
     """An endpoint with a cache. Judges and samplers call :meth:`answer`, so that each answer is paid for once.
 
     The inherited ``reply`` bypasses the cache, as a test of the server must.
@@ -177,7 +177,7 @@ def home() -> Path:
 
 
 @contextmanager
-def keeping_answers(config: Any) -> Iterator[None]:
+def caching_answers(config: Any) -> Iterator[None]:
     """Cache answers while a command runs. If the command succeeds, delete the answers that are not lasting."""
     paths = (getattr(group, flag, None) for group in vars(config).values() for flag in ("output_file", "output_dir"))
     outputs = [os.path.abspath(item) for path in paths if path for item in (path if isinstance(path, list) else [path])]

@@ -25,21 +25,22 @@ from raft.core.internals.of_deepspeed import full_shape
 from raft.core.internals.of_transformers import with_older_names, without_downloaded_kernels
 from raft.data.chat.chat_renderer import automatic_template
 from raft.data.chat.templates import ConversationTemplate
-from raft.models.classes import is_classifier, model_class, needs_own_code, own_class_for
+from raft.models.adapter_loading import load_merged_config
+from raft.models.adapter_settings import adapter_task, is_adapter
+from raft.models.classes import is_classifier, model_class, needs_remote_code, was_saved_by_remote_class
 from raft.models.config_json import LENGTH, context_in
 from raft.models.loading import Tokenizer
-from raft.models.lora import adapter_task, load_merged_config
-from raft.models.pretrained import MODEL_FLAG, is_adapter, load_tokenizer
+from raft.models.model_files import refuse_pickled
+from raft.models.pretrained import MODEL_FLAG
 from raft.models.scoring import (
     DEEPSPEED_CHAT,
     ValueHead,
     find_value_head,
-    has_own_forward,
+    has_custom_forward,
     has_score_head,
     skip_padding,
 )
-from raft.models.tokenizer_files import saved_pad_token_id
-from raft.models.weights import refuse_pickled
+from raft.models.tokenizer import load_tokenizer, saved_pad_token_id
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import ADDED_BOS, HELLO, WHOLE, template_with_bos
 
@@ -74,7 +75,7 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
         score_token = _scored_token(classifier, tokenizer, template)
         chat_template = template_with_bos(tokenizer) if score_token in WHOLE else None
         return RewardContract(max_length=max_length, score_token=score_token, chat_template=chat_template)
-    is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_own_forward(classifier)
+    is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_custom_forward(classifier)
     if template == "auto" and tokenizer.chat_template:
         template = "chat"
     elif template == "auto":
@@ -174,7 +175,11 @@ def check_tokenizer_matches_classifier(classifier: Any, tokenizer: Tokenizer, *,
 def refuse_other_task(settings: Any, *, where: str) -> None:
     """Raise UserError, starting with ``where``, for the config of a model that is not a sequence classifier."""
     architectures = settings.architectures or ["a model without architecture"]
-    if "Reward" in architectures[0] and not is_classifier(settings) and own_class_for(vars(settings), "AutoModel"):
+    if (
+        "Reward" in architectures[0]
+        and not is_classifier(settings)
+        and was_saved_by_remote_class(vars(settings), "AutoModel")
+    ):
         raise UserError(
             f"{where} is {architectures[0]}, whose own code has no AutoModelForSequenceClassification. Call it as its "
             "card says, in a function for --reward FILE.py:FUNCTION."
@@ -274,7 +279,7 @@ def described(contract: RewardContract, tokenizer: Any) -> str:
 
 def refuse_untrusted_code(settings: Any, model: ModelConfig, flag: str) -> None:
     """Raise UserError if the model needs its own code but is not trusted: transformers would use a stock class."""
-    if not model.trust_remote_code and needs_own_code(settings):
+    if not model.trust_remote_code and needs_remote_code(settings):
         raise UserError(
             f"{flag}: {model.model_name_or_path} is {settings.architectures[0]}, which computes its scores with its "
             "own code. Pass --trust_remote_code after reading the code."

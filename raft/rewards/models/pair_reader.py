@@ -17,8 +17,9 @@ from raft.data.rows import Row, Tally
 from raft.data.tokens.encoding import IDENTICAL, TOO_LONG, TRUNCATED, Overlong, TokenRow, is_rejected
 from raft.data.tokens.large_data import compacted
 from raft.data.tokens.preferences import PreferencePair, encode_scored_pairs, kept_pairs
-from raft.models.lora import num_labels
-from raft.models.pretrained import is_adapter, is_encoder, load_tokenizer
+from raft.models.adapter_settings import is_adapter, num_labels
+from raft.models.pretrained import is_encoder
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.compatibility import SavedRewardModel, tokenizer_of
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_tokenizer import WHOLE, ContractTokenizer, with_rendering

@@ -24,28 +24,35 @@ from raft.core.terminal import warn_once
 from raft.data.tokens.batching import collate_packed, pad_left, pad_right
 from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.prefix_tree import plan_batches
-from raft.models.adapter_settings import adapter_base, recorded_original
+from raft.models.adapter_loading import load_adapter, merge
+from raft.models.adapter_settings import (
+    ADAPTER_WEIGHTS,
+    adapter_base,
+    is_adapter,
+    num_labels,
+    recorded_unquantised_fingerprint,
+    refuse_headless_adapter,
+)
 from raft.models.auto import load_classifier
 from raft.models.classes import is_classifier
+from raft.models.config_json import crosses_rope_switch, rope_switch
 from raft.models.forward import row_scores
-from raft.models.kv_cache import crosses_rope_switch, rope_switch
-from raft.models.loading import DTYPES, Tokenizer, fingerprint, moved_to
-from raft.models.lora import ADAPTER_WEIGHTS, load_adapter, merge, num_labels, refuse_headless_adapter
-from raft.models.pretrained import is_adapter, load_config
+from raft.models.loading import DTYPES, Tokenizer, fingerprint
+from raft.models.model_files import refuse_pickled
+from raft.models.pretrained import load_config
 from raft.models.scoring import (
     VALUE_HEAD_FILE,
     ScoringModel,
     cast_body,
     find_value_head,
-    has_own_forward,
+    has_custom_forward,
     has_score_head,
-    takes_trees,
+    scores_packed_rows,
     unknown_head,
     use_float32_head,
 )
-from raft.models.sharding import is_sharded, layer_by_layer
+from raft.models.sharding import is_sharded, layer_by_layer, moved_to
 from raft.models.shared_base import SharedBase, load_on_shared_base
-from raft.models.weights import refuse_pickled
 from raft.rewards.batches import map_batches
 from raft.rewards.models.compatibility import (
     contract_of,
@@ -163,20 +170,20 @@ class RewardModel(RewardSource):
     @cached_property
     def shares_prompts(self) -> bool:
         """Whether prefix sharing works, which a trial forward pass must confirm on all ranks."""
-        return all(distributed.all_gather(takes_trees(self.model.classifier)))
+        return all(distributed.all_gather(scores_packed_rows(self.model.classifier)))
 
     @torch.no_grad()
     def score_rows(self, rows: Sequence[Sequence[int]]) -> list[float]:
         """Score rows of token IDs in one batch, on this rank only."""
         device = next(self.model.parameters()).device
-        if len(rows) > 1 and has_own_forward(self.model.classifier):  # its code may not expect our padding
+        if len(rows) > 1 and has_custom_forward(self.model.classifier):  # its code may not expect our padding
             return [score for row in rows for score in self.score_rows([row])]
         long_flags = [crosses_rope_switch(self.model.classifier.config, len(row)) for row in rows]
         if any(long_flags) and not all(long_flags):  # LongRoPE rotates all rows by the factors of the longest one
             long_scores = iter(self.score_rows([*compress(rows, long_flags)]))
             short_scores = iter(self.score_rows([*compress(rows, map(not_, long_flags))]))
             return [next(long_scores if is_long else short_scores) for is_long in long_flags]
-        if len(rows) > 1 and takes_trees(self.model.classifier):  # a single row runs unpacked, for the self-test
+        if len(rows) > 1 and scores_packed_rows(self.model.classifier):  # a single row runs unpacked, for the self-test
             batch = collate_packed([TokenRow.scored(row) for row in rows]).to(device)
             return (self.contract.sign * row_scores(self.model, batch)).tolist()
         # With a score head the mask decides where the score is read, and positions must start at 0.
@@ -187,7 +194,7 @@ class RewardModel(RewardSource):
         try:
             scores = self.model(input_ids=input_ids.to(device), attention_mask=mask.to(device))
         except Exception as error:
-            if is_out_of_memory(error) or not has_own_forward(self.model.classifier):
+            if is_out_of_memory(error) or not has_custom_forward(self.model.classifier):
                 raise
             remedy = "Try --reward_dtype fp32, or call the model from a function."
             if len(rows[0]) >= self.contract.max_length:  # ArmoRM looks for the start of the response
@@ -273,7 +280,7 @@ def load_reward_model(
     else:
         classifier = load_full_classifier(config, **load_options)
     where = flag if " " in flag else f"{flag}: {path}"  # "--reward PATH" already names the model
-    if has_own_forward(classifier):
+    if has_custom_forward(classifier):
         tie_warning = " It does so in bf16, so close scores tie; --reward_dtype fp32 avoids that." * is_bf16
         warn_once(f"{where} computes its scores with its own code, one text at a time.{tie_warning}")
     if contract and handwritten is not None:  # the other fields are assumed, as without the file
@@ -313,7 +320,7 @@ def load_merged_adapter(
         base_config, flag="--reward_base_model", num_labels=num_labels(adapter), on_disk=on_disk, base_of=adapter
     )
     expected = contract and contract.base_model_fingerprint
-    if expected and not recorded_original(adapter) and (actual := fingerprint(model)) != expected:
+    if expected and not recorded_unquantised_fingerprint(adapter) and (actual := fingerprint(model)) != expected:
         raise UserError(
             f"{flag}: {adapter} was trained on another base model: got {base} with fingerprint {actual}, expected "
             f"fingerprint {expected}. Set --reward_base_model to the original."
@@ -385,4 +392,4 @@ def prepare(classifier: Any, dtype: Dtype, contract: RewardContract, separator: 
 
 
 def _has_several_labels(model: ScoringModel) -> bool:
-    return not has_own_forward(model.classifier) and model.classifier.config.num_labels > 1
+    return not has_custom_forward(model.classifier) and model.classifier.config.num_labels > 1

@@ -13,8 +13,7 @@ from raft.core.internals.of_torch import KeptCopies, packed_weights
 from raft.core.internals.peft_layers import merged_experts
 from raft.core.memory import half_after_oom, is_out_of_memory
 from raft.data.chat.markup import end_tokens
-from raft.models.kv_cache import crosses_rope_switch
-from raft.models.loading import has_full_attention
+from raft.models.config_json import crosses_rope_switch, has_full_attention
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.generate import generate, uniforms_of

@@ -17,7 +17,8 @@ from raft.data.chat.markup import end_tokens
 from raft.data.chat.sampled_text import sampled_texts
 from raft.data.chat.tokenizing import vocabulary_size
 from raft.functional.sampling import draw_tokens, likeliest_tokens
-from raft.models.kv_cache import has_kv_cache, rope_switch
+from raft.models.config_json import rope_switch
+from raft.models.kv_cache import has_kv_cache
 from raft.rollout.decoding.other_decoders import LongRopeDecoder, decoder_kind
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.shared_prompts import BranchingDecoder, SharedPromptDecoder, can_share_prompts

@@ -168,7 +168,7 @@ class LongRopeDecoder:
     """Decodes short and long rows in separate batches. A row that outgrows ``switch`` is prefilled again.
 
     Args:
-        switch: see :func:`raft.models.kv_cache.rope_switch`.
+        switch: see :func:`raft.models.config_json.rope_switch`.
 
     Attributes:
         logits: (R, V), of the prompts.

@@ -24,9 +24,14 @@ from raft.core.internals.of_transformers import accepted, cache_argument, cache_
 from raft.core.progress import tqdm
 from raft.data.tokens.batching import pad_left
 from raft.data.tokens.prefix_tree import paths_of, prefix_tree
-from raft.models.config_json import LENGTH
-from raft.models.kv_cache import crosses_rope_switch
-from raft.models.packed_attention import attention_along, difference, ordinary, packs, passes
+from raft.models.config_json import LENGTH, crosses_rope_switch
+from raft.models.packed_attention import (
+    attention_along,
+    can_pack,
+    describe_difference,
+    ordinary_tokens,
+    passes_self_test,
+)
 
 Encoded = tuple[torch.Tensor, Cache, torch.Tensor]
 """The logits (P, V) of the prompts' last tokens, the KV cache, and its left-padded attention mask (P, L)."""
@@ -41,7 +46,7 @@ def prefill(model: Any, prompts: Sequence[Sequence[int]], pad_token_id: int, len
         length: maximum tokens of prompt and response. A sliding window that covers this length is ignored.
     """
     device = model.get_input_embeddings().weight.device
-    if packs(model, length):
+    if can_pack(model, length):
         parts = _parts(prompts) if device.type == "cpu" else []
         return _prefill_in_parts(model, prompts, parts) if len(parts) > 1 else _prefill_packed(model, prompts)
     if num_shared := num_to_share(model, prompts):
@@ -155,7 +160,7 @@ def num_to_share(model: Any, prompts: Prompts) -> int:
     if num_common * (len(prompts) - 1) < _TOKENS_PER_PASS * num_passes:
         return 0
     if model not in _CAN_SHARE_PREFIX:
-        _CAN_SHARE_PREFIX[model] = passes(
+        _CAN_SHARE_PREFIX[model] = passes_self_test(
             model, "reading a common beginning once", lambda: _prefix_sharing_fault(model)
         )
     return num_common if _CAN_SHARE_PREFIX[model] else 0
@@ -207,10 +212,10 @@ def _prefix_sharing_fault(model: Any) -> str:
 
     Some recurrent layers reset their state whenever they get several tokens. The error is clearest after two tokens.
     """
-    texts = ordinary(model, [[*range(4, 12), *rest] for rest in ([13, 5], [7], [9, 14])])
+    texts = ordinary_tokens(model, [[*range(4, 12), *rest] for rest in ([13, 5], [7], [9, 14])])
     logits = read_by_length(model, texts, 8)[0]
     plain = [model(input_ids=torch.tensor([text], device=logits.device), use_cache=False) for text in texts]
-    return difference(logits, torch.stack([output.logits[0, -1] for output in plain]))
+    return describe_difference(logits, torch.stack([output.logits[0, -1] for output in plain]))
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from transformers import Cache
 from raft.core.internals.of_torch import attention_with_mass
 from raft.core.internals.of_transformers import attention_replaced, cache_argument
 from raft.models.kv_cache import PreallocatedLayer, is_plain_kv
-from raft.models.packed_attention import difference, ordinary, packs, passes
+from raft.models.packed_attention import can_pack, describe_difference, ordinary_tokens, passes_self_test
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.steps import Decoder, has_usual_heads
 
@@ -62,7 +62,7 @@ def can_share_prompts(model: Any, length: int | None = None) -> bool:
     Args:
         length: maximum tokens of prompt and response.
     """
-    if model.get_input_embeddings().weight.device.type != "cpu" or not packs(model, length):
+    if model.get_input_embeddings().weight.device.type != "cpu" or not can_pack(model, length):
         return False
     if model not in _CAN_SHARE:
         _CAN_SHARE[model] = _matches_plain_pass(model, length)
@@ -74,7 +74,7 @@ _CAN_SHARE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 
 @torch.no_grad()
 def _matches_plain_pass(model: Any, length: int | None) -> bool:
-    text, other = ordinary(model, [[4, 5, 6, 7, 8], [9, 10, 11, 12]])
+    text, other = ordinary_tokens(model, [[4, 5, 6, 7, 8], [9, 10, 11, 12]])
     _, cache, mask = prefill(model, [text[:3], other], 0, length)
     if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
         return False
@@ -82,9 +82,11 @@ def _matches_plain_pass(model: Any, length: int | None) -> bool:
 
     def test() -> str:
         logits = [decoder.step(torch.tensor([*other[:2], token]))[-1] for token in text[3:]]
-        return difference(torch.stack(logits), model(input_ids=torch.tensor([text]), use_cache=False).logits[0, -2:])
+        return describe_difference(
+            torch.stack(logits), model(input_ids=torch.tensor([text]), use_cache=False).logits[0, -2:]
+        )
 
-    return passes(model, "sampling with shared prompts", test)
+    return passes_self_test(model, "sampling with shared prompts", test)
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from raft.data.chat.tokenizing import vocabulary_size
 from raft.data.tokens.batching import pad_left
 from raft.functional.sampling import draw_tokens, likeliest_tokens
 from raft.models.kv_cache import StaticLayer, has_kv_cache, is_plain_kv
-from raft.models.packed_attention import difference, may_pack, ordinary, passes
+from raft.models.packed_attention import describe_difference, may_pack, ordinary_tokens, passes_self_test
 from raft.rollout.decoding.generate import StopStrings, check_drawn, uniforms_of
 from raft.rollout.decoding.prefill import Encoded, prefill
 from raft.rollout.decoding.shared_prompts import PromptAttention, can_share_prompts
@@ -145,7 +145,7 @@ def takes_slots(model: Any, length: int | None = None) -> bool:
     """
     if not (may_pack(model.config, length) and has_kv_cache(model)):
         return False
-    rows = ordinary(model, [[4, 5, 6, 7, 8], [9, 10]])
+    rows = ordinary_tokens(model, [[4, 5, 6, 7, 8], [9, 10]])
     logits, cache, _ = prefill(model, [row[:-1] for row in rows], 0, length)
     if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
         return False
@@ -159,9 +159,9 @@ def takes_slots(model: Any, length: int | None = None) -> bool:
         extended = slots.extend([0, 1], [rows[0][2:], rows[1][1:]], [2, 1])
         texts = [torch.tensor([row], device=logits.device) for row in rows]
         plain = torch.stack([model(input_ids=text, use_cache=False).logits[0, -1] for text in texts])
-        return difference(stepped, plain) or difference(extended, plain)
+        return describe_difference(stepped, plain) or describe_difference(extended, plain)
 
-    return passes(model, "sampling in slots", test)
+    return passes_self_test(model, "sampling in slots", test)
 
 
 @dataclass

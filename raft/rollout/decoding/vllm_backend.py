@@ -27,11 +27,10 @@ from raft.core.internals.of_transformers import as_in_files, unwrapped
 from raft.core.internals.peft_layers import routed_experts
 from raft.data.chat.markup import end_tokens
 from raft.data.chat.tokenizing import vocabulary_size
-from raft.models.adapter_settings import adapter_base
+from raft.models.adapter_loading import merged_weights
+from raft.models.adapter_settings import adapter_base, is_adapter
+from raft.models.config_json import num_token_ids
 from raft.models.export_check import checked_names
-from raft.models.loading import num_token_ids
-from raft.models.lora import merged_weights
-from raft.models.pretrained import is_adapter
 from raft.models.sharding import full_weights
 from raft.rollout.decoding.backend_config import BackendConfig, refuse_for_vllm
 from raft.rollout.decoding.backend_interface import Backend

@@ -23,13 +23,10 @@ from raft.core.optional_work import extra
 from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
-from raft.models.adapter_settings import adapter_base
-from raft.models.config_json import LENGTH, ORIGINAL, positions_of, scaling_of
-from raft.models.kv_cache import rope_switch
-from raft.models.loading import max_context_length
-from raft.models.lora import load_merged_config
-from raft.models.pretrained import is_adapter, load_config
-from raft.models.vocabulary import outside_layers
+from raft.models.adapter_loading import load_merged_config, outside_layers
+from raft.models.adapter_settings import adapter_base, is_adapter
+from raft.models.config_json import LENGTH, ORIGINAL, max_context_length, positions_of, rope_switch, scaling_of
+from raft.models.pretrained import load_config
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.capacity import HOST_FRACTION
 

@@ -9,7 +9,7 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import Reading
 from raft.data.dialogues import Message
-from raft.models.loading import max_context_length
+from raft.models.config_json import max_context_length
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.decoding.backend import NativeBackend
 from raft.rollout.discards import has_malformed_call

@@ -17,20 +17,14 @@ from raft.core.precision import resolve_dtype
 from raft.core.terminal import warn_once
 from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
-from raft.models.adapter_settings import adapter_base
+from raft.models.adapter_loading import load_merged_config
+from raft.models.adapter_settings import adapter_base, adapter_task, is_adapter
 from raft.models.auto import load_causal_lm, load_merged
-from raft.models.kv_cache import rope_switch
-from raft.models.loading import (
-    DTYPES,
-    check_context_length,
-    fingerprint,
-    max_context_length,
-    moved_to,
-    num_token_ids,
-    reward_model_error,
-)
-from raft.models.lora import adapter_task, load_merged_config
-from raft.models.pretrained import check_model_available, is_adapter, load_tokenizer, model_in
+from raft.models.config_json import check_context_length, max_context_length, num_token_ids, rope_switch
+from raft.models.loading import DTYPES, fingerprint, reward_model_error
+from raft.models.pretrained import check_model_available, model_in
+from raft.models.sharding import moved_to
+from raft.models.tokenizer import load_tokenizer
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig

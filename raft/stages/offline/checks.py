@@ -36,9 +36,9 @@ from raft.engine.sums import LossFn, LossSums, Sums, Totals, total_weight
 from raft.evaluation.offline_summary import shortened
 from raft.evaluation.verdict.measures import is_stuck_text, repeats_itself
 from raft.functional.engine_memory import gathers_whole
+from raft.models.config_json import max_context_length
 from raft.models.forward import target_logits
 from raft.models.kv_cache import measured_cache_bytes
-from raft.models.loading import max_context_length
 from raft.rollout.decoding.capacity import Room
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams

@@ -15,7 +15,7 @@ from raft.data.rows import Row
 from raft.data.tokens.encoding import TokenRow, encode_rows
 from raft.data.tokens.options import NO_LIMIT, UNIT, needed_length, rows_to_measure
 from raft.data.tokens.preferences import encode_preferences
-from raft.models.pretrained import load_tokenizer
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.compatibility import context_length
 from raft.stages.fitting import choose, fitting_on_cpus
 from raft.stages.offline.data_set import context_of

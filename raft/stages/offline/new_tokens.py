@@ -16,16 +16,9 @@ from raft.data.chat.markup import own_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.encoding import TokenRow
-from raft.models.adapter_settings import lacks
-from raft.models.tokenizer_export import special_in_messages
-from raft.models.vocabulary import (
-    PROBLEM,
-    WAY_OUT,
-    end_to_train,
-    is_frozen,
-    look_learned,
-    untrained,
-)
+from raft.models.classes import stored_weights_lack
+from raft.models.lora import UNTRAINED_END_TOKEN, VLLM_ADVICE, end_to_train, is_frozen, look_learned, untrained_tokens
+from raft.models.tokenizer import special_in_messages
 from raft.runs.run_directory import RunDirectory
 
 FILE = "new_tokens.json"
@@ -104,11 +97,11 @@ class NewTokens:
         if not (lora.use_lora and is_frozen(model, head, lora)):
             return []
         end_id = tokenizer.convert_tokens_to_ids(text := (template.end if has_turns else template.eos).strip())
-        is_end_frozen = self.only_named or lacks("trainable_tokens")
+        is_end_frozen = self.only_named or stored_weights_lack("trainable_tokens")
         end_ids = [] if is_end_frozen else end_to_train(model, lora, template, has_turns=has_turns)
-        if is_end_frozen and text not in (named or ()) and untrained(head, [end_id]):
+        if is_end_frozen and text not in (named or ()) and untrained_tokens(head, [end_id]):
             remedy = "A new run without --skip embeddings trains its embedding."
-            warn_once(f"{PROBLEM.format(text)}, so the result may not stop. {remedy}")
+            warn_once(f"{UNTRAINED_END_TOKEN.format(text)}, so the result may not stop. {remedy}")
         if self.trained is None:
             requested, detected = _tokens_to_embed(model, tokenizer, rows, named, end_id, trains_end=bool(end_ids))
             self.trained = self._choose(model, tokenizer, requested, detected)
@@ -125,7 +118,7 @@ class NewTokens:
         if not (chosen := requested if self.only_named else requested | detected):
             return []
         problem = f"LoRA alone cannot teach the added tokens {listed(chosen)}"
-        advice = "For vLLM, merge the adapter with raft merge." if requested else WAY_OUT
+        advice = "For vLLM, merge the adapter with raft merge." if requested else VLLM_ADVICE
         note(f"{problem}: their embeddings are trained too. {advice}")
         return sorted(chosen)
 
@@ -156,11 +149,13 @@ def _tokens_to_embed(
     # ``custom`` holds the tokens that the user had added to the tokenizer before this run.
     custom = set() if named is None else (input_ids & {*own_tokens(tokenizer).values()}) - requested - {end_id}
     unlearned = {
-        *untrained(head, (target_ids & _added_ids(tokenizer)) - requested - custom - {end_id, tokenizer.bos_token_id})
+        *untrained_tokens(
+            head, (target_ids & _added_ids(tokenizer)) - requested - custom - {end_id, tokenizer.bos_token_id}
+        )
     }
     if trains_end or requested or unlearned or not custom:  # extra embeddings are free once the adapter trains any
         return requested, custom | unlearned
-    are_learned = look_learned(head, custom & target_ids) and not untrained(model.get_input_embeddings(), custom)
+    are_learned = look_learned(head, custom & target_ids) and not untrained_tokens(model.get_input_embeddings(), custom)
     if not are_learned:
         return requested, custom
     note(
@@ -175,7 +170,7 @@ def warn_of_unreadable(classifier: Any, lora: LoraConfig, tokenizer: Any, rows: 
     layer, added = classifier.get_input_embeddings(), tokenizer.added_tokens_decoder
     user_tokens = {token for token in own_tokens(tokenizer).values() if not added[token].special}
     if user_tokens and is_frozen(classifier, layer, lora):
-        ids = untrained(layer, sorted(set().union(*(user_tokens.intersection(row.tokens) for row in rows))))
+        ids = untrained_tokens(layer, sorted(set().union(*(user_tokens.intersection(row.tokens) for row in rows))))
         if ids:
             warn_once(
                 f"the base model never learned the tokens {_listed(tokenizer.convert_ids_to_tokens(ids))}, so they "

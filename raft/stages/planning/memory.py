@@ -18,9 +18,9 @@ from raft.core.precision import resolve_dtype
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import Batch
 from raft.engine.settings import most_micro_batches
+from raft.models.adapter_loading import load_merged_config
 from raft.models.loading import DTYPES
-from raft.models.lora import load_merged_config
-from raft.models.quantization import BYTES, is_published_quantised, quantizable_layers
+from raft.models.quantization import BYTES_PER_WEIGHT, is_published_quantised, quantizable_layers
 from raft.stages.planning.activations import LiveBytes, counting
 from raft.stages.planning.cache import remembered, stored
 from raft.stages.planning.machine import Machine, format_bytes
@@ -295,10 +295,11 @@ def warn_of_unquantised_experts(config: Any) -> None:
     # ``width`` is the bytes per weight. ``total`` and ``experts`` count weights, and ``saved`` counts bytes.
     width, total = DTYPES[dtype].itemsize, sum(weight.numel() for weight in body.parameters())
     experts = sum(weight.numel() for weight in routed_experts(body).values())
-    saved = (width - BYTES[bits]) * sum(layer.weight.numel() for _, layer in quantizable_layers(body))
+    saved = (width - BYTES_PER_WEIGHT[bits]) * sum(layer.weight.numel() for _, layer in quantizable_layers(body))
     warn_once(
         f"--load_in_{bits}bit quantises only linear layers. The experts, {experts / total:.0%} of this model's "
         f"weights, stay in {dtype}: the weights take {(width * total - saved) / _GIB:.1f} GiB, and "
         f"{width * total / _GIB:.1f} GiB without the flag. To get as little as {bits} bits would give, replace the "
-        f"flag with --deepspeed raft:zero3 on {math.ceil(width / BYTES[bits])} GPUs, or choose a model without experts."
+        f"flag with --deepspeed raft:zero3 on {math.ceil(width / BYTES_PER_WEIGHT[bits])} GPUs, or choose a model "
+        "without experts."
     )

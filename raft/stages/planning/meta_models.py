@@ -20,23 +20,25 @@ from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_transformers import with_older_names, without_downloaded_kernels
 from raft.core.precision import resolve_dtype
-from raft.engine.build import narrow_dtype
+from raft.engine.build import stored_16bit_dtype
+from raft.models.adapter_loading import load_merged_config
+from raft.models.adapter_settings import is_adapter, needs_merged_copy
 from raft.models.auto import has_saved_score_head
-from raft.models.classes import model_class, text_trainable
+from raft.models.classes import freeze_other_modalities, model_class
 from raft.models.loading import DTYPES, attention_of, cast, fingerprint, is_stored_in_fp32, reward_model_error
-from raft.models.lora import adapt, check_not_adapter, load_merged_config, needs_merged_copy
+from raft.models.lora import adapt
 from raft.models.packed_attention import enable_checkpointing
 from raft.models.pretrained import (
     MODEL_FLAG,
     check_model_available,
-    is_adapter,
-    load_tokenizer,
+    check_not_adapter,
     refuse_architecture,
     refuse_attention,
 )
-from raft.models.quantization import BYTES, quantizable_layers
+from raft.models.quantization import BYTES_PER_WEIGHT, quantizable_layers
 from raft.models.scoring import ScoringModel, cast_body, find_value_head, head_modules, output_layer, use_float32_head
 from raft.models.shared_base import SharedBase
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.compatibility import refuse_other_task
 from raft.runs.files import write_json
 from raft.stages.planning.cache import remembered
@@ -67,12 +69,12 @@ def _loading_bytes(model: Any, config: ModelConfig, lora: LoraConfig) -> int:
     quantized_sizes = [layer.weight.numel() for _, layer in quantizable_layers(model)] if lora.bits else []
     # Add the quantised weights on top, because the allocator may not release the original weights' memory.
     quantising_bytes = _COPIES_TO_QUANTIZE * 4 * max(quantized_sizes, default=0) + int(
-        BYTES.get(lora.bits, 0) * sum(quantized_sizes)
+        BYTES_PER_WEIGHT.get(lora.bits, 0) * sum(quantized_sizes)
     )
     if resolve_dtype(config.dtype) == "bf16":
         loads_in_fp32 = is_adapter(config.model_name_or_path) or is_stored_in_fp32(config)
         return (4 if loads_in_fp32 else 2) * num_weights + quantising_bytes
-    return 4 * num_weights - (2 * sum(quantized_sizes) if narrow_dtype(config, lora) else 0) + quantising_bytes
+    return 4 * num_weights - (2 * sum(quantized_sizes) if stored_16bit_dtype(config, lora) else 0) + quantising_bytes
 
 
 def score_model(
@@ -140,7 +142,9 @@ def _build(
     with torch.device("meta"), without_downloaded_kernels(attention):
         try:
             build = model_class(auto_class, model_config).from_config
-            return text_trainable(with_older_names(lambda: build(model_config, dtype=torch.float32, **options)))
+            return freeze_other_modalities(
+                with_older_names(lambda: build(model_config, dtype=torch.float32, **options))
+            )
         except (ValueError, ImportError) as error:
             refuse_attention(error, attention, name)
             refuse_architecture(error, auto_class, name, flag)
@@ -157,7 +161,7 @@ def _prepare(model: Any, config: ModelConfig, lora: LoraConfig | None, **options
             model = adapt(model, lora, **options)
         for _, layer in quantizable_layers(model) if lora.bits else ():
             bytes_per_weight = DTYPES[resolve_dtype(config.dtype)].itemsize
-            layer.weight.stored_numel = int(layer.weight.numel() * BYTES[lora.bits] / bytes_per_weight)  # type: ignore[attr-defined]
+            layer.weight.stored_numel = int(layer.weight.numel() * BYTES_PER_WEIGHT[lora.bits] / bytes_per_weight)  # type: ignore[attr-defined]
     if lora is not None and config.gradient_checkpointing:
         enable_checkpointing(model)
     return cast(model, DTYPES[resolve_dtype(config.dtype)])

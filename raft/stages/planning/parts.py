@@ -19,8 +19,7 @@ from raft.functional.engine_memory import BUCKET, EngineBytes, engine_bytes
 from raft.functional.sampling import draw_tokens
 from raft.models.forward import row_scores
 from raft.models.kv_cache import has_kv_cache, measured_cache_bytes
-from raft.models.layer_streaming import num_streamed
-from raft.models.sharding import largest_layer
+from raft.models.sharding import largest_layer, num_streamed
 from raft.rollout.decoding.steps import EagerDecoder
 from raft.rollout.parameters import SamplingParams
 from raft.stages.planning.machine import Machine

@@ -44,16 +44,14 @@ from raft.data.tokens.batching import (
 from raft.data.tokens.encoding import TokenRow, encode_rows, packed_chats
 from raft.data.tokens.preferences import PreferencePair, encode_preferences
 from raft.data.tokens.prefix_tree import LONG_BEGINNING, MIN_SHARED, Neighbours, SoftLimit, common_prefix_length, fills
-from raft.engine.losses import next_token_loss
-from raft.engine.preferences import preference_loss
+from raft.engine.losses import next_token_loss, preference_loss
 from raft.functional.logprobs import kl_divergence
 from raft.functional.losses import NUM_COMPARED
-from raft.models.adapter_settings import adapter_base
-from raft.models.forward import read, target_logits
-from raft.models.loading import check_context_length
-from raft.models.logprobs import PLAIN, TARGETS_AT_ONCE, in_slices
-from raft.models.pretrained import is_adapter, load_tokenizer
-from raft.models.scoring import has_score_head, loads_narrow
+from raft.models.adapter_settings import adapter_base, is_adapter
+from raft.models.config_json import check_context_length
+from raft.models.forward import PLAIN_SAMPLING, TARGETS_AT_ONCE, in_slices, read_outputs, target_logits
+from raft.models.scoring import can_load_in_bf16, has_score_head
+from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.compatibility import context_length
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.spec import RewardSpec
@@ -123,7 +121,7 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
 def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[Row] | None = None) -> RunParts:
     """A reward model, trained on the longest pairs."""
     module = score_model(config.model, config.lora)
-    loads_in_bf16 = loads_narrow(config.model, config.lora) and has_score_head(module.classifier)
+    loads_in_bf16 = can_load_in_bf16(config.model, config.lora) and has_score_head(module.classifier)
     model = Model("reward model", module, config.training, loads_narrow=loads_in_bf16)
     reader = remembered("reader", lambda: pair_reader(config, needs_weights=False))
     data = with_its_length(config, reader).data.within(context_length(model.module.classifier))
@@ -353,11 +351,11 @@ def _halvable_pass(phase: str, model: Model, rows: Sequence[TokenRow], forward: 
 
 
 def _logprobs(module: Any, batch: Batch) -> torch.Tensor:
-    return read(module, batch, partial(in_slices, PLAIN.logprobs))
+    return read_outputs(module, batch, partial(in_slices, PLAIN_SAMPLING.logprobs))
 
 
 def _kl_forward(module: Any, batch: Batch) -> torch.Tensor:
-    """Hold the logits of two policies, as ``raft.models.logprobs.policy_statistics`` does."""
+    """Hold the logits of two policies, as ``raft.models.forward.policy_statistics`` does."""
     logits, _ = target_logits(module, batch)
     reference_logits = torch.empty_like(logits)
     return kl_divergence(*(tensor.flatten(0, 1)[:TARGETS_AT_ONCE] for tensor in (logits, reference_logits)))
@@ -413,7 +411,7 @@ def _with_short_responses(
 def _clipped_passes(config: OnPolicyConfig, rows: Sequence[TokenRow], policy: Model, machine: Machine) -> list[Pass]:
     """Training with the clipped loss."""
     entropy_coefficient = config.algorithm.entropy_coefficient if isinstance(config, AlignConfig) else 0.0
-    loss = clipped_loss(PLAIN, clip_low=0.2, clip_high=0.2, entropy_coefficient=entropy_coefficient)
+    loss = clipped_loss(PLAIN_SAMPLING, clip_low=0.2, clip_high=0.2, entropy_coefficient=entropy_coefficient)
     names = ("old_logprobs", "advantages", "weights")
     rows = [replace(row, values=dict.fromkeys(names, [0.0] * len(row.tokens))) for row in rows]
     return _training_passes(rows, loss, policy, machine)

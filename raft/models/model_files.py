@@ -160,3 +160,6 @@ def write_header(stream: BinaryIO, tensors: Mapping[str, tuple[str, Sequence[int
     text += b" " * (-len(text) % 8)
     data_start = stream.write(struct.pack("<Q", len(text)) + text)
     return {name: data_start + header[name]["data_offsets"][0] for name in tensors}
+
+
+GENERATION = "generation_config.json"

@@ -1,0 +1,498 @@
+"""LoRA adapters with peft: attach, load and merge them, and verify their base model."""
+
+import re
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file
+from torch import nn
+from transformers import PreTrainedModel
+
+from raft.core import text_files
+from raft.core.errors import UserError, brief
+from raft.core.internals.of_deepspeed import full_shape
+from raft.core.internals.of_peft import (
+    QUANTIZED_LAYERS,
+    adapted_layers,
+    innermost,
+    lora_layers,
+    matrix_of,
+    prepare_peft,
+    splits_tied,
+)
+from raft.core.internals.of_torch import postpone
+from raft.core.internals.of_transformers import renamed_weights, without_downloaded_kernels
+from raft.core.internals.peft_layers import (
+    wrapped_parameters,
+)
+from raft.core.memory import is_out_of_memory
+from raft.core.terminal import warn_once
+from raft.functional.rounding import narrow
+from raft.models.adapter_settings import (
+    ADAPTER_WEIGHTS,
+    PREFIX,
+    adapter_base,
+    adapter_task,
+    is_adapter,
+    non_plain_setting,
+    read_settings,
+    recorded_fingerprint,
+    recorded_unquantised_fingerprint,
+)
+from raft.models.classes import model_class
+from raft.models.config_json import describe_positions, max_context_length, trained_positions
+from raft.models.loading import OTHER_TASK_HEADS, fingerprint, unquantised_fingerprint
+from raft.models.lora import (
+    has_fused_experts,
+)
+from raft.models.model_files import GENERATION, shapes
+from raft.models.on_disk import is_on_demand
+from raft.models.pretrained import MODEL_FLAG, load_config
+from raft.models.quantization import (
+    dequantized,
+    round_base,
+)
+from raft.models.sharding import full_weights, is_sharded, layer_by_layer
+
+TOLERANCE = 1e-4  # maximum change of a logit by merging, relative to max(1, largest absolute logit)
+
+
+_SCORE_TOLERANCE = 3e-3  # a score is a small difference of large terms, so its own size understates its rounding
+
+
+def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
+    """Load a saved adapter on its base model for inference; resizes the base's embeddings to the adapter's vocabulary.
+
+    If the adapter was trained on a quantised base, the base's weights are rounded to the quantised values.
+
+    Raises:
+        UserError: if the kind of adapter is not supported, or it does not match its own settings or the base model.
+    """
+    import peft
+
+    prepare_peft()
+    if read_settings(adapter).get("trainable_token_indices") and is_sharded(model):
+        raise UserError(
+            f"{adapter}: trainable_token_indices cannot be merged under ZeRO-3. Run `raft merge --adapter {adapter} "
+            "--output_dir MERGED` first and pass MERGED."
+        )
+    check_base_fingerprint(model, adapter)
+    if positions := trained_positions(model.config, adapter):
+        warn_once(f"{adapter} was trained with {describe_positions(positions)}, and this base has other settings")
+    shapes(Path(adapter) / ADAPTER_WEIGHTS)  # fails unless complete; peft would fall back to a pickled .bin file
+    _refuse_random_head(model, adapter)
+    _drop_value_head_bias(model, adapter)
+    check_tying(dequantized(model), adapter)
+    fit_vocabulary(model, adapter)
+    try:
+        config = peft.PeftConfig.from_pretrained(adapter)
+    except (TypeError, ValueError) as error:
+        raise UserError(f"{adapter}/adapter_config.json: {str(error).splitlines()[0]}") from error
+    if is_moe := has_fused_experts(model):
+        config.lora_dropout = 0.0
+    body_only = config.task_type in ("CAUSAL_LM", None) and not hasattr(model, "prepare_inputs_for_generation")
+    if body_only:
+        config.task_type = None  # a classifier on a fine-tuned language model: only the body has adapters
+    try:
+        with warnings.catch_warnings():
+            _ignore_peft_warnings()
+            adapted = peft.PeftModel.from_pretrained(model, adapter, config=config)
+            # Load again: only this function reports missing and unexpected keys.
+            report = adapted.load_adapter(adapter, adapted.active_adapter, key_mapping=renamed_weights(model))
+    except KeyError as error:
+        raise UserError(f"{adapter}: {ADAPTER_WEIGHTS} lacks {error.args[0]}, a module in modules_to_save.") from error
+    except (RuntimeError, ValueError) as error:
+        reason = " ".join(str(error).strip().splitlines()[:2])
+        raise UserError(f"{adapter}: the adapter does not fit this base model: {reason}") from error
+    key_prefix = f"{PREFIX}{model.base_model_prefix}." if body_only else ""
+    # peft saves wrapped embeddings under several names.
+    duplicate_suffixes = (".modules_to_save.weight", ".modules_to_save.bias", ".token_adapter.trainable_tokens_delta")
+    missing = [key for key in report.missing_keys if key.startswith(key_prefix) and ".lora_" in key]
+    unexpected = [
+        key for key in report.unexpected_keys if key.startswith(key_prefix) and not key.endswith(duplicate_suffixes)
+    ]
+    outside_body = [key for key in report.unexpected_keys if not key.startswith(key_prefix)]
+    if unused := sorted(key for key in outside_body if not re.search(OTHER_TASK_HEADS, key)):
+        warn_once(f"{adapter}: {len(unused)} tensors in its file are not used: {', '.join(unused[:4])}")
+    if is_moe:
+        unexpected = add_dense_matrices(model, adapter, unexpected)
+    check_loaded_keys(adapter, missing, unexpected, name=adapted.active_adapter)
+    _apply_saved_end_tokens(model, adapter)
+    round_base(adapted, adapter)
+    return adapted
+
+
+def _apply_saved_end_tokens(model: Any, adapter: str) -> None:
+    """Make a language model stop at the tokens that ended responses in its adapter's training."""
+    file, settings = Path(adapter) / GENERATION, getattr(model, "generation_config", None)
+    if (
+        settings is not None
+        and file.is_file()
+        and (eos_ids := text_files.read_json_object(file).get("eos_token_id")) is not None
+    ):
+        if not all(type(token) is int for token in (eos_ids if isinstance(eos_ids, list) else [eos_ids])):
+            raise UserError(f"{file}: eos_token_id: found {brief(eos_ids)}, expected a token ID or a list of them.")
+        settings.eos_token_id = eos_ids
+
+
+def _refuse_random_head(model: Any, adapter: str) -> None:
+    """Raise UserError if neither a reward adapter nor its base has a weight of the classifier."""
+    saved = {name.removeprefix(PREFIX).replace(".base_layer", "") for name in shapes(Path(adapter) / ADAPTER_WEIGHTS)}
+    if adapter_task(adapter) == "SEQ_CLS" and (missing := set(getattr(model, "raft_missing", ())) - saved):
+        raise UserError(
+            f"{adapter}: neither the adapter nor its base model has {min(missing)}, so scores would be random. Save "
+            f'reward adapters with modules_to_save=["{min(missing).partition(".")[0]}"].'
+        )
+
+
+def _drop_value_head_bias(model: Any, adapter: str) -> None:
+    """Remove the bias of a base model's value head if the adapter replaces that head with a head without bias."""
+    saved = shapes(Path(adapter) / ADAPTER_WEIGHTS)
+    if hasattr(model, "raft_value_head") and f"{PREFIX}score.weight" in saved and f"{PREFIX}score.bias" not in saved:
+        model.score.bias = None
+        del model.raft_value_head
+
+
+def _ignore_peft_warnings() -> None:
+    """Ignore warnings on what this module checks itself: missing matrices, tied weights, biases."""
+    warnings.filterwarnings("ignore", category=UserWarning, module=r"peft\.")
+    warnings.filterwarnings("ignore", message="The following (rank|alpha)_pattern keys did not match")
+
+
+def check_loaded_keys(adapter: str, missing: Sequence[str], unexpected: Sequence[str], *, name: str) -> None:
+    """Raise UserError if an adapter's file does not have exactly the matrices that its settings and base model need.
+
+    Args:
+        missing, unexpected: keys reported by peft.
+        name: the adapter's name in the model. peft's keys contain this name, but the keys in the file do not.
+    """
+    problems = [
+        f"{len(keys)} {kind} ({min(key.replace(f'.{name}.', '.') for key in keys)}, ...)"
+        for kind, keys in (("missing", missing), ("unexpected", unexpected))
+        if keys
+    ]
+    if problems:
+        raise UserError(f"{adapter}: {ADAPTER_WEIGHTS} does not fit this base model: {', '.join(problems)}.")
+
+
+def check_base_fingerprint(model: nn.Module, adapter: str) -> None:
+    """Raise UserError if the adapter records a base model other than ``model``. An adapter without a record passes."""
+    expected = recorded_fingerprint(adapter)
+    if expected is not None and expected != (actual := fingerprint(model)):
+        if recorded_unquantised_fingerprint(adapter) == unquantised_fingerprint(model):
+            return
+        raise UserError(
+            f"{adapter}: the adapter was trained on another base model: its base has fingerprint {expected}, this one "
+            f"has {actual}."
+        )
+
+
+def load_merged_config(
+    name: str, auto_class: Any, *, base: str | None = None, flag: str = MODEL_FLAG, trust_remote_code: bool = False
+) -> Any:
+    """Load a model's transformers configuration. An adapter gets its base's, with the adapter's vocabulary size."""
+    if not is_adapter(name):
+        return load_config(name, flag=flag, trust_remote_code=trust_remote_code)
+    options: dict[str, Any] = {"flag": flag, "trust_remote_code": trust_remote_code}
+    config = load_merged_config(adapter_base(name, base=base), auto_class, **options)
+    fit_config(config, name, auto_class, trust_remote_code=trust_remote_code)
+    config.get_text_config().update(trained_positions(config, name))
+    return config
+
+
+def merge(adapted: Any, adapter: str) -> Any:
+    """Merge an adapter (from :func:`load_adapter`, in fp32) into its base model in place; unties embeddings if needed.
+
+    Raises:
+        UserError: if peft cannot merge the adapter, or the merged model's logits (or scores) differ.
+    """
+    return merge_and_compare(adapted, adapter, _logits)[0]
+
+
+def merge_and_compare(
+    adapted: Any, adapter: str, outputs: Callable[[Any], torch.Tensor]
+) -> tuple[Any, torch.Tensor, float]:
+    """Do what :func:`merge` does. Return the merged model, its ``outputs``, and their largest change."""
+    expected = outputs(adapted.eval())
+    tolerance = _SCORE_TOLERANCE if adapted.active_peft_config.task_type == "SEQ_CLS" else TOLERANCE
+    untie(adapted, adapter)
+    try:
+        with warnings.catch_warnings():
+            _ignore_peft_warnings()
+            if is_sharded(adapted):
+                _merge_by_layer(adapted)
+            elif is_on_demand(adapted):
+                _merge_on_demand(adapted)
+            merged = adapted.merge_and_unload()
+            actual = outputs(merged)
+    except RuntimeError as error:  # such as lora_bias on a layer without a bias
+        if is_out_of_memory(error):
+            raise
+        raise UserError(f"{adapter}: peft cannot merge this adapter: {str(error).splitlines()[0]}") from error
+    problem = f"{adapter}: the merged model differs from base and adapter"
+    return merged, actual, refuse_difference(expected, actual, problem, tolerance)
+
+
+def _merge_on_demand(adapted: Any) -> None:
+    """Let each layer that peft merges repeat its merge whenever its weights are used, instead of keeping the sum."""
+
+    def merge_again(layer: Any, **options: Any) -> None:
+        with warnings.catch_warnings():
+            _ignore_peft_warnings()
+            layer.merged_adapters.clear()
+            type(layer).merge(layer, **options)
+
+    def merge_later(layer: Any, **options: Any) -> None:
+        postpone(partial(merge_again, layer, **options), layer.get_base_layer().parameters(recurse=False))
+
+    for layer in adapted_layers(adapted).values():
+        if not isinstance(layer.get_base_layer(), nn.MultiheadAttention):  # peft replaces its parameters
+            layer.merge = partial(merge_later, layer)
+
+
+def _merge_by_layer(adapted: Any) -> None:
+    """Merge the adapter into sharded weights, gathering one layer at a time."""
+    for layer in adapted_layers(adapted).values():
+        with full_weights(layer.parameters(), changed=True):
+            layer.merge()
+
+
+@torch.no_grad()
+def _logits(model: Any) -> torch.Tensor:
+    """Logits (or scores) in fp32 for a few tokens, spread over the vocabulary."""
+    embedding, length = model.get_input_embeddings().weight, min(8, max_context_length(model.config))
+    vocab_size = full_shape(embedding)[0]
+    ids = torch.tensor([[vocab_size * (2 * i + 1) // (2 * length) for i in range(length)]], device=embedding.device)
+    with layer_by_layer(model):
+        logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits.float()
+    return logits
+
+
+def refuse_difference(
+    expected: torch.Tensor, actual: torch.Tensor, problem: str, tolerance: float = TOLERANCE
+) -> float:
+    """Return the largest absolute difference of logits or scores.
+
+    Raises:
+        UserError: starting with ``problem``, if the difference exceeds ``tolerance`` or is NaN.
+    """
+    difference, largest = float((expected - actual).abs().max()), float(expected.abs().max())
+    if not difference <= tolerance * max(1.0, largest):
+        raise UserError(
+            f"{problem}: by {difference:.2e} for values up to {largest:.2e}, expected a relative difference of at most "
+            f"{tolerance:g}."
+        )
+    return difference
+
+
+@torch.no_grad()
+def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield a language model's weights with its adapter merged, under the names in saved files.
+
+    The model itself does not change: merging and unmerging in place would round a bf16 base a little more each time.
+    Sharded weights are gathered one by one, so all ranks must iterate together.
+
+    Args:
+        model: a plain model, or a PEFT model whose active adapter is plain LoRA. Quantised layers are restored.
+        base_only: do not add the adapter.
+
+    Raises:
+        UserError: if the adapter is not plain LoRA. LoRA on experts is supported, except with ``base_only``.
+    """
+    adapter = getattr(model, "active_adapter", None) if hasattr(model, "peft_config") else None
+    if adapter and (reason := _why_not_plain_lora(model, adapter, merges_experts=not base_only)):
+        raise UserError(
+            f"the policy's adapter: {reason}; only plain LoRA can be merged for the rollout backend. Use "
+            "--rollout_backend native."
+        )
+    base_model = model.get_base_model() if adapter else model
+    layers = lora_layers(base_model) if adapter else {}
+    wrappers = {layer.get_param(): layer for layer in wrapped_parameters(base_model)}
+    for name, weight in _base_weights(base_model):
+        owner, _, leaf = name.rpartition(".")
+        owner = owner.replace(".base_layer", "")  # the wrappers of two weights of one module are nested
+        is_matrix = leaf == "weight"  # by name, since a quantised layer yields a new tensor
+        layer = wrappers.get(weight) or (layers.get(owner) if is_matrix else None)
+        if layer is not None and adapter in layer.scaling and not base_only:
+            with full_weights(layer.parameters()):
+                tensor = narrow(weight.float() + layer.get_delta_weight(adapter).float(), weight.dtype)
+        else:
+            with full_weights([weight]):
+                tensor = weight.detach()
+        yield (f"{owner}.{leaf}" if owner else leaf), tensor
+
+
+def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the state without adapters, with a matrix in place of the codes and scales of each quantised layer."""
+    quantized = {
+        f"{name}.": module for name, module in model.named_modules() if type(module).__name__ in QUANTIZED_LAYERS
+    }
+    for name, weight in model.state_dict(keep_vars=True).items():
+        if "lora_" not in name and (name.endswith(".bias") or not name.startswith(tuple(quantized))):
+            yield name, weight
+    nested_layers = {part for layer in quantized.values() for part in layer.children()}
+    yield from ((f"{name}weight", matrix_of(layer)) for name, layer in quantized.items() if layer not in nested_layers)
+
+
+def _why_not_plain_lora(model: Any, adapter: str, *, merges_experts: bool) -> str | None:
+    settings = model.peft_config[adapter].to_dict()
+    if merges_experts:
+        settings["target_parameters"] = None
+    if settings.get("modules_to_save"):
+        return f"modules_to_save is {', '.join(settings['modules_to_save'])}"
+    return non_plain_setting(settings) or ("it changes one of two tied embeddings" if splits_tied(model) else None)
+
+
+LAYER = re.compile(r"\.\d+\.")  # in the names of tensors that belong to a numbered layer
+
+
+def fit_vocabulary(model: PreTrainedModel, adapter: str) -> None:
+    """Resize a base model's embeddings in place to the vocabulary that an adapter was trained with."""
+    size = adapter_vocab_size(model, adapter)
+    if size != model.get_input_embeddings().num_embeddings:
+        model.resize_token_embeddings(size, mean_resizing=False)
+
+
+def fit_config(config: Any, adapter: str, auto_class: Any, *, trust_remote_code: bool = False) -> None:
+    """Change a base model's configuration in place as :func:`fit_vocabulary` changes the model."""
+    if (Path(adapter) / ADAPTER_WEIGHTS).is_file() and outside_layers(adapter):
+        with torch.device("meta"), without_downloaded_kernels():
+            model = model_class(auto_class, config).from_config(config, trust_remote_code=trust_remote_code)
+        config.get_text_config().vocab_size = adapter_vocab_size(model, adapter)
+
+
+def check_tying(model: PreTrainedModel, adapter: str) -> None:
+    """Raise UserError if the base model ties its embeddings, but the adapter was trained on a model that does not."""
+    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    if head is None or head.weight is not embedding.weight:
+        return
+    first, second = (name for name, module in model.named_modules() if module in (embedding, head))
+    keys = {f"{PREFIX}{first}.weight", f"{PREFIX}{second}.weight"}
+    copied = {name.rpartition(".")[2] for name in read_settings(adapter).get("modules_to_save") or []}
+    if {first.rpartition(".")[2], second.rpartition(".")[2]} & copied or not keys <= set(_shapes(adapter)):
+        return
+    with safe_open(Path(adapter) / ADAPTER_WEIGHTS, framework="pt") as file:
+        equal = torch.equal(*(file.get_tensor(key) for key in sorted(keys)))
+    if not equal:
+        raise UserError(
+            f"{adapter}: {ADAPTER_WEIGHTS} has different weights for {first} and {second}, but the base model ties "
+            "them. Use the untied base model that the adapter was trained on."
+        )
+
+
+def _shapes(adapter: str) -> dict[str, list[int]]:
+    return shapes(Path(adapter) / ADAPTER_WEIGHTS)
+
+
+def outside_layers(adapter: str) -> str | None:
+    """Name a tensor in an adapter's file that is outside the numbered layers, such as an embedding; or None."""
+    return min((key for key in _shapes(adapter) if not LAYER.search(key)), default=None)
+
+
+def adapter_vocab_size(model: PreTrainedModel, adapter: str) -> int:
+    """Vocabulary size that an adapter of ``model`` was trained with, from the shapes in its file.
+
+    Raises:
+        UserError: if the adapter has more tokens than its base model, but not their embeddings or its tokenizer.
+    """
+    embedding: Any
+    head: Any
+    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    names = {module: name for name, module in model.named_modules()}
+    layers = [layer for layer in (embedding, head) if layer is not None]
+    saved = {layer: _saved_tensors(adapter, names[layer]) for layer in layers}
+    base_size: int = embedding.num_embeddings
+    size = max([_num_rows(key, shape) for layer in layers for key, shape in saved[layer].items()], default=0)
+    size = size or base_size
+    if size > base_size:
+        problem = f"{adapter}: the adapter was trained with {size} tokens, its base model has {base_size}"
+        tied = head is not None and head.weight is embedding.weight
+        groups = [[embedding, head]] if tied else [[layer] for layer in layers]
+        missing = [names[group[0]] for group in groups if not any(_is_complete(saved[layer], layer) for layer in group)]
+        if missing:
+            raise UserError(
+                f"{problem}, and {ADAPTER_WEIGHTS} lacks the weights of {missing[0]}. Save the adapter with peft's "
+                "save_pretrained(..., save_embedding_layers=True)."
+            )
+        if not (Path(adapter) / "tokenizer_config.json").is_file():
+            raise UserError(f"{problem}, and its tokenizer is missing. Save the tokenizer in the same directory.")
+    indices = read_settings(adapter).get("trainable_token_indices") or []
+    lists = indices.values() if isinstance(indices, dict) else [indices]
+    highest = max((token for tokens in lists for token in tokens), default=-1)
+    if highest >= size:
+        raise UserError(
+            f"{adapter}: trainable_token_indices: got {highest}, expected token IDs below {size}, the base model's "
+            "vocabulary size. Save the adapter with peft's save_pretrained(..., save_embedding_layers=True)."
+        )
+    return size
+
+
+def _saved_tensors(adapter: str, module: str) -> dict[str, list[int]]:
+    """Shapes of the tensors in an adapter's file that belong to a module, by their names within the module."""
+    start = f"{PREFIX}{module}."
+    return {key.removeprefix(start): shape for key, shape in _shapes(adapter).items() if key.startswith(start)}
+
+
+def _num_rows(key: str, shape: list[int]) -> int:
+    """Vocabulary size according to a tensor of an embedding or output layer; 0 if its shape does not show it."""
+    if len(shape) != 2 or "trainable_tokens" in key or "lora_A" in key or "lora_embedding_B" in key:
+        return 0
+    return shape[1] if "lora_embedding_A" in key else shape[0]
+
+
+def _is_complete(saved: dict[str, list[int]], layer: nn.Module) -> bool:
+    """Whether an adapter's file has all of a layer's own parameters, not only LoRA matrices for it."""
+    saved_names = {key.rpartition(".")[2] for key in saved if "lora_" not in key}
+    return saved_names >= {name for name, _ in layer.named_parameters(recurse=False)}
+
+
+def untie(adapted: Any, adapter: str) -> None:
+    """Give the output layer its own weights if merging would otherwise change the tied embeddings too.
+
+    When peft merges them, it sets ``tie_word_embeddings`` to False, so both are saved and loaded.
+
+    Raises:
+        UserError: if peft cannot merge the layers' adapters.
+    """
+    if not splits_tied(adapted):
+        return
+    layer = innermost(adapted.get_base_model().get_output_embeddings())
+    if layer is None:
+        raise UserError(
+            f"{adapter}: LoRA matrices and trainable_token_indices apply to the same layer, because the base model "
+            "ties its embeddings; peft cannot merge both. Train only one of them."
+        )
+    layer.weight = nn.Parameter(layer.weight.detach().clone(), requires_grad=layer.weight.requires_grad)
+
+
+@torch.no_grad()
+def add_dense_matrices(model: Any, adapter: str, unexpected: Sequence[str]) -> list[str]:
+    """Merge the matrices of dense layers and shared experts, which peft drops when it converts an older adapter.
+
+    Args:
+        unexpected: keys that peft has not loaded.
+
+    Returns:
+        The keys that remain unused.
+    """
+    settings, layers = read_settings(adapter), dict(model.named_modules())
+    if not unexpected or non_plain_setting(settings) or settings.get("alpha_pattern"):
+        return [*unexpected]
+    tensors, remaining = load_file(Path(adapter) / ADAPTER_WEIGHTS), []
+    for key in unexpected:
+        stem = key.partition(".lora_")[0]
+        layer = layers.get(stem.removeprefix(PREFIX))
+        down, up = (tensors.get(f"{stem}.lora_{side}.weight") for side in "AB")
+        if not isinstance(layer, torch.nn.Linear) or down is None or up is None:
+            remaining.append(key)
+        elif ".lora_A." in key:
+            scale = settings["lora_alpha"] / len(down) ** (0.5 if settings.get("use_rslora") else 1)
+            with full_weights([layer.weight], changed=True):
+                merged = layer.weight.float().cpu() + scale * up.float() @ down.float()
+                layer.weight.copy_(narrow(merged, layer.weight.dtype))
+    return remaining
